@@ -100,7 +100,8 @@ __all__ = [
     "subscriber",
 ]
 
-# These modules are imported when a name is first used, because commands and brokers need only a few of them.
+# The public names of each module, separated by spaces. A module is imported only when one of its names is first used,
+# because the command line and the back ends need only a few of them.
 _NAMES_BY_MODULE = {
     "app": "App",
     "app.subscribing": "Subscribed",
@@ -124,20 +125,24 @@ _NAMES_BY_MODULE = {
     "features.scheduling.decorators": "cron every",
 }
 _MODULE_BY_NAME = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names.split()}
-_released.install()
+_released.install()  # keeps the module paths of earlier releases importable
 
 
 def _import_lazily(name: str) -> _typing.Any:
-    """Import a public name at its first use, and cache it here. A name of an earlier release is forwarded."""
+    """Import a public name at its first use, and cache it in this module.
+
+    Any other name is looked up among the deprecated names of earlier releases. If it is not there either,
+    `AttributeError` is raised.
+    """
     module = _MODULE_BY_NAME.get(name)
     if module is None:
-        return _released.moved(__name__, name, stacklevel=4)
+        return _released.moved(__name__, name, stacklevel=4)  # the level makes the warning point at the user's code
     value = getattr(_importlib.import_module(f"{__name__}.{module}"), name)
     globals()[name] = value
     return value
 
 
-if not _typing.TYPE_CHECKING:  # or type checkers would accept a misspelt import
+if not _typing.TYPE_CHECKING:  # hidden from type checkers, which would otherwise accept any misspelt import
     __getattr__ = _import_lazily
 
 

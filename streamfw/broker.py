@@ -55,4 +55,4 @@ __all__ = [
     "Waiting",
 ]
 
-keep_names(__name__)
+keep_names(__name__)  # names that earlier releases had in this module stay importable

@@ -55,7 +55,8 @@ class UsingSubscriber(msgspec.Struct, frozen=True, kw_only=True):
     - `store`: the broker in whose transaction its handler runs, if any.
     - `app`: the name of its app.
     - `middleware`: all its middleware, the outermost first.
-    - `marked`: True if the handler's effects need an inbox's mark in that transaction to happen only once.
+    - `marked`: True if the handler's effects happen only once provided that an `Inbox` records the message as handled
+      in the same transaction. Such a record is called a *mark*.
     """
 
     where: str
@@ -72,7 +73,8 @@ class ComponentUse(msgspec.Struct, frozen=True, kw_only=True):
     """Describes how an app uses a component, for `Component.check`.
 
     - `brokers`: the app's brokers, by name.
-    - `subscribers`: those with the component in their middleware, and those with parameters that it fills.
+    - `subscribers`: the subscribers that have the component in their middleware, or that have parameters which the
+      component fills.
     - `publishes`: whether the component is publish middleware, which sees everything that the app publishes.
     """
 
@@ -170,7 +172,10 @@ class Component:
 
 
 class Sender(Component, ABC):
-    """A component that sends stored messages by itself. The app fails its health if it stalls."""
+    """A component that sends stored messages by itself. If it stalls, the app's health check fails.
+
+    A sender has stalled if messages stay due while the value of `progress` does not change.
+    """
 
     @abstractmethod
     def progress(self) -> Hashable:

@@ -1,6 +1,12 @@
-"""The unit of work: the transaction that the current handler runs in, kept in context variables.
+"""The unit of work: the database transaction that the current handler runs in, kept in context variables.
 
-A *step* is a function that waits for the end of that transaction. `after_commit` adds one.
+Code inside a handler, such as a publish, must find the handler's transaction without being given it. So the runtime
+sets two context variables around a transactional handler:
+- `CURRENT_UNIT` has the transaction. "Unit" is short for unit of work.
+- `CURRENT_STEPS` has the transaction's *steps*: the callbacks that run after its commit or rollback.
+
+For example, ``await after_commit(lambda: notify(order))`` adds a step, so that the notification goes out only if the
+handler's writes are committed. `outside_transaction` hides both variables for a block.
 """
 
 from __future__ import annotations
@@ -62,8 +68,12 @@ class Steps:
         self.waiting: list[tuple[Step | None, Step | None]] = []
 
     async def run(self, before_each: Callable[[], None] | None = None) -> None:
-        """Run every step. The transaction has decided the outcome, so neither an error nor the cancellation by a
-        timeout or a drain may change it: a retry would repeat what is committed."""
+        """Run the commit callbacks or the rollback callbacks, as `committed` says. `before_each` is called before each
+        one.
+
+        The transaction has already decided the outcome of the message, and a retry would repeat committed work. So an
+        error in a step is only logged, and so is a cancellation by a timeout or a drain.
+        """
         waiting = self.waiting
         self.waiting = []
         for step, otherwise in waiting:
@@ -72,12 +82,13 @@ class Steps:
             try:
                 await _run_step(step if self.committed else otherwise)
             except BaseException as error:
-                if ends_app(error):
+                if ends_app(error):  # such as Ctrl-C or `sys.exit`
                     raise
                 ending = "commit" if self.committed else "rollback"
                 logger.error("a step after the %s did not finish: %r", ending, error, exc_info=error)
 
 
+# The steps of the current handler's transaction. Unset or None outside a transactional handler.
 CURRENT_STEPS: Final[ContextVar[Steps | None]] = ContextVar("streamfw_steps")
 
 
@@ -113,12 +124,14 @@ def outside_transaction() -> Generator[None, None, None]:
 
 
 def surrounding_unit() -> UnitOfWork | None:
-    """Like `current_unit`, also inside `outside_transaction`."""
+    """Return the handler's transaction, even where `outside_transaction` hides it from `current_unit`."""
     return CURRENT_UNIT.get(None) or LEFT_TRANSACTION.get(_SuspendedTransaction(None)).unit
 
 
 def context_after_commit() -> Context:
-    """Return the caller's context variables without its transaction, for code that runs when that has ended."""
+    """Return a copy of the caller's context variables without its transaction, for code that runs after the
+    transaction.
+    """
     context = Context()
     for variable, value in copy_context().items():
         if variable is not CURRENT_UNIT and variable is not CURRENT_STEPS:
@@ -138,6 +151,7 @@ async def after_commit(step: Step, otherwise: Step | None = None) -> None:
     """
     if not callable(step) or not (otherwise is None or callable(otherwise)):
         raise TypeError("after_commit takes functions, not their results: after_commit(lambda: notify(order))")
+    # A step that runs later must see the context variables of this call, so bind them to it now.
     if CURRENT_STEPS.get(None) is not None:
         context = context_after_commit()
         step = partial(await_in_context, _run_step, step, context)
@@ -149,12 +163,16 @@ async def after_commit(step: Step, otherwise: Step | None = None) -> None:
 async def add_step(step: Step, otherwise: Step | None = None) -> None:
     """Like `after_commit`, for streamfw's own steps, which need no context variables."""
     steps = CURRENT_STEPS.get(None)
+    # There is nothing to wait for if there is no transaction, or if it has already ended.
     if steps is None or steps.committed is not None:
         return await _run_step(step if steps is None or steps.committed else otherwise)
     try:
+        # `unit.loan` is set while an ORM uses the transaction's connection. `join` ties the step to the ORM's
+        # transaction or savepoint, so that a rollback by the ORM applies to the step too.
         if (unit := CURRENT_UNIT.get(None)) is not None and unit.loan is not None:
             await unit.loan.join(for_step=True)
     except BrokerRefused:
+        # The ORM has already rolled back this part of the work. So `otherwise` runs, even if the transaction commits.
         steps.waiting.append((otherwise, otherwise))
     else:
         steps.waiting.append((step, otherwise))
@@ -167,7 +185,10 @@ async def _run_step(step: Step | None) -> None:
 
 
 async def refusals(unit: UnitOfWork, messages: Sequence[Outgoing]) -> list[PublishError | None]:
-    """Join the handler's transaction. If that is refused, return one error per message, and otherwise an empty list."""
+    """Make a publish of `messages` part of the handler's transaction.
+
+    Return an empty list on success. If the transaction refuses, return one `TransactionFailed` per message.
+    """
     try:
         await unit.join()
     except BrokerRefused as error:

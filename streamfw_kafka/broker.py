@@ -1,4 +1,11 @@
-"""`KafkaBroker`: the options of a Kafka cluster, and connecting to it."""
+"""`KafkaBroker`: the options of a Kafka cluster, and connecting to it.
+
+This is the entry point of the back end. It also tells the core what Kafka can do for a subscription: its capabilities,
+the promises (guarantees) that it does not keep, and the mistakes in its options. `KafkaConnection` does the I/O.
+
+A subscription whose source is `Shared` reads the topic without a consumer group, so that processes can share a
+partition.
+"""
 
 from __future__ import annotations
 
@@ -70,11 +77,12 @@ class KafkaBroker(Broker):
     Raises `ValueError`, which names the option, for a wrong value.
     """
 
+    # A name such as ``orders.*`` is no pattern here, so the build warns and proposes `pattern_example`.
     literal_names = True
     pattern_example = r'Topic("all-orders", pattern=r"orders\..+")'
     connection_type = KafkaConnection
     capabilities = Capabilities(
-        settlement="positional",
+        settlement="positional",  # an outcome is durable when the partition's offset is committed
         ordered_by=frozenset({"key", "partition"}),
         limits=frozenset({"key"}),  # all messages of a key are in one partition
         prefetch=500,
@@ -128,9 +136,11 @@ class KafkaBroker(Broker):
         partitioner: Partitioner | None = None,
         reply_topic: str | None = None,
     ) -> None:
+        # Collect the keyword arguments above, without listing them a second time.
         options = {name: value for name, value in locals().items() if name in Settings.__struct_fields__}
         super().__init__(url)
         self._settings = parse_settings(url, **options)
+        # With `max_request`, a body must also fit into one request.
         max_body_bytes = min(self._settings.max_body, self._settings.max_batch or self._settings.max_body)
         self.capabilities = msgspec.structs.replace(KafkaBroker.capabilities, max_body=max_body_bytes)
 

@@ -1,8 +1,12 @@
 """An open connection to a Kafka cluster: publishes, opens a source per subscription, and serves administration.
 
-Most methods implement a contract of the core and delegate to `publish/`, `consume/` or `admin/`. A subscription whose
-source is `Shared` uses the shared reader instead of a consumer group, through the methods inherited from
-`SharedTopics`.
+Most methods implement an interface of the core, and delegate to `publish/`, `consume/` or `admin/`. A *source* is the
+object from which a subscriber fetches its messages. There are four kinds:
+- `KafkaSource`, the usual one, is a member of a consumer group.
+- `ReplySource` and `BroadcastSource` read a topic from its end, without a group.
+- A subscription with `Shared` uses the *shared reader*, through the methods inherited from `SharedTopics`. Its
+  processes share partitions, and keep their progress in a store. Kafka has only a copy of that progress, the *mirror*,
+  under the group's name plus `MIRROR_SUFFIX`.
 """
 
 from __future__ import annotations
@@ -69,7 +73,7 @@ class KafkaConnection(Administration, Details, Retrying, Discarding, SharedTopic
 
     async def begin(self) -> None:
         """Check that a server can be reached. Raises `BrokerError`."""
-        CONNECTING.require()
+        CONNECTING.require()  # raises if aiokafka lacks a private name that this package uses
         await self.cluster.topic_names()
 
     def check_open(self) -> None:
@@ -82,7 +86,7 @@ class KafkaConnection(Administration, Details, Retrying, Discarding, SharedTopic
         self.check_open()
         if mistakes := list(subscription_mistakes(subscription)):
             raise BrokerRefused(f"{subscription!r}: {'; '.join(mistakes)}")
-        CONSUMING.require()
+        CONSUMING.require()  # as `CONNECTING` in `begin`, for other private names
         if subscription.transactional:
             TRANSACTIONS.require()
         if isinstance(subscription.source, Shared):
@@ -198,6 +202,7 @@ class KafkaConnection(Administration, Details, Retrying, Discarding, SharedTopic
         self.check_open()
         if isinstance(subscription.source, Shared):
             return await self.peek_shared(subscription.source, subscription.group, limit)
+        # A retry that waits in its own partition may be in both lists. `with_due` includes the retries that are due.
         waiting = list(await read_waiting(self.cluster, subscription.name, subscription.group, limit))
         waiting_ids = {message.message_id for message in waiting}
         retries = await read_retries(self.cluster, subscription, limit - len(waiting), with_due=True)
@@ -267,6 +272,7 @@ def subscription_mistakes(subscription: Subscription) -> list[str]:
     if isinstance(source, Shared):
         return shared_mistakes(source, subscription)
     topic = topic_of(subscription)
+    # `topic_of` returns the source object itself if it is a `Topic`. Any other object belongs to another broker.
     if source is not None and source is not topic:
         return [f"{type(source).__name__} is not a source of KafkaBroker"]
     mistakes = topic.mistakes(subscription)

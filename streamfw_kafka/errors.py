@@ -1,4 +1,6 @@
-"""Translates errors of aiokafka, the socket and the server into errors of streamfw.
+"""Translates errors of aiokafka, the socket and the server into errors of streamfw. An error that will not go away by
+itself becomes `BrokerRefused`, with a remedy in its text. Any other becomes `BrokerUnavailable`, and is worth another
+try.
 
 Error codes: Apache Kafka protocol guide, "Error Codes". aiokafka has a class for most of them.
 """
@@ -52,12 +54,14 @@ _PERMANENT_ERROR_HINTS: Final[dict[type[Exception], str]] = {
     kafka.PolicyViolationError: "the server's policy forbids it: ask who runs it",
     kafka.InvalidTransactionTimeout: "it is longer than the server's transaction.max.timeout.ms",
 }
+# Refusals that concern the whole connection, and not one message.
 _CONNECTION_ERRORS: Final = (
     kafka.SaslAuthenticationFailed,
     kafka.UnsupportedSaslMechanismError,
     kafka.IllegalSaslStateError,
     kafka.UnsupportedVersionError,
 )
+# OpenSSL's reasons if the other side does not speak TLS.
 _NO_TLS_REASONS: Final = ("WRONG_VERSION_NUMBER", "HTTP_REQUEST", "UNKNOWN_PROTOCOL", "RECORD_LAYER_FAILURE")
 
 
@@ -73,7 +77,7 @@ def translate_error(error: BaseException, action: str) -> BrokerError:
         return error
     if refusal := describe_refusal(error):
         refused = BrokerRefused(f"Kafka: {action}: {refusal}")
-        refused.of_rights = _hint_for(error) == _RIGHTS_HINT
+        refused.of_rights = _hint_for(error) == _RIGHTS_HINT  # whether a missing permission is the cause
         return refused
     return BrokerUnavailable(f"Kafka: {action}: {_describe_error(error)}")
 
@@ -147,7 +151,10 @@ def response_error(code: int, server_message: str | None = None) -> kafka.KafkaE
 
 
 def concerns_message(error: BrokerError) -> bool:
-    """Return whether the server refused the message itself. If so, other messages may be accepted."""
+    """Return whether the server refused the message itself, and not the connection.
+
+    Other messages may then be accepted.
+    """
     cause = error.__cause__
     return (
         not error.transient

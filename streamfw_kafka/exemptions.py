@@ -1,4 +1,5 @@
-"""The promises that Kafka does not keep, and its other differences from the usual broker.
+"""The promises that Kafka does not keep, and its other differences from the usual broker. A *promise* is a guarantee
+that streamfw gives on every broker by default, such as "a crash counts as an attempt".
 
 `KafkaBroker` reports both for each subscription. An `Exemption` names promises of `streamfw/contracts/promises.py`, and
 says what happens instead.
@@ -41,10 +42,13 @@ _WHOLE_HISTORY: Final = Exemption(
 
 
 def exemptions(subscription: Subscription) -> Iterator[Exemption]:
-    """Yield the exemptions of a subscription. The shared reader has none of those of a consumer group."""
+    """Yield the exemptions of a subscription.
+
+    A `Shared` source reads the topic without a consumer group, so the exemptions of consumer groups do not apply to it.
+    """
     source = subscription.source
     if isinstance(source, Shared):
-        topic: object = source.log
+        topic: object = source.log  # the topic that it reads
     else:
         topic = topic_of(subscription)
         yield from _consumer_group_exemptions(subscription)
@@ -84,5 +88,5 @@ def differences(subscription: Subscription) -> Iterator[tuple[str, str]]:
         yield "order of a key", "can break when partitions are added"
     if subscription.batch is not None:
         yield "a batch", "has messages of one partition"
-    if subscription.transactional and not subscription.elsewhere:
+    if subscription.transactional and not subscription.elsewhere:  # `elsewhere`: the messages come from another broker
         yield "the broker's transaction", "covers only what the handler publishes on Kafka, and no write to a database"

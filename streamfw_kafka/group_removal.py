@@ -1,8 +1,13 @@
-"""Removes messages of a stopped consumer group: all of them (purge), or those with one id (discard).
+"""Removes messages from a stopped consumer group: all of them (purge), or those with one id (discard).
 
-The topic keeps the records. A purge commits the end of each partition. A discard marks the offset as finished in the
-commit's text, the metadata string that Kafka stores beside an offset (see `finished_word`). A span is the range of
-offsets from a partition's commit to its end.
+Kafka cannot delete single records, so the topic keeps them, and only the group's commits change:
+- A purge commits the end of each partition.
+- A discard marks the offset as finished in the commit's *text*, the metadata string that Kafka stores beside an offset.
+  That text has a map of the finished offsets after the committed one (`finished_word`), and the group's next member
+  skips them.
+
+The group's retry topic is treated like its topic. A *span* is the range of offsets from a partition's commit to its
+end. A `Portion` reports one finished step of the removal.
 """
 
 from __future__ import annotations
@@ -48,6 +53,8 @@ class GroupRemoval:
         """Remove the messages, and yield what was removed. `publish` sends the dead letters, if the removal has any."""
         cluster = self._cluster
         group = self._group
+        # A shared group keeps its progress in a store. Kafka has only a copy, the mirror, so a commit would remove
+        # nothing.
         if group.endswith(MIRROR_SUFFIX) or mirrors_in_use(await read_mirrors_or_warn(cluster, group, self._topic)):
             raise Unsupported(
                 f"Kafka cannot {self._removal.step} for the shared group {group!r} without its store: give --app "
@@ -58,11 +65,13 @@ class GroupRemoval:
         await cluster.fetch_leaders([self._topic])  # raises for a hidden topic, whose commits would be left out
         committed = await cluster.committed_with_text(group)
         ends: dict[TopicPartition, int] = {}
+        # Take the topic and the retry topic, as far as the group has commits in them.
         for topic in {self._topic, *await visible_retry_topic(cluster, self._retry_topic)} & {
             tp.topic for tp in committed
         }:
             ends |= await cluster.topic_ends(topic)
         self._commits = {tp: committed.get(tp, (0, "")) for tp in ends}
+        # Each value of `_commits` is (offset, text).
         spans = {tp: (self._commits[tp][0], end) for tp, end in ends.items() if self._commits[tp][0] < end}
         if not spans:
             return
@@ -79,13 +88,19 @@ class GroupRemoval:
         )
 
     async def _unfinished_deliveries(self, spans: Spans) -> AsyncIterator[KafkaDelivery]:
-        """Yield the messages that the group would get. Offsets also count markers and finished messages."""
+        """Yield the messages that the group would get.
+
+        The records must be read, because a range of offsets also includes transaction markers and finished messages.
+        """
+        # Rebuild each partition's state from its commit, as the group's next member would.
         partitions = {tp: OwnedPartition(tp, offset, offset, 0, text) for tp, (offset, text) in self._commits.items()}
         make_deliveries = delivery_factory(None, bundled=False)
         async with reading(self._cluster.nodes, spans) as reader:
             while records := await reader.next_records():
                 for record in records:
                     (delivery,) = make_deliveries(partitions[TopicPartition(record.topic, record.partition)], [record])
+                    # Skip finished messages, and dead letters that were requeued for another group. Only a delivery
+                    # with `may_ask` can be such a dead letter.
                     if not delivery.owned_partition.was_finished(delivery.offset) and (
                         not delivery.may_ask or is_for(delivery, self._group)
                     ):
@@ -116,6 +131,7 @@ class GroupRemoval:
     async def _discard(self, spans: Spans, publish: Publish) -> Portion:
         """Mark the messages with the removal's id as finished. Dead-letter them first if the removal asks for that."""
         removal = self._removal
+        # The map of finished offsets has a limited length, so a message further on could not be marked.
         searched_spans = {tp: (first, min(end, first + MAX_MAPPED_OFFSETS)) for tp, (first, end) in spans.items()}
         matches = [
             delivery
@@ -128,14 +144,16 @@ class GroupRemoval:
                 if searched_spans == spans
                 else f"Only {MAX_MAPPED_OFFSETS:,} offsets of each partition were searched."
             )
+        # Compute the new commits first, so that a refusal comes before any dead letter is published.
         commits = dict(self._commits)
         for delivery in matches:
             start, text = commits[delivery.owned_partition.tp]
             commits[delivery.owned_partition.tp] = self._commit_with_finished(start, text, delivery.offset)
         for delivery in matches if removal.letter is not None else ():
             if delivery.owned_partition.tp.topic == self._retry_topic:
-                restore_copy(delivery, self._topic)
+                restore_copy(delivery, self._topic)  # turns the copy back into a message of the original topic
             delivery.owned_partition.restore_attempts([delivery])
+            # `attempt` is the number of the next attempt, so one less has been used.
             dead_letter = removal.letter_of(
                 self._subscription, delivery, delivery.attempt - 1, delivery.last_error, delivery.origin_headers()
             )
@@ -153,13 +171,19 @@ class GroupRemoval:
         # One digit per offset from `start`: 0 is finished, 1 is not.
         digits = finished_in(text, start).ljust(offset - start + 1, "1")
         digits = f"{digits[: offset - start]}0{digits[offset - start + 1 :]}"
+        # The committed offset moves past the finished messages at the start.
         remaining_digits = digits.lstrip("0")
         position = start + len(digits) - len(remaining_digits)
+        # Keep the words about attempts. ``held=`` names the member that had the partition, and ``care=1`` says that it
+        # was recovering from a crash.
         holder = next((word.removeprefix("held=") for word in text.split() if word.startswith("held=")), "")
-        notes = AttemptNotes(text, start, holder)  # under the name of a crashed holder, so its successor sees the crash
+        # Under the name of a crashed holder, so that its successor still sees the crash.
+        notes = AttemptNotes(text, start, holder)
         notes.is_careful = "care=1" in text.split()
         notes.forget([offset])
         new_text = f"{_group_words(text)} {notes.words(position)} {finished_word(position, remaining_digits)}".strip()
+        # Refuse if the text is too long, or if the map has lost finished offsets to fit. Trailing 1s carry no
+        # information.
         if len(new_text) >= _MAX_COMMIT_TEXT_LENGTH or finished_in(new_text, position).rstrip(
             "1"
         ) != remaining_digits.rstrip("1"):
@@ -173,6 +197,7 @@ class GroupRemoval:
 def _group_words(text: str) -> str:
     """Return the words of a commit's text that stay true of the group after a removal.
 
-    Without them, no dead letters are requeued to its topic.
+    `SELECTIVE_WORD` says that the group skips the dead letters that are requeued for other groups. Without it, those
+    groups could no longer requeue dead letters to this topic. ``open=0`` says that no message is unsettled.
     """
     return f"open=0 {SELECTIVE_WORD}" if SELECTIVE_WORD in text.split() else ""

@@ -1,8 +1,9 @@
 """The private and undocumented names of aiokafka that this package uses. They are checked at the start.
 
-There is one `PrivateParts` for each feature, so that a missing name only stops the feature that needs it. Each maps a
-``module`` or ``module:Class`` to the names that it must have. Where there are two spellings (``a|b``), the second is
-that of aiokafka 0.12.
+There is one `PrivateParts` for each feature, so that a missing name only stops the feature that needs it. Its arguments
+are the library, a version that is known to work, what is lost without the names, and a mapping from ``module`` or
+``module:Class`` to the required names, separated by spaces. Where there are two spellings (``a|b``), the second is that
+of aiokafka 0.12.
 """
 
 from aiokafka.protocol import api
@@ -11,7 +12,7 @@ from streamfw.brokerkit.private import PrivateParts
 
 _WORKING_VERSION = "0.14.0"
 
-if hasattr(api, "RequestStruct"):
+if hasattr(api, "RequestStruct"):  # newer than aiokafka 0.12
     _NAMES_FOR_SENDING = {
         "aiokafka.protocol.produce:ProduceRequest": "_topics",
     }

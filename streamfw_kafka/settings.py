@@ -1,7 +1,9 @@
-"""Options of a Kafka broker, from its URL and its arguments, and the arguments of aiokafka's clients.
+"""The options of a Kafka broker, read from its URL and its arguments, and checked. Two example URLs::
 
-kafka://user:password@h1:9092,h2:9092/?isolation=read_uncommitted
-kafka+tls://h1,h2:9093/?ca=/etc/kafka/ca.pem
+    kafka://user:password@h1:9092,h2:9092/?isolation=read_uncommitted
+    kafka+tls://h1,h2:9093/?ca=/etc/kafka/ca.pem
+
+`parse_settings` returns them as `Settings`. `client_arguments` turns them into the arguments of aiokafka's clients.
 """
 
 from __future__ import annotations
@@ -79,9 +81,10 @@ class Settings(BrokerOptions, frozen=True, kw_only=True, dict=True):
     reply_topic: str = f"{REPLY_PREFIX}all"
 
     def __post_init__(self) -> None:
+        # Combinations are checked only if each option is valid by itself. `refuse` raises if there is any mistake.
         refuse([*_choice_mistakes(self), *_range_mistakes(self)] or _combination_mistakes(self))
         if self.tls:
-            tls_context(self.ca, self.cert, self.key)
+            tls_context(self.ca, self.cert, self.key)  # only to check now that the files can be loaded
         _ = self.secret  # reading it validates the password options
 
     @cached_property
@@ -96,7 +99,10 @@ class Settings(BrokerOptions, frozen=True, kw_only=True, dict=True):
 
     @cached_property
     def max_batch(self) -> int | None:
-        """The bytes of records that fit into `max_request`. Compression can enlarge random data a little."""
+        """The bytes of records that fit into `max_request`, or None without that limit.
+
+        With compression it is 1% less, because compression can enlarge random data a little.
+        """
         if self.max_request is None:
             return None
         available_bytes = self.max_request - _REQUEST_OVERHEAD_BYTES - len(self.client_id.encode())
@@ -205,7 +211,10 @@ def parse_settings(url: str, **options: Any) -> Settings:
 
 
 def client_arguments(settings: Settings) -> dict[str, Any]:
-    """Return the arguments that all clients of aiokafka need. Login and TLS come with `use_links`."""
+    """Return the arguments that all clients of aiokafka need.
+
+    Login and TLS are not among them, because `use_links` later replaces the way in which a client connects.
+    """
     return {
         "bootstrap_servers": list(settings.bootstrap),
         "client_id": settings.client_id,

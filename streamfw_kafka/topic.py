@@ -1,4 +1,8 @@
-"""`Topic`: the options that only Kafka has, for use in `@subscriber`."""
+"""`Topic`: the options that only Kafka has, for use in `@subscriber`.
+
+`Topic` is the source object of this back end. Its methods check the options and return *mistakes*: sentences that the
+build of the app reports together.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +22,7 @@ from streamfw.message import ON_DEAD_LETTER
 from .settings import is_legal_name
 
 
+# The metaclass keeps accepting the positional arguments of an earlier release.
 class Topic(msgspec.Struct, frozen=True, repr_omit_defaults=True, metaclass=ReleasedTopic):
     """A Kafka topic: ``@subscriber(Topic("orders", start="latest"))``.
 
@@ -59,6 +64,7 @@ class Topic(msgspec.Struct, frozen=True, repr_omit_defaults=True, metaclass=Rele
     def mistakes(self, subscription: Subscription) -> list[str]:
         """Return what is wrong with these options, as sentences."""
         wrong_name = name_mistake(self.name)
+        # With a pattern, the name is only a label, and need not be a valid topic.
         mistakes = self._pattern_mistakes() if self.pattern is not None else [wrong_name] if wrong_name else []
         dead_letter_topic = subscription.dead_letter
         if dead_letter_topic is not None and not mistakes and (mistake := name_mistake(dead_letter_topic)):
@@ -86,6 +92,7 @@ class Topic(msgspec.Struct, frozen=True, repr_omit_defaults=True, metaclass=Rele
         pattern = str(self.pattern)
         if not re.match(whole_name_pattern(pattern), name):
             return None
+        # A pattern skips dead letters and retries, unless it asks for them.
         return lambda key, headers: not is_unasked_copy(pattern, name, headers, re.fullmatch)
 
     def _pattern_mistakes(self) -> list[str]:
@@ -116,6 +123,7 @@ class Topic(msgspec.Struct, frozen=True, repr_omit_defaults=True, metaclass=Rele
         retry_topic = self.retry_name(subscription.group)
         if mistake := name_mistake(retry_topic):
             mistakes.append(f"its retry topic: {mistake}; give another one with retry_topic=")
+        # `listed_at` is where the dead letters end up. It differs from `dead_letter` only with ``on_dead_letter=``.
         if retry_topic in (self.name, subscription.dead_letter, subscription.listed_at):
             conflict = "the topic itself" if retry_topic == self.name else "its dead letter topic"
             mistakes.append(f"Topic(retry_topic={retry_topic!r}): that is {conflict}")
@@ -169,7 +177,8 @@ def whole_name_pattern(pattern: str, excluded_topic: str | None = None) -> str:
     """Return a pattern that matches whole names except `excluded_topic`, broadcasts, and the topics of
     ``on_dead_letter=``.
 
-    aiokafka only matches the beginning.
+    aiokafka matches a pattern only against the beginning of a name, so the result is anchored at the end. The
+    exclusions are negative lookaheads.
     """
     exclusion = rf"(?!{re.escape(excluded_topic)}\Z)" if excluded_topic else ""
     return rf"{exclusion}(?!{re.escape(BROADCAST_PREFIX)}|{re.escape(ON_DEAD_LETTER)})(?:{pattern})\Z"

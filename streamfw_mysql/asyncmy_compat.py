@@ -1,8 +1,13 @@
-"""Gives the connections of asyncmy 0.2 those parts of 0.3 that `link` and `login` rely on.
+"""Subclasses of asyncmy's connection that give releases 0.2.x the behaviour of 0.3, which `link` and `login` rely on.
 
-Before 0.3, asyncmy sends the password in clear text to any server that asks, and overlooks the end of a transaction
-without autocommit. Before 0.2.14, its errors have no SQLSTATE. Before 0.2.13, it reads from streams, does not report
-when they end, and goes on using them after a cancellation.
+`connection_type` chooses the class for the installed release. The class for an older release extends the class for the
+next newer one, and mends these defects:
+
+- Before 0.3, asyncmy sends the password in clear text to any server that asks. Without autocommit, it also overlooks
+  the end of a transaction.
+- Before 0.2.14, its errors have no SQLSTATE.
+- Before 0.2.13, it reads from asyncio streams, does not report when they end, and goes on using them after a
+  cancellation.
 """
 
 from __future__ import annotations
@@ -24,9 +29,10 @@ else:
     _Packet = MysqlPacket
 
 
-_MAX_PACKET_PAYLOAD: Final = 2**24 - 1
+_MAX_PACKET_PAYLOAD: Final = 2**24 - 1  # the most that one packet of MySQL's protocol carries
 _CLEARTEXT_PLUGINS: Final = (b"mysql_clear_password", b"dialog")
-_PUBLIC_KEY_REQUESTS: Final = (b"\x01", b"\x02")  # of sha256_password and caching_sha2_password
+# The packets by which the plugins sha256_password and caching_sha2_password ask for the server's public key.
+_PUBLIC_KEY_REQUESTS: Final = (b"\x01", b"\x02")
 
 
 class _ConnectionBefore030(_Connection):  # type: ignore[misc]  # no stubs describe 0.2
@@ -34,9 +40,11 @@ class _ConnectionBefore030(_Connection):  # type: ignore[misc]  # no stubs descr
 
     def __init__(self, *, enable_cleartext_plugin: bool, **options: Any) -> None:
         super().__init__(**options)
-        self._secure = options["ssl"] is not None  # or it encrypts the password twice, which the server refuses
+        # Without this flag, asyncmy encrypts the password although the connection has TLS, and the server refuses the
+        # login.
+        self._secure = options["ssl"] is not None
         self._allows_cleartext = enable_cleartext_plugin or bool(options["unix_socket"])
-        self._text_meta_cache: dict[object, object] = {}
+        self._text_meta_cache: dict[object, object] = {}  # 0.3 has this cache, and `Link` clears it
 
     def close(self) -> None:
         if self._result is not None:
@@ -49,6 +57,11 @@ class _ConnectionBefore030(_Connection):  # type: ignore[misc]  # no stubs descr
         return await super()._process_auth(plugin_name, auth_packet)
 
     def write_packet(self, payload: bytes) -> None:
+        """Send a payload, in several packets if it is too long for one.
+
+        During a login without TLS, refuse to ask for the server's public key, because nothing proves who sends that
+        key.
+        """
         if not self.connected and not self._secure and payload in _PUBLIC_KEY_REQUESTS:
             raise OperationalError(2061, "the server's public key cannot be verified")
         if len(payload) <= _MAX_PACKET_PAYLOAD:  # also the parts into which asyncmy has divided a statement
@@ -63,6 +76,7 @@ class _ConnectionBefore030(_Connection):  # type: ignore[misc]  # no stubs descr
         except asyncio.CancelledError:
             self.close()  # the next statement would get this one's result
             raise
+        # A result without rows carries the server's status flags, which say whether a transaction is open.
         if self._result.description is None:
             self.server_status = self._result.server_status
 
@@ -133,7 +147,10 @@ class _ConnectionBefore0213(_ConnectionBefore0214):
 
 
 def has_stream_ended(driver: Any) -> bool:
-    """Return whether a connection of 0.2 that another program has opened has noticed its end."""
+    """Return whether a connection of asyncmy 0.2 has noticed that its socket is closed.
+
+    This function is for the connections of an ORM, which are not instances of the classes above.
+    """
     if hasattr(driver, "_stream_broken"):
         return bool(driver._stream_broken)
     return driver._writer is None or driver._writer.is_closing() or bool(driver._reader.at_eof())

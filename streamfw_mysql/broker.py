@@ -1,4 +1,10 @@
-"""`MySqlBroker`: the options of a MySQL or MariaDB database, and what it can do."""
+"""`MySqlBroker`: the options of a MySQL or MariaDB database, and what it can do. The I/O is in `MySqlConnection`.
+
+Messages are rows, either in streamfw's *standard table* (`Queue`) or in an *own table* of the user's service
+(`QueueTable`). A subscription claims rows in one of two *forms*: it writes an expiring *lease* into them, or it holds
+their *row locks* in an open transaction. The capabilities depend on the form. A *mistake* is a configuration error that
+is reported when the app is built.
+"""
 
 from __future__ import annotations
 
@@ -31,11 +37,15 @@ from .settings import DRIVERS, Form, Settings, SslMode, parse_settings
 
 
 def differences(subscription: Subscription, capabilities: Capabilities) -> Iterator[tuple[str, str]]:
-    """Yield the ways in which MySQL differs from the usual broker, beyond the promises: each a subject and a phrase."""
+    """Yield pairs of a subject and a phrase that tell a user how MySQL differs from other brokers.
+
+    Guarantees that the broker does not keep are not listed here, but in `exemptions_of`.
+    """
     yield "names", "380 bytes"
     yield "new messages", "reach other processes at their next poll (0.25 s)"
     if capabilities.settlement == "grouped":  # row locks
         yield "a killed process", "frees its messages at once, except those that got a lease after a second"
+    # `elsewhere`: the subscription belongs to another broker.
     if subscription.transactional and not subscription.elsewhere:
         yield (
             "the broker's transaction",
@@ -80,7 +90,7 @@ class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
     url_drivers = DRIVERS
     capabilities = Capabilities(
         retry=True,
-        delay=0.325,
+        delay=0.325,  # 1.3 times the default of `poll`; see `_lease_capabilities`
         release=True,
         release_keys=True,
         attempts="durable",
@@ -115,18 +125,22 @@ class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
         password_file: str | None = None,
         routes: Mapping[str, QueueTable] | None = None,
     ) -> None:
+        # Collect the keyword arguments, which have the names of the fields of `Settings`.
         options = {name: value for name, value in locals().items() if name in Settings.__struct_fields__}
         super().__init__(url)
         settings = parse_settings(url, **options)
         self._settings = settings
+        # A due message is noticed at the next poll, and a poll's interval is up to 1.3 times `poll`.
         self._lease_capabilities = msgspec.structs.replace(
             MySqlBroker.capabilities, delay=1.3 * settings.poll, max_body=settings.max_body
         )
         self.routes = TableRoutes(routes)
+        # Inserts messages into the own tables of `routes`.
         self._inserts = OwnInserts(self.routes, read_publisher_layout)
         self._decoders: dict[tuple[str, str], RowBodyDecoder] = {}  # by name and group
-        self._identities: set[object] = set()  # see `CallerTransaction`
-        self.capabilities = self.capabilities_of(Subscription("any"))
+        # The server identities that are known to mean this database. Each `CallerTransaction` shares the set.
+        self._identities: set[object] = set()
+        self.capabilities = self.capabilities_of(Subscription("any"))  # for a subscription with default options
 
     def capabilities_of(self, subscription: Subscription) -> Capabilities:
         """Return the capabilities of the subscription's form.
@@ -149,7 +163,10 @@ class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
         )
 
     def exemptions_of(self, subscription: Subscription) -> Sequence[Exemption]:
-        """See `Broker.exemptions_of`. The core knows those of the capabilities, and those of a service's table."""
+        """Return no exemptions (guarantees that are not kept); see `Broker.exemptions_of`.
+
+        The core itself adds the exemptions that follow from the capabilities and from the options of an own table.
+        """
         return ()
 
     def differences_of(self, subscription: Subscription) -> Mapping[str, str]:
@@ -158,6 +175,7 @@ class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
 
     def mistakes(self, subscription: Subscription) -> Iterable[str]:
         """See `Broker.mistakes`."""
+        # This `StandardTable` only checks names, so its body limit and its callback are dummies.
         yield from name_mistakes(StandardTable(MySqlDialect(), 0, lambda names: None), subscription)
         source = subscription.source
         is_rowlock = uses_row_locks(subscription, self._settings.form)
@@ -172,6 +190,7 @@ class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
 
     def mistakes_of_all(self, subscriptions: Sequence[Subscription]) -> Iterable[str]:
         """See `Broker.mistakes_of_all`."""
+        # Each worker holds a connection.
         needed = sum(subscription.workers for subscription in subscriptions if subscription.transactional)
         size = self._settings.pool_size
         if needed > size:
@@ -186,7 +205,7 @@ class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
             for subscription in subscriptions
             if subscription.transactional or uses_row_locks(subscription, form)
         ]
-        # The 1 is the session that renews.
+        # The 1 is the connection that renews leases.
         return SHARED_SESSIONS + 1 + sum(max_open_claims(subscription, size) for subscription in connection_holders)
 
     def ordered_source(self, name: str) -> Queue:
@@ -194,10 +213,14 @@ class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
         return Queue(name, form="lease")
 
     def decoder(self, subscription: Subscription, annotation: object) -> Callable[[Any], Any] | None:
-        """See `Broker.decoder`. Without a payload, the row is the message."""
+        """See `Broker.decoder`.
+
+        For an own table without a payload column, the whole row is decoded as the message's body.
+        """
         if not isinstance(subscription.source, QueueTable) or subscription.source.payload is not None:
             return None
         bodies = RowBodyDecoder(annotation)
+        # The connection looks it up when it opens the table.
         self._decoders[subscription.name, subscription.group] = bodies
         return bodies
 

@@ -2,6 +2,10 @@
 
 The connection may belong to any MySQL driver and have any settings. So each use first checks that it leads to the
 broker's database, and switches the session's variables for our statements if it has to.
+
+The caller's connection is the *driver* here. *Work* is an async function that runs statements on a `MySqlSession`,
+which sends them through that driver. All work passes through `CallerTransaction._run_on`. The *standard tables* are
+streamfw's queue tables, and an *own table* is a table of the user's service that serves as a queue.
 """
 
 from __future__ import annotations
@@ -43,7 +47,8 @@ _SESSION_FACTS: Final = (
     f"{_HAS_UNUSUAL_VARIABLES}"
 )
 # The session's and the global value of innodb_snapshot_isolation. MariaDB 10.6.18 has added the variable, but some
-# releases with a higher number still lack it.
+# releases with a higher number still lack it. Only MariaDB from 10.6.18 on executes the text in ``/*M!100618 .. */``,
+# so other servers return 0.
 _SNAPSHOT_SETTINGS: Final = (
     "0 /*M!100618 + @@session.innodb_snapshot_isolation */, 0 /*M!100618 + @@global.innodb_snapshot_isolation */"
 )
@@ -54,6 +59,7 @@ _without_snapshot_setting: set[str] = set()  # addresses of brokers whose server
 
 
 async def _run_and_flush(session: MySqlSession, work: Work[T]) -> T:
+    """Run work, and then send the statements that the session has deferred."""
     result = await work(session)
     await session.flush()
     return result
@@ -82,10 +88,13 @@ class CallerTransaction(SqlCallerUnit):
         """See `UnitOfWork.publish`."""
 
         async def store(session: MySqlSession, max_packet: int) -> Answers:
+            # `in_long_transaction` commits the row of a new queue on a separate connection. Otherwise other publishers
+            # would wait for that row until the caller commits.
             queues = PacketQueues(MySqlDialect(max_packet), self._settings.max_body, lambda names: None, self._inserts)
             results = await queues.in_long_transaction(partial(self._write_separately, session)).store(
                 session, messages
             )
+            # If the only message is that of a job and was stored, write the job's first record in the same session.
             if (record := self.record_with(messages)) is not None and results[0] is None:
                 run = partial(_run_and_flush, session)
                 await SqlRecords(queues.dialect, run, run).add_first(record)
@@ -93,10 +102,15 @@ class CallerTransaction(SqlCallerUnit):
             return results
 
         uses_own_tables = any(self._inserts.routes.table_of(message.name) for message in messages)
+        # `_in_our_database` tries the caller's connections until one does not answer `ELSEWHERE`.
         return await self._in_our_database(partial(self._run_on, store, uses_own_tables))
 
     async def _write_separately(self, session: MySqlSession, work: Work[T]) -> T:
-        """Commit work on a connection of the broker. The caller's transaction must not depend on that connection."""
+        """Commit work on a new connection of the broker, outside the caller's transaction.
+
+        If that fails, run the work in the caller's `session` instead, because the publish must not depend on a second
+        connection.
+        """
 
         async def write() -> T:
             database = MySqlDatabase(self._settings)
@@ -106,7 +120,7 @@ class CallerTransaction(SqlCallerUnit):
                 await database.close()
 
         try:
-            return await await_with_loop(write())
+            return await await_with_loop(write())  # also works if the caller is synchronous code
         except BrokerError as error:
             MySqlDatabase.log.warning("other publishes to a new queue wait for the transaction of using=: %s", error)
             return await work(session)
@@ -132,6 +146,7 @@ class CallerTransaction(SqlCallerUnit):
         return SqlAddresses(MySqlDialect(), run, run)
 
     def _run(self, work: Work[T]) -> Awaitable[T]:
+        """Run work on the caller's connection that leads to the broker's database."""
         return self._in_our_database(partial(self._run_on, lambda session, max_packet: work(session), False))
 
     async def _run_on(
@@ -156,12 +171,16 @@ class CallerTransaction(SqlCallerUnit):
         session.record_time(now)
         if identity not in self._known_identities and not await self._is_broker_database(session, identity):
             return ELSEWHERE
+        # With autocommit, the caller must have begun a transaction, or the publish would be committed at once.
         if autocommit and needs_transaction():
             # An earlier error may have ended the transaction. The server sends no status flags with an error, so this
             # empty statement refreshes the driver's `server_status`.
             await session.flush("do 0")
             if not getattr(driver, "server_status", 0) & 1:  # bit 0 is SERVER_STATUS_IN_TRANS
                 raise no_transaction_error()
+        # Our statements need certain session variables. Set them for the duration of the work if the caller's values
+        # would disturb, if an own table needs UTC, or if snapshot isolation cannot be turned off per statement (see
+        # `MySqlSession.ignore_snapshot`).
         set_variables, restore_variables = switch_statements(bool(snapshots_on))
         if must_switch := bool(is_unusual or uses_own_tables or (snapshots_on and not snapshots_on_globally)):
             await session.flush(set_variables)
@@ -171,7 +190,7 @@ class CallerTransaction(SqlCallerUnit):
             result = await work(session, max_packet)
             await session.flush()
         finally:
-            await session.flush(*[restore_variables] * must_switch)
+            await session.flush(*[restore_variables] * must_switch)  # restores the variables only if they were set
         return result
 
     async def _read_session_facts(self, session: MySqlSession) -> ResultRow:
@@ -187,6 +206,8 @@ class CallerTransaction(SqlCallerUnit):
             except Exception as error:
                 if error_number(error) != _ER_UNKNOWN_VARIABLE:
                     raise
+        # The variable is missing, or was missing earlier. The server's version, `facts[1]`, shows whether it has the
+        # variable now.
         (facts,) = await session.rows(f"{_SESSION_FACTS}, 0, 0 limit 1")
         if not has_snapshot_isolation(facts[1].decode() if isinstance(facts[1], bytes) else facts[1]):
             _without_snapshot_setting.add(address)
@@ -200,6 +221,7 @@ class CallerTransaction(SqlCallerUnit):
         If the broker's server is unreachable and `may_use_unverified` allows it, a database with the right name and
         with streamfw's tables counts as the broker's.
         """
+        # The first word is the database's name in hex.
         if identity.split()[0] != self._settings.database.encode().hex().upper():
             return False
         database = MySqlDatabase(self._settings)
@@ -207,6 +229,7 @@ class CallerTransaction(SqlCallerUnit):
             await database.begin()
             if (await database.rows(f"select {DATABASE_IDENTITY}"))[0][0] != identity:
                 return False
+            # The tables were just created or updated.
             if self._settings.auto_migrate and await apply_migrations(database):
                 self._known_identities.add(identity)
                 return True
@@ -215,6 +238,8 @@ class CallerTransaction(SqlCallerUnit):
                 raise ValueError(f"using=: the broker cannot be asked whether this is its database: {error}") from error
         finally:
             await database.close()
+        # Check on the caller's connection that the database has streamfw's tables, in a format that this release
+        # supports.
         try:
             await check_format(session)
         except Exception as error:

@@ -31,7 +31,7 @@ def migrate(
     plan: Annotated[bool, typer.Option("--plan", help="Print the SQL that would run, and change nothing.")] = False,
 ) -> None:
     """Create or update the tables. Several processes may do this at the same time."""
-    for target, _ in _MYSQL.places(broker, app):
+    for target, _ in _MYSQL.places(broker, app):  # the brokers that the URL or the app names
         steps = asyncio.run(mysql.migrate(target, plan))
         if plan and steps:
             print(*(f"{step};" for step in steps), sep="\n")

@@ -1,4 +1,8 @@
-"""`TypedColumn`: reads the MySQL type of a column in a service's own table, and converts values to and from it."""
+"""`TypedColumn`: reads the MySQL type of a column in a service's own table, and converts values to and from it.
+
+An *own table* is a table of the user's service that serves as a queue. `catalog` creates one `TypedColumn` for each of
+its columns. The conversions that all databases share are in the base class `OwnColumn`.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ COLUMN_FIELDS: Final = (
     "column_name, data_type, column_type, is_nullable, datetime_precision, character_maximum_length, "
     "character_set_name, column_default, extra"
 )
-"""What `TypedColumn` takes from ``information_schema.columns``."""
+"""The fields, in this order, that `TypedColumn` takes from ``information_schema.columns``."""
 _VALUE_BITS: Final = {"bigint": 63, "int": 31, "mediumint": 23, "smallint": 15, "tinyint": 7}  # when signed
 _KIND_BY_TYPE: Final[Mapping[str, ColumnKind]] = {
     **dict.fromkeys(_VALUE_BITS, "integer"),
@@ -42,12 +46,15 @@ class TypedColumn(OwnColumn):
     """
 
     def __init__(self, dialect: MySqlDialect, row: ResultRow, is_json: bool) -> None:
+        # `base_type` is a name such as ``int``, and `type` is the full definition, such as ``int unsigned`` or
+        # ``enum('a','b')``.
         name, self.base_type, type, nullable, precision, length, self._charset, default, extra = row
         self._dialect = dialect
         self.default = (default or "").lower()
         self.extra = extra.lower()
+        # MySQL has no UUID type, so ORMs store a UUID as 32 hex digits.
         kind = "json" if is_json else "uuid" if type == "char(32)" else _KIND_BY_TYPE.get(self.base_type, "other")
-        labels = re.findall(r"'((?:[^']|'')*)'", type) if kind == "enum" else []
+        labels = re.findall(r"'((?:[^']|'')*)'", type) if kind == "enum" else []  # the quoted values of an enum
         facts = ColumnFacts(
             name=name, type=type, kind=kind, nullable=nullable == "YES", length=length,
             has_default=default not in (None, "NULL") or "auto_increment" in self.extra,
@@ -81,7 +88,11 @@ class TypedColumn(OwnColumn):
         return super().from_json(value) if duration is None else duration
 
     def clamp(self, value: object) -> object:
-        """See `Column.clamp`. The length of a text type counts bytes."""
+        """Cut a value down so that it fits into the column; see `Column.clamp`.
+
+        The length of ``char`` and ``varchar`` counts characters, and the length of a ``text`` type counts bytes. Unless
+        the column has utf8mb4, characters outside ASCII are escaped.
+        """
         if not isinstance(value, str) or self.facts.kind not in ("text", "uuid"):
             return super().clamp(value)
         text = value if self._charset == "utf8mb4" else value.encode("ascii", "backslashreplace").decode()
@@ -90,10 +101,10 @@ class TypedColumn(OwnColumn):
 
     @property
     def incremented(self) -> str:
-        """See `Column.incremented`."""
+        """The SQL for the column's value plus 1. Null counts as 0, and the result stops at the type's maximum."""
         return f"least(coalesce({self.sql}, 0), {self.facts.largest - 1}) + 1"
 
     @property
     def exact(self) -> str:
-        """See `Column.exact`."""
+        """The SQL for the column in a comparison that ignores neither case nor trailing spaces; see `Column.exact`."""
         return f"convert({self.sql} using utf8mb4) collate {self._dialect.collation}" if self._charset else self.sql

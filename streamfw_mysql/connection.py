@@ -1,4 +1,9 @@
-"""An open connection to a MySQL broker."""
+"""`MySqlConnection`: the open state of a `MySqlBroker`, through which an app publishes, consumes and runs transactions.
+
+It is not one socket: its `MySqlDatabase` has pools of them. The base classes implement the queues and the store for all
+SQL databases. This class adds what is specific to MySQL: the migrations at the start, the *reaper* that kills server
+sessions whose client is gone, and the source that claims rows by row locks instead of leases.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +35,8 @@ from .settings import Settings
 class MySqlConnection(SqlStore, SqlWindows, SqlBroadcasts):
     """The connection that `MySqlBroker` creates.
 
-    `decoders` decode the rows of own tables without a payload column. Their keys are the subscription's name and group.
+    `decoders` decode the rows of own tables (tables of the user's service that serve as queues) without a payload
+    column. Their keys are the subscription's name and group.
     """
 
     database: MySqlDatabase
@@ -43,17 +49,18 @@ class MySqlConnection(SqlStore, SqlWindows, SqlBroadcasts):
         super().__init__(database, inserts, settings.lease, settings.poll, settings.max_body)
         self._settings = settings
         self._decoders = decoders
+        # Call `reconnected` when a new connection shows that the server was restarted or replaced.
         self.database.login.watch.listeners.append(self.reconnected)
 
     async def begin(self) -> None:
         """Connect, start the reaper of abandoned sessions, and create missing tables if `auto_migrate` allows it.
 
-        Raises `BrokerRefused` if a new database cannot get its tables. If only later tables are missing, that is at
-        most a warning.
+        Raises `BrokerRefused` if a new database cannot get its tables. If only tables of later migrations are missing,
+        the queues work, so that is at most a warning.
         """
         await self.database.begin()
         await self.database.check_cluster()
-        wake = self.database.login.has_abandoned
+        wake = self.database.login.has_abandoned  # an event, which is set when a session needs to be killed
         supervisor_of(self).repeat("ending abandoned sessions", self.database.reaper.step, retry=0.25, wake=wake)
         self.standard_table = PacketQueues(self.database.dialect, self._settings.max_body, self.wake, self._inserts)
         if not (steps := await missing_steps(self.database)):
@@ -81,6 +88,7 @@ class MySqlConnection(SqlStore, SqlWindows, SqlBroadcasts):
     def new_source(self, subscription: Subscription, rows: SqlRows, lease: float) -> RowSource:
         """See `SqlConnection.new_source`."""
         settings = self._settings
+        # With transactional handlers, the reaper also looks for transactions that dead processes have left open.
         self.database.reaper.always_scans |= subscription.transactional
         # A broadcast needs leases, because only their acknowledgements are durable at once.
         if is_broadcast(subscription.name) or not uses_row_locks(subscription, settings.form):
@@ -88,13 +96,13 @@ class MySqlConnection(SqlStore, SqlWindows, SqlBroadcasts):
         return MySqlLockSource(self, self.database, self.standard_table, subscription, rows, lease, settings)
 
     def supplies(self, kind: type, pool: bool = False) -> bool:
-        """See `SqlStore.supplies`."""
+        """Return whether a handler's parameter of the type `kind` can get our connection; see `SqlStore.supplies`."""
         return not pool and not kind.__module__.startswith("sqlalchemy")
 
     def driver_mistakes(self, driver: str) -> Sequence[str]:
         """See `SqlStore.driver_mistakes`."""
         if driver == "pymysql":
-            PYMYSQL.warn()
+            PYMYSQL.warn()  # if this release lacks a private attribute that we use
         return ()
 
     def engine_url(self, blocking: bool) -> Mapping[str, str]:
@@ -109,5 +117,7 @@ class MySqlConnection(SqlStore, SqlWindows, SqlBroadcasts):
             await self.database.login.admission.close()
 
     def locked_out(self) -> str | None:
-        """See `Connection.locked_out`."""
+        """Return the reason why logins are refused, or why an abandoned session cannot be killed; see
+        `Connection.locked_out`.
+        """
         return self.database.login.admission.refusal or self.database.reaper.problem

@@ -14,16 +14,17 @@ else:
     _Connection = asyncmy.Connection  # the compiled code of ``DictCursor(db)`` accepts nothing else
 
 
+# The attributes of the proxy itself. All others are read from the driver's connection.
 _PROXY_ATTRIBUTES: Final = frozenset(
     ["_check", "_cursors", "_driver", "_execute_text_cursor", "close_cursors", "cursor"]
 )
 
 
 class ConnectionProxy(_Connection):
-    """Forwards to `driver` during one transaction. A task may keep the proxy after that, and must not reach the driver,
-    which then serves the next message.
+    """Forwards attribute access to `driver`, an asyncmy connection, for the duration of one transaction.
 
-    `check` raises once the transaction is over.
+    A task of the handler may keep the proxy after the transaction has ended. That task must not reach `driver`, which
+    then serves the next message. So each access first calls `check`, which raises once the transaction is over.
     """
 
     def __init__(self, driver: asyncmy.Connection, check: Callable[[], None]) -> None:
@@ -38,8 +39,10 @@ class ConnectionProxy(_Connection):
         return getattr(self._driver, name)
 
     async def _execute_text_cursor(self, *arguments: object) -> object:
-        """Run a statement for a compiled cursor such as ``DictCursor(db)``, which then reads `_result` without a call
-        of `__getattribute__`.
+        """Run a statement for a cursor that the handler has constructed on the proxy, such as ``DictCursor(db)``.
+
+        The cursor's compiled code then reads `_result` directly from the proxy, without a call of `__getattribute__`.
+        So the driver's result is copied to the proxy.
         """
         self._check()
         driver: Any = self._driver
@@ -50,12 +53,16 @@ class ConnectionProxy(_Connection):
     def cursor(self, cursor: type[Cursor] | None = None) -> Cursor:
         """See ``asyncmy.Connection.cursor``."""
         self._check()
-        while self._cursors and self._cursors[-1].connection is None:  # a closed cursor still has its rows
+        # Forget closed cursors, because they would keep their rows in memory.
+        while self._cursors and self._cursors[-1].connection is None:
             self._cursors.pop()
         self._cursors.append(self._driver.cursor(cursor))
         return self._cursors[-1]
 
     def close_cursors(self) -> None:
-        """Detach the cursors of `cursor`, which refer to the driver itself."""
+        """Detach the cursors that `cursor` has returned.
+
+        They refer to the driver itself, so they would bypass `check`.
+        """
         while self._cursors:
             self._cursors.pop().connection = None

@@ -1,10 +1,15 @@
-"""The connection pools of one process, and the transactions on them.
+"""The MySQL connection pools of one process, and the short transactions that streamfw runs on them.
 
-Our own sessions wait one second for a lock, and work is repeated after that and after a deadlock. So no statement goes
-on waiting in the server when we have given up. The server ends these sessions when they are idle for a lease's term,
-which frees the locks of a suspended process.
+The code that all SQL brokers share passes *work* to `read`, `write`, `settle` or `renew`. Work is an async function
+that runs statements on a session. `MySqlDatabase` takes a connection (a `Link`) from a pool, wraps the work in a
+transaction, and retries it.
 
-A `Link` is one connection. *Work* is an async function that runs statements on a session.
+Two session settings keep a stuck process from blocking others:
+
+- Our sessions wait only one second for a lock. The work is then repeated, as it is after a deadlock. So no statement
+  goes on waiting in the server after we have given up.
+- The server ends a session that is idle for the *term* of a lease, the time for which a claim is valid without a
+  renewal. That frees the locks of a suspended process.
 """
 
 from __future__ import annotations
@@ -39,9 +44,11 @@ T = TypeVar("T")
 SHARED_SESSIONS: Final = 4
 """The number of shared sessions for claims, settlements and publishing. One more session renews leases."""
 _MIN_IDLE_SECONDS: Final = 5  # a busy event loop must not end the session that renews
-# MariaDB's limits for idle transactions would replace wait_timeout.
+# Only MariaDB executes ``/*M! .. */``. Its limits for idle transactions are turned off, because they would replace
+# wait_timeout.
 _SESSION_VARIABLES: Final = f"""{UTC_ZONE}, innodb_lock_wait_timeout = 1, lock_wait_timeout = 1
   /*M! , idle_transaction_timeout = 0, idle_readonly_transaction_timeout = 0, idle_write_transaction_timeout = 0 */"""
+# The names of unsupported cluster types, by the server variable and the value that reveal them.
 _UNSUPPORTED_CLUSTERS: Final = {
     ("wsrep_on", "ON"): "Galera",
     ("group_replication_single_primary_mode", "OFF"): "Group Replication with several primaries",
@@ -57,8 +64,11 @@ class MySqlDatabase(Database):
 
     - `shared_pool`: claims by lease, settlements and publishing.
     - `_renewal_pool`: one connection for renewals and for the `reaper`.
-    - `claim_pool`: the transactions of the row lock form.
+    - `claim_pool`: the transactions that hold row locks for subscribers with ``form="rowlock"``.
     - `handlers`: the transactions of handlers.
+
+    `login` opens all these connections. The `reaper` kills server sessions whose client is gone, so that their locks
+    are freed.
     """
 
     log = logging.getLogger("streamfw.mysql")
@@ -66,11 +76,12 @@ class MySqlDatabase(Database):
 
     def __init__(self, settings: Settings, owner: Supervisor | None = None) -> None:
         self.login = Login(settings)
-        self.dialect = MySqlDialect()
+        self.dialect = MySqlDialect()  # `begin` replaces it when the server's version is known
         self.timeout = settings.command_timeout
         idle_seconds = math.ceil(max(term_of(settings.lease), 10)) + 1
         self.shared_pool = LinkPool(self.login, SHARED_SESSIONS, idle_seconds, _SESSION_VARIABLES)
         self._renewal_pool = LinkPool(self.login, 1, idle_seconds, _SESSION_VARIABLES)
+        # In effect unlimited; each subscriber limits its own claims.
         self.claim_pool = LinkPool(self.login, 10_000, idle_seconds, _SESSION_VARIABLES)
         self.reaper = Reaper(self.login, term_of(settings.lease), self._renewal_pool, self.shared_pool)
         self.handlers = HandlerSessions(self.login, settings, self.rows, self.reaper, Supervisor(owner))
@@ -88,7 +99,7 @@ class MySqlDatabase(Database):
 
     async def begin(self) -> None:
         """Connect, and choose the dialect."""
-        self.shared_pool.release(link := await self.shared_pool.acquire())
+        self.shared_pool.release(link := await self.shared_pool.acquire())  # the login reads the server's version
         self.dialect = dialect_of(self.login.version, link.max_packet)
 
     async def _run_once(self, pool: LinkPool, work: Work[T], writes: bool) -> T:
@@ -99,7 +110,7 @@ class MySqlDatabase(Database):
         link = await pool.acquire()
         is_committing = False
         try:
-            session = MySqlSession.on_link(link, *["start transaction"] * writes)
+            session = MySqlSession.on_link(link, *["start transaction"] * writes)  # only if it writes
             result = await work(session)
             is_committing = writes
             await session.flush(*["commit"] * writes)
@@ -145,13 +156,19 @@ class MySqlDatabase(Database):
         return await self._run_with_retries(self.shared_pool, work, waits_for_locks=False)
 
     def add_lease_term(self, term: float) -> None:
-        """See `Database.add_lease_term`. The server soon ends the renewing session of a process that has vanished."""
+        """Adapt to a subscriber whose leases last `term` seconds; see `Database.add_lease_term`.
+
+        The session that renews leases gets an idle limit of half a term, so the server soon ends it if this process
+        vanishes.
+        """
         self.reaper.term = max(self.reaper.term, term)
-        self._renewal_pool.pace.add_term(term)
+        self._renewal_pool.pace.add_term(term)  # the timeouts of renewals depend on the term
         self._renewal_pool.shorten_wait_timeout(max(_MIN_IDLE_SECONDS, math.ceil(term / 2)))
 
     async def reserve(self, work: Work[T]) -> T:
-        """See `Database.reserve`."""
+        """Run work on the connection for renewals, so that it does not wait for a shared one;
+        see `Database.reserve`.
+        """
         return await self._run_with_retries(self._renewal_pool, work)
 
     async def renew(self, work: Work[T], read_instead: Work[T]) -> T:
@@ -164,7 +181,9 @@ class MySqlDatabase(Database):
             text = "%s; without XA, a handler that commits by itself writes again at each retry"
             self.log.warning(text, self._xa_refusal)
             self._xa_refusal = None
-        self.add_lease_term(self.reaper.term)
+        self.add_lease_term(self.reaper.term)  # shortens the idle limit of the session that renews
+        # A process that runs handlers in transactions also looks for the transactions that dead processes have left
+        # open.
         self.reaper.always_scans |= not terms.internal
         return HandlerTransaction(self.handlers, terms.lender, terms.internal)
 

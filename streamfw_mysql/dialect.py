@@ -2,6 +2,10 @@
 
 Statements are sent as text, so that several share a round trip, on any driver. Until `fill_placeholders` has put in the
 values, ``?`` is a placeholder, and NUL stands for a literal question mark.
+
+The code that all SQL brokers share builds its statements through a `Dialect`, and `MySqlDialect` supplies the fragments
+in which MySQL differs. The driver binds no parameters. Instead, `sql_literal` writes each value in a form that needs no
+escaping: for example, ``it's`` becomes ``_utf8mb4 x'69742773'``.
 """
 
 from __future__ import annotations
@@ -22,7 +26,10 @@ _is_plain_text: Final = re.compile(r"[\w.:/@+ -]+", re.ASCII).fullmatch
 
 
 class MySqlDialect(Dialect):
-    """The `Dialect` of MySQL. Its `collation` compares bytes. ``utf8mb4_bin`` would ignore trailing spaces."""
+    """The `Dialect` of MySQL.
+
+    Its `collation` compares text byte by byte. The usual ``utf8mb4_bin`` is unfit, because it ignores trailing spaces.
+    """
 
     collation = "utf8mb4_0900_bin"
     partial_indexes = False
@@ -51,28 +58,37 @@ class MySqlDialect(Dialect):
         return sql.replace("?", "\0")
 
     def indexed(self, table: str, index: str | None = "primary") -> str:
-        """See `Dialect.indexed`. The optimizer prefers a scan if a statement names most rows of a table."""
+        """Return the table with a hint that forces `index`; see `Dialect.indexed`.
+
+        Without the hint, the optimizer scans the table if a statement names most of its rows.
+        """
         return table if index is None else f"{table} force index ({self.quoted(index)})"
 
     def force_id_ranges(self, column: str) -> str:
-        """See `Dialect.force_id_ranges`. Even a forced index is scanned if it has all columns of the statement."""
+        """Return a condition on `column` that is always true; see `Dialect.force_id_ranges`.
+
+        MySQL scans even a forced index as a whole if the index has all columns of the statement. Mentioning a column
+        outside the index prevents that.
+        """
         return f" and {column} <=> {column}"
 
     def is_null_range(self, column: str) -> str:
-        """See `Dialect.is_null_range`.
+        """Return a condition that means ``column is null``, and that MySQL reads as an index range; see
+        `Dialect.is_null_range`.
 
-        A plain ``is null`` may be a lookup instead of a range, and the server then sorts all its rows. Times before
-        1970 do not occur.
+        MySQL may treat a plain ``is null`` as a lookup, and then sorts all rows that it finds. The added ``< 0``
+        matches no row, because times before 1970 do not occur.
         """
         return f"({column} is null or {column} < 0)"
 
     def delete_from(self, table: str, index: str | None = "primary") -> str:
-        """See `Dialect.delete_from`. Only this syntax takes an index."""
+        """See `Dialect.delete_from`. Only the multiple-table syntax of ``delete`` accepts an index hint."""
         return f"delete {table} from {self.indexed(table, index)}"
 
     def on_conflict(self, key: Sequence[str], replaced: Sequence[str] = ()) -> str:
         """See `Dialect.on_conflict`."""
         changes = ", ".join([f"{column} = values({column})" for column in replaced])
+        # Assigning the key to itself means "do nothing".
         return f"on duplicate key update {changes or f'{key[0]} = {key[0]}'}"
 
     def row_refusal(self, error: Exception) -> str | None:
@@ -109,7 +125,7 @@ _LITERALS: Final[Mapping[type, Callable[[Any], str]]] = {
     bool: str,
     str: _text_literal,
     type(None): lambda _: "null",
-    float: "{:.17e}".format,
+    float: "{:.17e}".format,  # with an exponent, MySQL reads it as a double
     Decimal: "{:f}".format,
     timedelta: _duration_literal,
     **dict.fromkeys((bytes, bytearray, memoryview), lambda value: f"_binary x'{value.hex()}'"),
@@ -121,6 +137,7 @@ def sql_literal(value: object) -> str:
     """Return a value as SQL that means the same in every ``sql_mode`` and character set of a session."""
     if (convert := _LITERALS.get(type(value))) is not None:
         return convert(value)
+    # The value has a subclass of a known type, such as an enum, or is a buffer. Convert it to the plain type.
     for number_type in (int, float):
         if isinstance(value, number_type):
             return sql_literal(number_type(value))

@@ -1,6 +1,13 @@
 """Translates errors of asyncmy, the socket and the server into errors of streamfw.
 
 Numbers: "Server Error Message Reference" of MySQL, and "MariaDB Error Code Reference".
+
+The type of the result tells the caller what to do:
+
+- `BrokerUnavailable`: the problem is temporary, so a retry may work.
+- `Lost`: the connection has ended, and the statement may have taken effect.
+- `BrokerRefused`: a retry cannot help until a person changes the data, the SQL or the configuration.
+- `UnknownRefusal`: the server has rejected the statement with an error that this module does not know.
 """
 
 from __future__ import annotations
@@ -21,10 +28,10 @@ DRIVER_ERRORS: Final = (MySQLError, OSError)
 DEADLOCK: Final = 1213
 KILLED: Final = 1927
 _SERVER_SHUTDOWN: Final = 1053
-_PREVENTED_BY_OPTION: Final = 1290  # by any option of the server, which the text names
+_PREVENTED_BY_OPTION: Final = 1290  # "the server is running with the .. option", which may be --read-only or any other
 READ_ONLY_ERRORS: Final = (_PREVENTED_BY_OPTION, 1792, 1836, 1874, 3989)
 
-_LOCK_WAIT_ERRORS: Final = (1205, 3572)
+_LOCK_WAIT_ERRORS: Final = (1205, 3572)  # a lock wait has timed out; ``nowait`` has met a lock
 _ACCOUNT_BLOCKED: Final = (3955, 4150)  # after too many wrong passwords, which may be ours during a rotation
 _LOGIN_ERRORS: Final = (1045, 1698, 1820, 1862, 3118, 4151, *_ACCOUNT_BLOCKED)
 _GRANT_ADVICE: Final = (
@@ -51,15 +58,18 @@ _TRANSIENT_ERRORS: Final = (
     *(1047, 3032, *READ_ONLY_ERRORS),  # not ready, during a failover
     *(9001, 9002, 9501),  # ProxySQL or RDS Proxy has no connection to the server
 )
-# Wrong SQL, a missing table or right. Not every driver has the SQLSTATE, whose class is 42 for all of those.
+# Wrong SQL, or a missing column or table. Such errors have the SQLSTATE class 42, but not every driver reports the
+# SQLSTATE, so the common ones are listed by number.
 _WRONG_SQL: Final = (1054, 1064, 1146)
+# The errors by which the server objects to the values of a row.
 _DATA_ERRORS: Final = (
     *(1048, 1062, 1451, 1452, 1526, 1644, 3819, 4025),  # constraints, partitions, triggers
     *(1118, 1139, 1172, 1301, 1369, 1411, 1525, 3143),  # sizes, patterns, paths and times in the service's SQL
     *(1242, 1264, 1265, 1292, 1364, 1366, 1406, 1690, 1906, 3105, 3140, 3141),  # values
     *(1267, 1270, 1271, 1300, 1977, 3854, 3988),  # text that a character set lacks
 )
-# The classes of SQLSTATE for values and constraints, and those that only a `signal` of the service has.
+# The SQLSTATE classes that also mean a rejected row: the classes for values and constraints, and the classes that occur
+# only if a trigger or procedure of the user's service raises them with `signal`.
 _DATA_SQLSTATES: Final = re.compile(r"0[12]|2[123]|4[45]|[5689I-RT-WYZ]")
 
 
@@ -82,7 +92,7 @@ def is_lost(error: BaseException) -> bool:
     The client's own errors have the numbers below 1000 and from 2000 to 2999.
     """
     code = error_number(error)
-    # A trigger may choose any number.
+    # A trigger may signal any number, so a rejected row is no sign of a lost connection.
     return (code < 1000 or 2000 <= code < 3000 or code in _SESSION_ENDED) and not refuses_row(error)
 
 
@@ -104,7 +114,7 @@ def translate_error(error: BaseException, doing: str) -> BrokerError:
         return BrokerRefused(f"MySQL: {doing}: {alert}; check cert and key")
     if code in _ADVICE_BY_NUMBER:
         refused = BrokerRefused(f"{text}; {_ADVICE_BY_NUMBER[code]}")
-        refused.of_rights = _ADVICE_BY_NUMBER[code] == _GRANT_ADVICE
+        refused.of_rights = _ADVICE_BY_NUMBER[code] == _GRANT_ADVICE  # a privilege is missing
         return refused
     if code in (1146, 1176) and "streamfw_" in driver_text:  # no such table or index
         return BrokerRefused(f"{text}; run `streamfw mysql migrate`")
@@ -117,8 +127,10 @@ def translate_error(error: BaseException, doing: str) -> BrokerError:
 
 
 def classify_failure(error: BrokerError) -> FailureType | None:
-    """Return whether a write was cut off, met a lock or had a row refused, or None; see
-    `TableStatements.classify_error`.
+    """Classify a failed write; see `TableStatements.classify_error`.
+
+    Return "cut" if the connection was lost, "locked" if a wait for a lock has timed out, "refused" if the server
+    objects to a row, and otherwise None.
     """
     if isinstance(error, Lost):
         return "cut"

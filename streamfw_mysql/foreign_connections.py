@@ -1,4 +1,10 @@
-"""Sends statements on a connection of another program or of an ORM: any MySQL driver, sync or async."""
+"""Sends streamfw's statements on a connection that streamfw has not opened, of any MySQL driver, sync or async.
+
+There are two such cases. A caller passes its connection to ``publish(.., using=)``; `DRIVERS` recognizes that
+connection, and `send_on_driver` uses it. Or a transactional handler takes an ORM's session, and the ORM *lends* its
+connection for the handler's transaction. `LentLink` wraps that connection, so that it behaves like a `Link`, the class
+of our own connections.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +42,7 @@ async def send_on_driver(driver: Any, statements: Sequence[str]) -> Result:
 
 
 def _is_connection(driver: object) -> bool:
+    """Return whether an object is the connection of a MySQL driver, judged by its methods."""
     return hasattr(driver, "get_autocommit") and hasattr(driver, "cursor")
 
 
@@ -53,7 +60,7 @@ class LentLink:
     transaction uses.
     """
 
-    timed_out = False
+    timed_out = False  # set by `abort_on_timeout`
 
     def __init__(self, driver: Any, timeout: float) -> None:
         self.driver = driver
@@ -69,7 +76,7 @@ class LentLink:
     @property
     def in_transaction(self) -> bool:
         """See `Link.in_transaction`. mysqlclient does not report it, so it counts as being in a transaction."""
-        return bool(getattr(self.driver, "server_status", 1) & 1)
+        return bool(getattr(self.driver, "server_status", 1) & 1)  # bit 0 is SERVER_STATUS_IN_TRANS
 
     def report_waits(self, watch: StatementWatch) -> None:
         """Let `watch` see each wait for the server, also that of a statement that bypasses the ORM."""
@@ -85,6 +92,7 @@ class LentLink:
                 return await in_thread(lambda: self._send_blocking(statements), self.abort)
             return await send_on_driver(self.driver, statements)
         except BaseException as error:
+            # After a failover, the old primary is read-only, and only a new connection leads to the new primary.
             if is_lost(error) or error_number(error) in READ_ONLY_ERRORS:
                 self.abort()
             if isinstance(error, Exception):
@@ -107,7 +115,11 @@ class LentLink:
         self.abort()
 
     def abort(self) -> None:
-        """See `Link.abort`. Closing a blocking connection would free it under a thread that still uses it."""
+        """Break the connection at once; see `Link.abort`.
+
+        A blocking connection is not closed, because that would free it while a thread may still use it. Its socket is
+        shut down instead, through a duplicate of the descriptor, which wakes that thread.
+        """
         self._aborted = True
         if not self._is_blocking:
             if (transport := transport_of(self.driver)) is not None:

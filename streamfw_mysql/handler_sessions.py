@@ -1,4 +1,9 @@
-"""The connections on which the transactions of handlers run, and what the server allows on them."""
+"""The connections on which the transactions of handlers run, and what the server allows on them.
+
+A handler normally runs in an XA transaction, because in it the server refuses a ``commit`` or DDL that would end the
+transaction early. `try_xa` finds out at the start whether the server allows XA. The transactions themselves are in
+`transaction`.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,8 @@ from .reaper import Reaper
 from .settings import Settings
 
 _IDLE_SECONDS: Final = 8 * 3600  # how long a handler's session may be idle
-# Without this setting, MySQL refuses temporary tables in XA transactions.
+# Without this setting, MySQL refuses temporary tables in XA transactions. Only MySQL 8.0.29 and later execute the text
+# in this comment syntax.
 _ALLOW_TEMPORARY_TABLES: Final = "/*!80029 , xa_detach_on_prepare = off */"
 
 
@@ -27,7 +33,8 @@ class _Query(Protocol):
 
 
 class HandlerSessions:
-    """What the transactions of all handlers in a process share. It is also the `Origin` from which an ORM connects.
+    """The state that the transactions of all handlers in a process share. It also opens the connections for an ORM's
+    engine, as its `Origin`.
 
     - `rows` runs a query on one of streamfw's own connections, so it also works while a handler's connection is busy.
     - `setup_sql` is the first statement of each transaction. `has_xa` says whether the transactions use XA.
@@ -36,7 +43,7 @@ class HandlerSessions:
     """
 
     def __init__(self, login: Login, settings: Settings, rows: _Query, reaper: Reaper, owner: Supervisor) -> None:
-        self.reaper = reaper
+        self.reaper = reaper  # kills the server sessions of abandoned transactions
         self.login = login  # opens connections
         self.rows = rows
         self.size = settings.pool_size
@@ -52,7 +59,7 @@ class HandlerSessions:
         """Run an empty XA transaction on a connection of `pool`. If the server refuses it, turn XA off and return the
         server's error."""
         link = await pool.acquire()
-        xid = f"'{new_token()}'"
+        xid = f"'{new_token()}'"  # a unique id for the XA transaction
         try:
             with suppress(BrokerRefused):  # the setting needs the privilege SESSION_VARIABLES_ADMIN
                 await link.run(f"set autocommit = 1 {_ALLOW_TEMPORARY_TABLES}")
@@ -67,7 +74,10 @@ class HandlerSessions:
         return None
 
     async def connect(self, blocking: bool) -> object:
-        """See `streamfw.contracts.store.sql.Origin`."""
+        """Open a driver's connection for an ORM: of PyMySQL if `blocking`, and otherwise of asyncmy.
+
+        See `streamfw.contracts.store.sql.Origin`.
+        """
         link = await self.login.connect(f"wait_timeout = {_IDLE_SECONDS}, autocommit = 0")
         if not blocking:
             return link.driver

@@ -1,6 +1,10 @@
-"""One connection to the server, whose statements have a time limit and raise the errors of streamfw.
+"""`Link`: one asyncmy connection, whose statements have a time limit and raise the errors of streamfw.
 
-A *script* is one or more statements that are sent in one round trip.
+`Login` opens links, and `LinkPool` reuses them. A *script* is one or more statements that are sent in one round trip.
+After a timeout or a cancellation, the reply to a script may still arrive, so the link is aborted instead of being used
+again.
+
+The attributes of `_raw` with a leading underscore are private parts of asyncmy; `private_parts` lists them.
 """
 
 from __future__ import annotations
@@ -20,8 +24,11 @@ from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, Unkno
 
 from .errors import READ_ONLY_ERRORS, Lost, error_number, is_lost, translate_error
 
-_MAX_PACKET_PAYLOAD: Final = 2**24 - 1
-_SHORT_SCRIPT_BYTES: Final = 64 * 1024  # while a longer script is on its way, its session may look idle
+_MAX_PACKET_PAYLOAD: Final = 2**24 - 1  # the most that one packet of MySQL's protocol carries
+# While a longer script is still being transmitted, the server may list its session as idle. So only the wait for a
+# short script shows that a connection is dead.
+_SHORT_SCRIPT_BYTES: Final = 64 * 1024
+# UTF-8 that escapes invalid bytes instead of raising; see `DecodingMode`.
 _LENIENT_CODEC: Final = codecs.CodecInfo(
     codecs.utf_8_encode,
     lambda raw, errors="strict": codecs.utf_8_decode(raw, "surrogateescape", True),
@@ -37,7 +44,7 @@ def new_token() -> str:
 
 def _is_commit(script: str, index: int) -> bool:
     """Return whether the statement at this index of a script is ``commit``."""
-    return script.split("\n;")[index : index + 1] == ["commit"]
+    return script.split("\n;")[index : index + 1] == ["commit"]  # `Link.send` joins statements with this separator
 
 
 class Undecodable(BrokerUnavailable):
@@ -45,8 +52,12 @@ class Undecodable(BrokerUnavailable):
 
 
 class DecodingMode:
-    """Shared by the links to one database. MariaDB stores half surrogate pairs. After the first of those, links are
-    `is_lenient`: they escape such bytes, so that one row does not stop the others. That is slower."""
+    """Says how all links to one database decode text.
+
+    MariaDB stores half surrogate pairs, which are not valid UTF-8. After the first result with such text, `is_lenient`
+    is set, and links escape invalid bytes, so that one row does not stop the others. That is slower, so it is not the
+    default.
+    """
 
     is_lenient = False
 
@@ -60,7 +71,7 @@ class Result(NamedTuple):
 
 
 class Link:
-    """A connection that runs one script at a time, and is never opened again.
+    """A connection that runs one script at a time, and does not reconnect.
 
     - `max_packet`: the server's ``max_allowed_packet``.
     - `used_at`: the monotonic time of its last script.
@@ -74,7 +85,7 @@ class Link:
         self._decoding = decoding
         self._raw: Any = driver  # asyncmy has no public way to its transport and to further results
         self.timeout = timeout
-        self.max_packet = 1 << 30
+        self.max_packet = 1 << 30  # the largest possible value, until `Login` has read the real one
         self.used_at = time.monotonic()
         self.token = new_token()
         self.waiting_since = math.inf
@@ -92,7 +103,7 @@ class Link:
     @property
     def in_transaction(self) -> bool:
         """True if a transaction was open after the last statement that succeeded."""
-        return bool(self._raw.server_status & 1)
+        return bool(self._raw.server_status & 1)  # bit 0 is SERVER_STATUS_IN_TRANS
 
     @property
     def closed_future(self) -> asyncio.Future[None]:
@@ -112,7 +123,8 @@ class Link:
         if self.is_broken:
             raise BrokerUnavailable(f"MySQL: {doing}: the connection was lost")
         if raw._proto._read_waiter is not None or (raw._result is not None and raw._result.unbuffered_active):
-            # We would take its result for ours, or discard the rest of its rows.
+            # A statement of the handler awaits its reply, or has unread rows. We would take its result for ours, or
+            # discard the rest of its rows.
             raise BrokerRefused(
                 "MySQL: a statement of the handler is still under way: await it, and read or close an unbuffered "
                 "cursor, before the handler publishes or returns"
@@ -127,6 +139,8 @@ class Link:
             if is_lenient:
                 self._decode_as(_LENIENT_CODEC.name)
             await self._query(data)
+            # Collect one result per statement. After an error, `len(results)` is the index of the statement that
+            # failed.
             while True:
                 result = raw._result
                 results.append(Result(result.rows or (), result.affected_rows, result.description))
@@ -138,10 +152,10 @@ class Link:
             # After a failover, only a new connection leads to the primary.
             if is_lost(error) or isinstance(translated_error, Lost) or error_number(error) in READ_ONLY_ERRORS:
                 self.abort()
-            if is_lost(error) and time.monotonic() - self.used_at >= seconds:
+            if is_lost(error) and time.monotonic() - self.used_at >= seconds:  # `timer` has aborted the connection
                 raise Lost(f"MySQL: {doing}: no answer within {seconds:g} s") from error
             raise translated_error from error
-        except BaseException:
+        except BaseException:  # a cancellation; the next script would get this one's reply
             self.abort()
             raise
         finally:
@@ -177,7 +191,7 @@ class Link:
             await raw.query(data)
             return
         await raw.query(b"do 0")  # reads what is left of earlier results
-        raw._next_seq_id = 0
+        raw._next_seq_id = 0  # a new command starts with the packet number 0
         raw.write_packet(b"\x03" + data)  # COM_QUERY. asyncmy's own would cut the statement off after two packets
         await raw._read_query_result()
 
@@ -197,5 +211,5 @@ class Link:
     def close(self) -> None:
         """Close an idle connection with ``COM_QUIT``, so that the server logs no warning."""
         if not self.is_broken:
-            self._raw._transport.write(b"\x01\x00\x00\x00\x01")
+            self._raw._transport.write(b"\x01\x00\x00\x00\x01")  # payload length 1, packet number 0, COM_QUIT
         self.abort()

@@ -1,4 +1,10 @@
-"""Opens connections: TLS, the current password, and the settings of the session."""
+"""Opens MySQL connections: chooses TLS, reads the current password, and sets up the session.
+
+The pools call `Login.connect`, which returns a `Link`, our wrapper of an asyncmy connection. Each new session takes a
+named lock (``get_lock``) with a unique name, its *token*. If a connection breaks, the server may keep its session and
+that session's locks. `Login.abandon` then records the token, and the *reaper* (`reaper.py`) finds the session by that
+token and kills it.
+"""
 
 from __future__ import annotations
 
@@ -28,11 +34,15 @@ from .settings import Settings
 
 _DRIVER_CLASS: Final = connection_type(__VERSION__)
 _MIN_VERSIONS: Final = {"MySQL": (8, 0, 21), "MariaDB": (10, 6, 0)}  # for `skip locked`
-# The server's init_connect runs after the handshake, and may have replaced its character set. Read committed takes no
-# gap locks, so a claim never blocks an insert. MariaDB would turn a long list of ids into a join, which may scan.
+# Read committed takes no gap locks, so a claim never blocks an insert.
 _SET_ISOLATION: Final = "set session transaction isolation level read committed"
+# The server's init_connect runs after the handshake, and may have replaced the character set that the handshake has
+# chosen.
 _CHARSET_VARIABLES: Final = """character_set_client = utf8mb4, character_set_results = utf8mb4,
   collation_connection = if(@@character_set_connection = 'utf8mb4', @@collation_connection, 'utf8mb4_general_ci')"""
+# The first script of each connection. `Login._open` appends the pool's own variables to the unfinished ``set session``
+# at its end. Only MariaDB executes ``/*M! .. */``: without that setting, it would turn a long list of ids into a join,
+# which may scan the table.
 _SETUP_SCRIPT: Final = f"""{_SET_ISOLATION};
 set session {_CHARSET_VARIABLES}, {REQUIRED_VARIABLES}, autocommit = 1, completion_type = 0,
   unique_checks = 1, sql_big_selects = 1
@@ -72,7 +82,8 @@ class Login:
         self.version = ""  # the server's, set by the first login
         self.in_utc = False  # whether new sessions have that time zone, set by the first login
         self.has_tokens = True  # whether the server allows the named locks that identify sessions; see `reaper`
-        # Sessions for the reaper to end: their ids by their tokens, or 0 if unknown.
+        # The sessions that the reaper must kill. Each key is a token, and its value is the session's id, or 0 if
+        # unknown.
         self.abandoned: dict[str, int] = {}
         self.has_abandoned = asyncio.Event()  # wakes the reaper
 
@@ -86,6 +97,7 @@ class Login:
         return await self.admission.connect(self._open(variables))
 
     async def _try_login(self) -> None:
+        """Open and close a connection. `admission` calls this to find out whether a refused login works again."""
         (await self.connect("autocommit = 1")).close()
 
     async def _open(self, variables: str) -> Link:
@@ -105,10 +117,11 @@ class Login:
         link.keep_alive()
         try:
             results = await link.run(_SETUP_SCRIPT + variables, doing, settings.connect_timeout)
-            version, link.max_packet, zone, server_id = results[-2].rows[0]
+            version, link.max_packet, zone, server_id = results[-2].rows[0]  # the script's ``select``
             self.in_utc = zone in ("UTC", "Etc/UTC", "+00:00")
             self._check_version(version)
-            if has_snapshot_isolation(version):  # in read committed, it applies to statements that both read and lock
+            # Turn it off: even in read committed, it can roll back a statement that both reads and locks.
+            if has_snapshot_isolation(version):
                 await link.run("set innodb_snapshot_isolation = off", doing, settings.connect_timeout)
             await self._take_token(link, doing)
         except BaseException:
@@ -130,10 +143,10 @@ class Login:
         import pymysql  # type: ignore[import-untyped]
 
         settings = self._settings
-        ((host, port),) = settings.hosts
+        ((host, port),) = settings.hosts  # the settings allow only one host
         connect = partial(
             pymysql.connect,
-            host=host.strip("[]"),
+            host=host.strip("[]"),  # an IPv6 address has brackets
             port=port,
             unix_socket=settings.unix_socket,
             user=settings.username,
@@ -169,15 +182,16 @@ class Login:
             database=settings.database,
             ssl=None if self._skips_tls else self._tls_context(),
             autocommit=None,
-            client_flag=CLIENT.FOUND_ROWS,
-            connect_timeout=settings.connect_timeout + 1,
+            client_flag=CLIENT.FOUND_ROWS,  # count matched rows, not only changed ones
+            connect_timeout=settings.connect_timeout + 1,  # the timeout in `_open` expires first
             program_name="streamfw",
             enable_cleartext_plugin=settings.tls == "verify_identity",  # for tokens, such as those of AWS
         )
         try:
             await driver.connect()
         except DRIVER_ERRORS:
-            # asyncmy begins TLS even if the server's greeting does not offer it.
+            # asyncmy begins TLS even if the server's greeting does not offer it, and then fails. If we did not try TLS,
+            # or the greeting has offered it, the failure has another cause.
             if self._skips_tls or getattr(driver, "server_capabilities", CLIENT.SSL) & CLIENT.SSL:
                 self._skips_tls = settings.tls == "disabled"  # the server may have TLS after a restart
                 raise
@@ -191,6 +205,7 @@ class Login:
         return connection
 
     def _tls_context(self) -> ssl.SSLContext:
+        """Return the TLS context for the `ssl_mode` in effect, with the certificate files as they are now."""
         settings = self._settings
         if settings.tls == "verify_identity":
             return current_tls(settings.ca, settings.cert, settings.key)
@@ -208,6 +223,7 @@ class Login:
                 )  # on since Python 3.13; MySQL's own certificates fail it
                 context.verify_mode = ssl.CERT_REQUIRED if verifies_ca else ssl.CERT_NONE
                 if settings.cert:
+                    # Never prompt for a passphrase.
                     context.load_cert_chain(settings.cert, settings.key, password=lambda: "")
             except OSError as error:
                 raise SecretUnavailable(f"ca, cert or key cannot be read: {error}") from None

@@ -1,4 +1,4 @@
-"""Publishes into MySQL's queues within the server's ``max_allowed_packet``."""
+"""Publishes into MySQL's queue table, and refuses a message that exceeds the server's ``max_allowed_packet``."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ from .session import MySqlSession
 
 
 class PacketQueues(StandardTable):
-    """`StandardTable` that refuse a message whose statement would be too long, because the server would end the
-    session.
+    """The `StandardTable` (streamfw's queue table) of MySQL.
+
+    It refuses a message whose insert statement would be too long, because the server would end the session. `inserts`
+    writes the messages that routes direct into tables of the user's service instead.
     """
 
     def __init__(
@@ -27,9 +29,14 @@ class PacketQueues(StandardTable):
         self.inserts = inserts
 
     async def _store_standard(self, session: Session, messages: Sequence[Outgoing]) -> list[PublishError | None]:
-        """Store the messages. With routes to own tables, send the deferred inserts at once."""
+        """Store messages in the queue table.
+
+        The session normally defers inserts until its next statement. If there are routes, that statement may insert
+        into a table of the service, and an error of these rows would be blamed on it. So the inserts are then sent at
+        once.
+        """
         results = await super()._store_standard(session, messages)
-        if self.inserts and self.inserts.routes:  # or an error of these rows would be blamed on the next ones
+        if self.inserts and self.inserts.routes:  # there are routes to tables of the service
             await cast(MySqlSession, session).flush()
         return results
 
@@ -37,7 +44,7 @@ class PacketQueues(StandardTable):
         """See `StandardTable.refusal`."""
         if (error := super().refusal(message)) is not None:
             return error
-        # A character has up to 4 bytes.
+        # Estimate the row's size in bytes. A character of the id or the key has up to 4 bytes.
         size = len(message.body) + 4 * (len(message.message_id) + len(message.key or ""))
         size += len(header_column.encode(message.headers) or b"")
         if (reason := self.dialect.size_refusal(size)) is None:

@@ -1,4 +1,8 @@
-"""A pool of connections (`Link`). A broken connection is replaced when the next one is needed."""
+"""A pool of connections (`Link`). A broken connection is replaced when the next one is needed.
+
+`MySqlDatabase` has one pool for each purpose. If a connection comes back broken, the server may still hold its session
+and its locks. So the pool reports it to the *reaper* (`reaper.py`), which kills that session.
+"""
 
 from __future__ import annotations
 
@@ -31,14 +35,15 @@ class LinkPool:
         self._unused: list[Link] = []
         self._in_use: set[Link] = set()
         self._closed = False
-        self.pace = RenewalTimeouts()  # timeouts for connecting and for statements
+        # Timeouts for connecting and for statements. They are short only in the pool that renews leases.
+        self.pace = RenewalTimeouts()
 
     async def acquire(self) -> Link:
         """Wait for a connection, which the caller must pass to `release`. Raises `BrokerError`."""
         await self._capacity.acquire()
         try:
             link = self._pop_reusable() or await self._connect()
-            if self._closed:
+            if self._closed:  # the pool was closed while we were connecting
                 link.close()
             self.check_open()
         except BaseException:
@@ -71,13 +76,14 @@ class LinkPool:
         self.check_open()
         while self._unused:
             link = self._unused.pop()
+            # Stay well below `wait_timeout`, so that the server does not end the session just as we use it.
             if not link.is_broken and time.monotonic() - link.used_at < min(_MAX_REUSE_SECONDS, self.wait_timeout / 2):
                 return link
             link.close()
         return None
 
     def release(self, link: Link) -> None:
-        """Take a connection back. May be called again.
+        """Take a connection back. A second call for the same connection does nothing.
 
         A broken connection, or one with an open transaction, is closed, and the reaper ends its session on the server.
         """
@@ -100,7 +106,9 @@ class LinkPool:
         self.close_unused()
 
     def overdue_links(self, seconds: float) -> list[Link]:
-        """Return the connections that have waited longer than `seconds` for the reply to a short script."""
+        """Return the connections that have waited longer than `seconds` for the reply to a short script (see
+        `Link.waiting_since`).
+        """
         return [link for link in self._in_use if time.monotonic() - link.waiting_since > seconds]
 
     def close_unused(self) -> None:

@@ -1,7 +1,7 @@
 """The undocumented attributes of asyncmy and PyMySQL that streamfw uses. `PrivateParts` checks that they exist.
 
-Our requirement for asyncmy has an upper bound, and these attributes are used for each message. So `link` uses them
-directly, and `asyncmy_compat` supplies them to the releases before 0.3.
+The attributes of asyncmy are used for each message, and our requirement for asyncmy has an upper bound. So `link` uses
+them directly, without a wrapper, and `asyncmy_compat` supplies them to the releases before 0.3.
 """
 
 from __future__ import annotations
@@ -17,14 +17,18 @@ from streamfw.brokerkit.private import PrivateParts
 
 from .asyncmy_compat import connection_type, has_stream_ended
 
-_IS_RECENT: Final = connection_type(__VERSION__) is asyncmy.Connection
+_IS_RECENT: Final = connection_type(__VERSION__) is asyncmy.Connection  # the release needs no compatibility class
 _NAMES_IN_ALL_RELEASES: Final = "_encoding _read_query_result _result next_result write_packet"
+# Each key names a class as ``module:Name``, or an object as ``module:call()``. Its value lists the attributes that it
+# must have.
 _NAMES_IN_RECENT_RELEASES: Final = {
     "asyncmy:Connection()": f"{_NAMES_IN_ALL_RELEASES} _last_text_meta _next_seq_id _proto _stream_broken "
     "_text_meta_cache _transport _execute_text_cursor server_status",
     f"{__name__}:_new_protocol()": "_closed_waiter _read_waiter",
 }
 
+# The arguments are the package, a release that has all attributes, the consequence of a missing attribute, and the
+# attributes.
 ASYNCMY: Final = PrivateParts(
     "asyncmy",
     "0.3.0",
@@ -52,7 +56,7 @@ def _new_protocol() -> object:
 
 
 def has_broken_stream(driver: Any) -> bool:
-    """Return whether an ORM's connection is one of asyncmy that has noticed its end."""
+    """Return whether an ORM's connection belongs to asyncmy and has noticed that its socket is closed."""
     if not isinstance(driver, asyncmy.Connection):
         return False
     return bool(cast(Any, driver)._stream_broken) if _IS_RECENT else has_stream_ended(driver)
@@ -65,6 +69,8 @@ def transport_of(driver: Any) -> asyncio.WriteTransport | None:
 
 
 def descriptor_of(driver: Any) -> int:
-    """Return the socket of a blocking connection: that of mysqlclient, or else of PyMySQL."""
+    """Return the file descriptor of a blocking connection. mysqlclient has `fileno`, and PyMySQL has a
+    private socket.
+    """
     descriptor: int = driver.fileno() if hasattr(driver, "fileno") else driver._sock.fileno()
     return descriptor

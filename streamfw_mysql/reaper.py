@@ -1,14 +1,24 @@
-"""Ends the sessions that have lost their owner. If a socket closes in a silent network, its session keeps its locks.
+"""Kills MySQL sessions whose client is gone, so that their locks are freed.
 
-Theory of operation
-    A session holds a named lock as its *token*, and ``kill is_used_lock(token)`` finds and ends it in one statement. An
-    id could name another session, behind a proxy or after a failover. In this way we end each session that we have
-    abandoned.
+If a connection breaks without the server noticing, the server keeps the session and its row locks until
+``wait_timeout``. `MySqlConnection` calls `Reaper.step` in a loop, which handles two cases with MySQL's named locks
+(``get_lock``).
 
-    If a process vanishes, the server ends its own sessions after their short ``wait_timeout``. That of a handler is
-    long. So its transaction also holds a *mark*, and the owner's renewing session holds a *lease* for it. Both are
-    locks that are named after the session's id. Any process ends a session whose mark has had no lease for the owner's
-    term. Locks cannot be listed, so the mark has that term as one of a few powers of two.
+First case: this process has *abandoned* a broken connection. Each session holds a named lock with a unique name, its
+*token*. ``kill is_used_lock(token)`` finds and ends the session in one statement. A session id would be unsafe, because
+behind a proxy or after a failover it could name another session.
+
+Second case: another process has vanished. The server soon ends most sessions of that process, because their
+``wait_timeout`` is short. But the session of a handler has a long timeout, because a handler may be idle for long. So
+two more named locks exist for a handler's transaction, here for the session id 42:
+
+- The *mark*, ``streamfw mark 5 42``. The transaction itself holds it. It says that the session may be killed after 2**5
+  seconds without a lease. That time is the *term*. Named locks cannot be listed, only probed by name, so the term is
+  one of a few powers of two.
+- The *lease*, ``streamfw lease 42``. The owning process holds it on its session for renewals. That session times out
+  soon after the process has vanished, which frees the lease.
+
+Any process scans for marks without a lease, and kills a session whose mark has had no lease for its term.
 """
 
 from __future__ import annotations
@@ -35,7 +45,11 @@ _ER_NO_SUCH_THREAD: Final = 1094
 # A mark's term is 2**exponent seconds. The longest exceeds the wait_timeout of a handler.
 _TERM_EXPONENTS: Final = range(2, 16)
 _PROCESSLIST: Final = "information_schema.processlist"
+# For the session `id`, the holder of each mark that it could have, in the order of the exponents.
 _MARK_HOLDERS: Final = ", ".join(f"is_used_lock(concat('streamfw mark {n} ', id))" for n in _TERM_EXPONENTS)
+# Finds the sessions of this database that have a mark and no lease. It returns the id, the seconds in the current
+# state, and the mark's exponent. ``field`` gives the position of the mark that the session holds, counted from 1, or 0
+# for none. The exponents begin at 2, so the position plus 1 is the exponent.
 _SELECT_UNLEASED: Final = f"""select id, time, field(id, {_MARK_HOLDERS}) + 1 as power from {_PROCESSLIST}
 where db = database() and is_free_lock(concat('streamfw lease ', id)) having power > 1"""
 _CANNOT_END: Final = (
@@ -70,10 +84,11 @@ class Reaper:
         self.problem: str | None = None
         self._unleased_since: dict[str, float] = {}  # when each mark was first seen without its lease
         self._scan_at = 0.0
-        self._refusals = Trouble(log, "ending abandoned sessions")  # the sources report an outage
+        self._refusals = Trouble(log, "ending abandoned sessions")  # logs refusals only; the sources report an outage
 
     @property
     def _term_exponent(self) -> int:
+        """The exponent of the shortest mark term that is at least `term`, or else the largest exponent."""
         return next((exponent for exponent in _TERM_EXPONENTS if 2**exponent >= self.term), _TERM_EXPONENTS[-1])
 
     def mark_sql(self) -> str:
@@ -82,8 +97,8 @@ class Reaper:
 
     async def step(self) -> float:
         """Do what is due, and return the seconds until the next step. Raises `BrokerError`."""
-        pace = self._renewal_pool.pace
-        overdue = self._shared_pool.overdue_links(pace.reply_timeout)
+        pace = self._renewal_pool.pace  # the timeouts for renewals
+        overdue = self._shared_pool.overdue_links(pace.reply_timeout)  # connections whose reply is late
         is_due = self.problem is not None or time.monotonic() >= self._scan_at
         should_scan = is_due and self._login.has_tokens and (self.always_scans or bool(self.leased_tokens))
         if overdue or should_scan or self._login.abandoned or self.problem:
@@ -99,9 +114,9 @@ class Reaper:
         return min(0.5, RENEW_AFTER * pace.term)
 
     async def _reap(self, overdue: Sequence[Link], should_scan: bool) -> None:
-        """Abort unresponsive connections and end abandoned sessions.
+        """Abort the `overdue` connections that are unresponsive, and kill the abandoned sessions.
 
-        With `should_scan`, also those of expired marks.
+        With `should_scan`, also renew our leases, and kill the sessions whose marks have expired.
         """
         link = await self._renewal_pool.acquire()
         try:
@@ -117,7 +132,8 @@ class Reaper:
     async def _abort_if_unresponsive(self, link: Link, overdue: Link) -> None:
         """Abort `overdue` if it still waits for a reply although the server lists its session as idle.
 
-        Its `command_timeout` would come too late: a renewal skips locked rows, so their leases could expire first.
+        The reply is then lost, and the session may hold row locks. Waiting for `command_timeout` would take too long:
+        the renewal of messages' leases skips locked rows, so those leases could expire first.
         """
         sql = f"select 1 from {_PROCESSLIST} where id = is_used_lock('{overdue.token}') and command = 'Sleep'"
         is_idle = self._login.has_tokens and (await link.send([sql])).rows
@@ -131,6 +147,7 @@ class Reaper:
         problem = None
         if self._login.has_tokens:
             problem = await _kill_lock_holder(link, token)
+        # Without named locks, the session cannot be killed safely. So only report it for as long as its id is listed.
         elif session_id and (await link.send([f"select 1 from {_PROCESSLIST} where id = {session_id}"])).rows:
             problem = _CANNOT_END.format(
                 session_id, "the server refuses get_lock(), by which streamfw identifies a session"
@@ -141,12 +158,16 @@ class Reaper:
 
     async def _renew_and_find_expired(self, link: Link) -> list[str]:
         """Take the leases of this process, and return the marks that have had none for their term."""
+        # `is_used_lock(token)` is the id of the session that runs the transaction.
         leases = [
             f"get_lock(concat_ws(' ', 'streamfw lease', is_used_lock('{token}')), 0)" for token in self.leased_tokens
         ]
+        # Release all locks, so that the leases of ended transactions go. Then take this link's own token and the
+        # current leases again.
         renewal = ", ".join(["do release_all_locks()", f"get_lock('{link.token}', 0)", *leases])
         result = await link.send([renewal, _SELECT_UNLEASED])
         now = time.monotonic()
+        # Scan eight times per term, and often enough that this session does not reach its idle limit.
         self._scan_at = now + min(2**self._term_exponent / 8, self._renewal_pool.wait_timeout / 4)
 
         previous = self._unleased_since
@@ -155,6 +176,7 @@ class Reaper:
         for session_id, state_seconds, exponent in result.rows:
             mark = f"streamfw mark {exponent} {session_id}"
             self._unleased_since[mark] = previous.get(mark, now)
+            # The session must also have been in its current state for a whole term.
             if min(state_seconds, now - self._unleased_since[mark]) >= 2**exponent:
                 expired.append(mark)
                 if self.problem is None:
@@ -171,9 +193,11 @@ class Reaper:
 async def _kill_lock_holder(link: Link, lock_name: str) -> str | None:
     """End the session that holds a named lock, if there is one. Return the problem for health if it stays."""
     holder = f"is_used_lock('{lock_name}')"
-    ((session_id,),) = (await link.send([f"select {holder}"])).rows
+    ((session_id,),) = (await link.send([f"select {holder}"])).rows  # for the error text
     try:
         if session_id is not None:
+            # Look the holder up again in the same statement, because the id may be outdated. If there is none, the id 0
+            # fails with "no such thread".
             await link.run(f"kill connection coalesce({holder}, 0)", "ending it")
     except BrokerRefused as error:
         if error_number(error) != _ER_NO_SUCH_THREAD:

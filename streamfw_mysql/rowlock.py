@@ -1,6 +1,12 @@
-"""The row lock form on MySQL: a claim is an open transaction that locks its rows, instead of a lease in them.
+"""Claims messages on MySQL by row locks, for subscribers with ``form="rowlock"``.
 
-The rules that databases share are in `streamfw.brokerkit.own_tables.row_locks`. This module supplies the transactions.
+A *claim* is an open transaction that has selected its rows ``for update skip locked``. The other form writes an
+expiring lease into the rows instead. A claim ends when it writes the outcomes of its rows and commits. Rows whose
+handlers are slow get a lease at that commit, if the table has a column for it. A transactional handler runs inside the
+claim's transaction.
+
+The rules that databases share are in `streamfw.brokerkit.own_tables.row_locks`. This module supplies the transactions:
+`_ClaimTransaction` for a claim, and `_RowLockUnit` for a handler's part of it.
 """
 
 from __future__ import annotations
@@ -29,16 +35,23 @@ from .transaction import HandlerTransaction, LongTransaction, no_work
 
 
 def uses_row_locks(subscription: Subscription, default: Form) -> bool:
-    """Return whether a subscription has the row lock form. A shared commit or an ORM cannot take over a row lock."""
+    """Return whether a subscription claims by row locks. `default` is the broker's form.
+
+    A subscription whose handlers share a commit or use an ORM (`begins_apart`) always uses leases, because its
+    transaction is on another connection and cannot take over a row lock.
+    """
     return (getattr(subscription.source, "form", None) or default) == "rowlock" and not subscription.begins_apart
 
 
 def max_open_claims(subscription: Subscription, pool_size: int) -> int:
-    """Return how many connections may hold locked rows. Without leases, a slow row keeps its claim, and the other
-    workers need further ones."""
+    """Return how many claims, and so connections, a subscription may have open at once.
+
+    Each transactional worker needs its own claim. If the table has no column for leases, a slow row keeps its claim
+    open, so the other workers need further claims.
+    """
     if subscription.transactional:
         return subscription.workers
-    has_leases = getattr(subscription.source, "leased_until", True)
+    has_leases = getattr(subscription.source, "leased_until", True)  # the standard table always has leases
     return 2 if has_leases else max(2, min(subscription.workers + 1, pool_size))
 
 
@@ -52,13 +65,19 @@ class _ClaimTransaction:
         self.has_handler = False  # a handler has started in this transaction
 
     async def claim(self, limit: int, max_inline_bytes: int, claim: Claim, skipped: SkippedRows) -> list[TableRow]:
+        """Take a connection, and lock and return up to `limit` rows that are not in `skipped`."""
+
         async def work(session: Session) -> list[TableRow]:
-            if await self._rows.promote_due_rows(session):  # others may need those rows before this claim ends
+            # Delayed rows have become ready. Commit that at once (`chain_sql`), because other processes may need those
+            # rows before this claim ends.
+            if await self._rows.promote_due_rows(session):
                 await session.run(self.transaction.chain_sql)
             return await self._rows.select(session, limit, max_inline_bytes, claim, skipped)
 
         await self.transaction.connect(self._on_lost)
         rows = await self.transaction.run(work)
+        # A handler will run in this transaction. So the claim does not expire, and its rows form one bundle, which goes
+        # to one call of the handler.
         if isinstance(self.transaction, HandlerTransaction):
             claim.until = math.inf
             for row in rows:
@@ -66,9 +85,12 @@ class _ClaimTransaction:
         return rows
 
     async def ping(self) -> None:
+        """Send an empty statement, so that the server does not end the session as idle."""
         await self.transaction.run(no_work, ("do 0",))
 
     async def commit(self, updates: Sequence[RowUpdate[TableRow]], leased: Sequence[TableRow]) -> None:
+        """Write the outcomes in `updates`, give the unfinished rows in `leased` a lease, and commit."""
+
         async def work(session: Session) -> None:
             if done := [update.row for update in updates if update.action == DONE]:
                 await self._rows.acknowledge_in(session, done)
@@ -84,7 +106,7 @@ class _ClaimTransaction:
 
 
 class MySqlLockSource(RowLockSource):
-    """One subscription in the row lock form. `lease`: seconds."""
+    """The source of one subscription that claims by row locks. `lease` is in seconds."""
 
     def __init__(
         self,
@@ -98,6 +120,8 @@ class MySqlLockSource(RowLockSource):
     ) -> None:
         opening = ("start transaction",)
         closing = tuple[str, ...]()
+        # The server frees the locks of an idle session after `wait_timeout`. For a longer lease, raise that limit
+        # during the claim, and restore it afterwards.
         if (idle_seconds := math.ceil(lease) + 1) > database.claim_pool.wait_timeout:
             opening = (f"set wait_timeout = {idle_seconds}; {opening[0]}",)
             closing = (f"set wait_timeout = {database.claim_pool.wait_timeout}",)
@@ -131,27 +155,28 @@ class MySqlLockSource(RowLockSource):
 
 
 class _RowLockUnit(SqlUnit):
-    """A handler's unit of work inside the transaction that locks its rows.
+    """A handler's unit of work (its writes and the acknowledgement) inside the transaction that locks its rows.
 
     After a failure, the rows stay locked until their outcome is written. So no claim gets them before their retry delay
     is stored.
     """
 
-    open: HandlerTransaction
+    open: HandlerTransaction  # the claim's transaction
 
     def __init__(self, source: MySqlLockSource, rows: Sequence[TableRow]) -> None:
         super().__init__(*source.store)
-        lock = source.claim_of(rows[0])
-        if lock is None or not lock.is_open or (locking := cast(_ClaimTransaction, lock.transaction)).has_handler:
+        claim = source.claim_of(rows[0])
+        # Refuse if the claim has ended, or if another call of the handler has already used its transaction.
+        if claim is None or not claim.is_open or (locking := cast(_ClaimTransaction, claim.transaction)).has_handler:
             source.leave_claim(rows)  # a claim serves one call of a handler, and would wait for these rows for ever
             raise LeaseLost(rows[0], "its claim had ended before its handler began")
         self._source = source
         self._rows = rows
-        self._lock = lock
+        self._lock = claim
         locking.has_handler = True
         self.open = cast(HandlerTransaction, locking.transaction)
         self._ids = [row.id for row in rows]
-        self._is_ended = False
+        self._is_ended = False  # the handler's writes are committed or undone
 
     async def __aenter__(self) -> Self:
         self._source.in_flight.locked_ids.update(self._ids)
@@ -170,12 +195,14 @@ class _RowLockUnit(SqlUnit):
     async def _commit(self) -> None:
         await self.open.commit(self._finish_rows)
         self._is_ended = True
+        # The commit has finished the handler's rows. Take them out of the claim, and end the claim, which has nothing
+        # left to commit.
         self._source.record_committed([row_id for row_id in self._ids if self._lock.rows.pop(row_id, None)])
         await self._source.end_without_commit(self._lock)
 
     async def _close(self) -> None:
         """Undo the handler's writes unless they are committed. The rows stay locked if the transaction survives."""
-        self._is_over = True
+        self._is_over = True  # the base class refuses any further use
         was_ended = self._is_ended
         self._is_ended = True
         try:
@@ -192,6 +219,7 @@ class _RowLockUnit(SqlUnit):
             self._source.in_flight.locked_ids.difference_update(self._ids)
 
     async def finish(self, outcome: Outcome) -> None:
+        """End the handler's part. For an outcome other than `Ack`, settle the rows through their claim."""
         await super().finish(outcome)
         if not isinstance(outcome, Ack):
             for error in await self._source.settle([Settlement(row, outcome) for row in self._rows]):

@@ -1,4 +1,9 @@
-"""Creates and checks the tables of the broker."""
+"""Creates and updates streamfw's tables in a MySQL database.
+
+`MIGRATIONS` has the SQL files as a list of statements, the *steps*. There is no table of applied steps: `missing_steps`
+compares the steps with the tables, indexes and columns that exist. The table ``streamfw_format`` holds the version of
+the stored format, which `check_format` compares with this release.
+"""
 
 from __future__ import annotations
 
@@ -48,8 +53,11 @@ async def missing_steps(database: MySqlDatabase) -> Sequence[str]:
 
 
 async def apply_migrations(database: MySqlDatabase) -> Sequence[str]:
-    """Update the tables, and return the statements. DDL is not transactional, so each step can be repeated, and the
-    last one stores the format."""
+    """Run the missing steps, and return them.
+
+    DDL is not transactional in MySQL, so a migration can stop halfway. Therefore each step can be repeated, and the
+    last step stores the format.
+    """
     if not await missing_steps(database):
         return ()
     link = await database.login.connect(f"wait_timeout = {_TIMEOUT_SECONDS}")
@@ -59,7 +67,7 @@ async def apply_migrations(database: MySqlDatabase) -> Sequence[str]:
         take_lock = f"select get_lock(concat('streamfw ', crc32(database())), {_TIMEOUT_SECONDS})"
         if (await link.run(take_lock, doing, _TIMEOUT_SECONDS + 10))[0].rows[0][0] != 1:
             raise BrokerUnavailable(f"MySQL: {doing}: another process has not finished it within {_TIMEOUT_SECONDS} s")
-        steps = await missing_steps(database)
+        steps = await missing_steps(database)  # again, because another process may have migrated
         for step in steps:
             try:
                 await link.run(step, doing, _TIMEOUT_SECONDS)

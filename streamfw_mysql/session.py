@@ -1,4 +1,9 @@
-"""A `Session` that saves round trips: a statement whose result is not needed is sent together with the next one."""
+"""A `Session` that saves round trips: a statement whose result is not needed is sent together with the next one.
+
+`MySqlSession` implements the `Session` on which the code that all SQL brokers share runs its statements. For example,
+``start transaction``, some inserts and ``commit`` go to the server in one round trip, as one *script*. An error of a
+deferred statement is therefore raised by a later call.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +25,11 @@ _STRICT: Final = "'STRICT_ALL_TABLES'"
 REQUIRED_VARIABLES: Final = f"""sql_mode = concat_ws(',', {_STRICT}, nullif(replace(replace(replace(@@sql_mode,
     'ORACLE', {_STRICT}), 'EMPTY_STRING_IS_NULL', {_STRICT}), 'PAD_CHAR_TO_FULL_LENGTH', {_STRICT}), '')),
   character_set_results = utf8mb4, sql_safe_updates = 0, sql_select_limit = 18446744073709551615"""
-"""The variables that our statements need. Without a strict mode, values would be cut off. Three modes change the
-meaning of text. The others stay, because the SQL of the service is written for them."""
+"""The variables that our statements need.
+
+Without a strict mode, values would be cut off. Three SQL modes change the meaning of text, so `replace` removes them
+from ``sql_mode``. The other modes stay, because the SQL of the user's service is written for them.
+"""
 _MAX_SCRIPT_LENGTH: Final = 256 * 1024  # characters of one round trip, unless a single row has more
 # The text before the row, the row's placeholders, and the text after it.
 _INSERT_PARTS: Final = re.compile(r"(insert .*? values )(\([^()]*\))(.*)", re.DOTALL)
@@ -31,9 +39,13 @@ _SNAPSHOT_RELEASES: Final = ((10, 6, 18), (10, 11, 8), (11, 0, 6), (11, 1, 5), (
 
 @cache
 def has_snapshot_isolation(version: str) -> bool:
-    """Return whether a server has ``innodb_snapshot_isolation``. While that is on, locking a row that has changed
-    since the snapshot rolls the transaction back. Our statements lock rows in order to see such changes."""
+    """Return whether a server has MariaDB's variable ``innodb_snapshot_isolation``.
+
+    While the variable is on, locking a row that has changed since the snapshot rolls the transaction back. Our
+    statements lock rows in order to see such changes, so they need it off.
+    """
     release = tuple(map(int, re.findall(r"\d+", version)[:3]))
+    # `first[:2]` is a release series, such as 10.11.
     has_variable = release >= _SNAPSHOT_RELEASES[-1] or any(
         first[:2] == release[:2] and first <= release for first in _SNAPSHOT_RELEASES
     )
@@ -41,7 +53,10 @@ def has_snapshot_isolation(version: str) -> bool:
 
 
 class MySqlSession:
-    """The `Session` of MySQL. Its user must call `flush` at the end, or deferred statements are never sent."""
+    """The `Session` of MySQL. Its user must call `flush` at the end, or deferred statements are never sent.
+
+    `send` executes statements on the connection. The statements in `first` are sent before all others.
+    """
 
     def __init__(self, send: Send, *first: str) -> None:
         self._send = send
@@ -93,7 +108,10 @@ class MySqlSession:
         return (await self._execute(sql, values)).changed
 
     async def run_many(self, sql: str, rows: Sequence[Sequence[object]]) -> None:
-        """See `Session.run_many`. Inserted rows share statements."""
+        """Defer `sql` for each of `rows`; see `Session.run_many`.
+
+        An insert is rewritten to insert many rows per statement.
+        """
         if (insert := _INSERT_PARTS.fullmatch(sql)) is None:
             for row in rows:
                 await self._enqueue(fill_placeholders(sql, row))
@@ -114,8 +132,11 @@ class MySqlSession:
             await self._enqueue(head + ",".join(row_texts) + tail)
 
     def ignore_snapshot(self) -> None:
-        """Turn ``innodb_snapshot_isolation`` off for each statement. Only if the session has the server's global value,
-        because MariaDB may restore that one afterwards."""
+        """Turn ``innodb_snapshot_isolation`` off for each later statement, by a prefix.
+
+        Call it only if the session's value equals the server's global value, because after the statement MariaDB may
+        restore the global value instead of the session's.
+        """
         self._prefix = "set statement innodb_snapshot_isolation = off for "
 
     def record_time(self, now: int) -> None:
@@ -123,7 +144,10 @@ class MySqlSession:
         self._clock = now, time.monotonic()
 
     async def now(self) -> int:
-        """See `Session.now`. The server is asked once."""
+        """Return the server's time in microseconds.
+
+        The server is asked once, and the local clock adds the time since then.
+        """
         if self._clock is None:
             self.record_time((await self.rows(f"select {NOW_MICROSECONDS}"))[0][0])
         assert self._clock is not None

@@ -1,6 +1,7 @@
-"""Options of a MySQL broker, from its URL and its arguments.
+"""Parses and checks the options of a MySQL broker, from its URL and its keyword arguments.
 
-mysql://user:password@host:3306/shop?ssl_mode=verify_identity&form=rowlock
+An example of a URL is ``mysql://user:password@host:3306/shop?ssl_mode=verify_identity&form=rowlock``. `MySqlBroker`
+calls `parse_settings`, and its docstring explains each option.
 """
 
 from __future__ import annotations
@@ -17,14 +18,16 @@ from streamfw.brokerkit.spelling import clean_url
 from streamfw.brokerkit.urls import BrokerOptions, UrlReader, range_mistakes, tls_context
 from streamfw.util.addresses import address
 
-Form: TypeAlias = Literal["lease", "rowlock"]
+Form: TypeAlias = Literal["lease", "rowlock"]  # how rows are claimed
 SslMode: TypeAlias = Literal["disabled", "preferred", "required", "verify_ca", "verify_identity"]
 
 DRIVERS: Final = ("asyncmy", "aiomysql", "pymysql", "mysqldb", "mysqlconnector", "mariadbconnector", "cymysql")
-"""SQLAlchemy's suffixes of the scheme."""
+"""The driver names that a URL of SQLAlchemy may have in its scheme, as in ``mysql+asyncmy://``."""
 
 
 class _Options(BrokerOptions, frozen=True, kw_only=True):
+    """The options that `_URL_READER` accepts, with their defaults."""
+
     hosts: tuple[tuple[str, int], ...]
     username: str = ""
     password: Password | None = None
@@ -49,7 +52,7 @@ class _Options(BrokerOptions, frozen=True, kw_only=True):
 class Settings(_Options, frozen=True, kw_only=True):
     """The checked options; see `MySqlBroker`. Raises `ValueError`, which names the option."""
 
-    secret: Secret
+    secret: Secret  # reads the current password from `password` or `password_file`
 
     @property
     def tls(self) -> SslMode:
@@ -64,7 +67,7 @@ class Settings(_Options, frozen=True, kw_only=True):
         return address("mysql", self.hosts, quote(self.database, safe=""))
 
     def __post_init__(self) -> None:
-        refuse(_mistakes(self))
+        refuse(_mistakes(self))  # raises `ValueError` if there are any
 
 
 _URL_FORMAT: Final = "mysql://user:password@host:port/database"
@@ -79,6 +82,7 @@ _RANGES: Final[Mapping[str, tuple[float, float]]] = {
 
 
 def _mistakes(settings: Settings) -> Iterable[str]:
+    """Yield a sentence for each wrong option or combination of options."""
     if len(settings.hosts) > 1:
         yield "url: one host is needed: for a failover, name a proxy or a DNS record that leads to the primary"
     if not settings.username or not settings.database:
@@ -95,14 +99,15 @@ def _mistakes(settings: Settings) -> Iterable[str]:
             tls_context(settings.ca, settings.cert, settings.key)
         except ValueError as error:
             yield str(error)
-    yield from range_mistakes(settings, _RANGES, ("pool_size", "max_body"))
+    yield from range_mistakes(settings, _RANGES, ("pool_size", "max_body"))  # these two must be integers
 
 
 _URL_READER: Final = UrlReader(
     _Options, ports={"mysql": 3306, "mariadb": 3306}, secure="", form=_URL_FORMAT, path="database"
 )
 _DRIVER_SUFFIX: Final = re.compile(rf"^(mysql|mariadb)\+(?:{'|'.join(DRIVERS)})://")
-# The spellings of MySQL's own client, SQLAlchemy and hosting providers.
+# The spellings of MySQL's own client, SQLAlchemy and hosting providers: each a pattern for a query parameter, and its
+# replacement.
 _SPELLINGS: Final = (
     (r"ssl[-_]?mode=", "ssl_mode="),
     (r"(?:ssl|tls)=(?:true|1)$", "ssl_mode=verify_identity"),
@@ -131,8 +136,9 @@ def parse_settings(url: str, **options: Any) -> Settings:
     if options.get("unix_socket") or re.search("(^|&)unix_socket=", query):
         base_url = re.sub(r"@(?=/[^@/]*$)", "@localhost", base_url)  # SQLAlchemy's URLs have no host then
     has_password = options.get("password") is not None or options.get("password_file") is not None
+    # The URL has a user without a password (``user@host``), and no option gives one.
     if not has_password and re.match(r"\w+://[^:]*@", base_url) and not re.search("(^|&)password(_file)?=", query):
         options["password"] = ""  # an account may have none
     values = _URL_READER.read(base_url + separator + "&".join(map(_normalize_parameter, query.split("&"))), options)
-    del values["tls"]
+    del values["tls"]  # the reader's flag for a TLS scheme; `ssl_mode` decides here
     return Settings(secret=Secret(values.get("password") or None, values.get("password_file")), **values)

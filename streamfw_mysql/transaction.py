@@ -1,9 +1,20 @@
-"""Transactions that stay open while handlers run.
+"""MySQL transactions that stay open while handlers run.
 
-MySQL ends a transaction without telling its owner: a deadlock rolls it back, and DDL or ``BEGIN`` commit it. Later
-statements then begin a new one. In an XA transaction, the server refuses all of those. So a handler runs in an XA
-transaction, which is committed in one phase, unless the option `xa` is off. A handler's part also begins with a
-savepoint, and its message is not finished without that.
+`LongTransaction` holds one connection over several calls, for example to keep row locks. `HandlerTransaction` extends
+it for a transactional handler, whose writes must be committed together with the acknowledgement of its message.
+
+The difficulty is that MySQL can end a transaction without telling its owner: a deadlock rolls it back, and DDL or
+``BEGIN`` commit it. Later statements then begin a new transaction, so only a part of the handler's writes would be
+atomic. There are two defences:
+
+- A handler runs in an XA transaction, unless the option `xa` is off. In it, the server refuses DDL, ``BEGIN`` and
+  statements after a rollback. It is committed in one phase.
+- The handler's part begins with a savepoint, which is released before the commit. If the transaction has ended
+  meanwhile, the savepoint is gone, so the release fails and the message is not finished.
+
+*Work* is an async function that runs streamfw's statements on a session. A `Link` is one of our connections. A *lender*
+is the adapter of an ORM, and a *loan* is the connection that it supplies for one transaction (`LentLink`). The *reaper*
+kills the server sessions of abandoned transactions.
 """
 
 from __future__ import annotations
@@ -37,6 +48,7 @@ UTC_ZONE: Final = "time_zone = '+00:00'"
 _SWITCH_TO_UTC: Final = f"set @streamfw_zone = @@time_zone, {UTC_ZONE}"
 _RESTORE_ZONE: Final = "set time_zone = @streamfw_zone"
 _SAVED_VARIABLES: Final = ("time_zone", "sql_mode", "character_set_results", "sql_safe_updates", "sql_select_limit")
+# Two connections lead to the same database if this expression has the same value on both.
 DATABASE_IDENTITY: Final = "concat_ws(' ', hex(database()), @@hostname, @@port, @@server_id)"
 _MARIADB_LIMITS: Final = (
     "idle_transaction_timeout",
@@ -44,7 +56,8 @@ _MARIADB_LIMITS: Final = (
     "idle_write_transaction_timeout",
 )
 _IDLE_LIMITS: Final = ("wait_timeout", *_MARIADB_LIMITS)
-# A proxy answers a plain connection_id() itself.
+# Returns the session's id, its user, and the values of `_IDLE_LIMITS`. The ``+ 0`` is there because a proxy answers a
+# plain connection_id() itself.
 _SELECT_SESSION: Final = f"""select connection_id() + 0, substring_index(user(), '@', 1),
   @@wait_timeout /*M! , @@{", @@".join(_MARIADB_LIMITS)} */"""
 _ENDED_ERRORS: Final = (1305, 1399, 1402, 1614)  # no such savepoint; refused in an XA transaction; XA was rolled back
@@ -61,7 +74,7 @@ _WITHOUT_XA_WARNING: Final = (
     ". Without XA, DDL or a commit stores the earlier writes and an inbox's mark. That inbox then skips the retry, so "
     "the later writes are lost"
 )
-# Of the driver; without XA, the server would not refuse them.
+# The driver's methods that a handler must not call. Without XA, the server would not refuse their statements.
 _FORBIDDEN_METHODS: Final = ("begin", "commit", "rollback", "autocommit")
 _CANCELLED: Final = "MySQL: a statement of the handler was cancelled, which has ended its transaction"
 
@@ -119,11 +132,12 @@ class LongTransaction:
         async with self._run_lock:
             if self._link is None or self._error is not None:
                 raise self._error or BrokerUnavailable("MySQL: the transaction has ended")
+            # Index 0: before the work.
             session = MySqlSession(self._link.send, *self._opening, *first, *self._surrounding_sql[0])
             self._opening = ()
             try:
                 result = await work(session)
-                self._last_result = await session.flush(*self._surrounding_sql[1], *last)
+                self._last_result = await session.flush(*self._surrounding_sql[1], *last)  # `begin` reads its row
             except BaseException as error:
                 self._error = error if isinstance(error, BrokerError) else BrokerUnavailable(f"MySQL: {error!r}")
                 raise
@@ -135,7 +149,7 @@ class LongTransaction:
         self._is_committed = True
 
     async def close(self) -> None:
-        """Roll back unless it is committed, and release the connection. May be called again."""
+        """Roll back unless it is committed, and release the connection. A second call does nothing."""
         link = self._link
         self._link = None
         if link is None:
@@ -158,10 +172,15 @@ class HandlerTransaction(LongTransaction):
     """The `OpenTransaction` in which a handler runs, on a connection of ours or on one that an ORM's `lender` lends.
 
     The handler has the server's time zone, and our statements have UTC.
+
+    The owner calls `begin`, runs the handler, calls `commit` or `undo`, and always calls `close`. Between these calls,
+    `run` executes our own work, such as a publish. `handlers` has the pool and the other state that all transactions
+    share. `watch` tracks the handler's statements: which one is waiting, and which one has failed or was cancelled.
+    `internal` marks a transaction of streamfw itself.
     """
 
     connection: object = None  # what the handler gets
-    loan: Loan | None = None
+    loan: Loan | None = None  # the ORM's hold on the connection, if there is a lender
 
     def __init__(self, handlers: HandlerSessions, lender: Lender | None, internal: bool = False) -> None:
         super().__init__(handlers.pool, (handlers.setup_sql,))
@@ -177,9 +196,11 @@ class HandlerTransaction(LongTransaction):
             self._opening += (f"xa start {xid}",)  # sent with the first work
             self._commit_sql = f"xa end {xid}", f"xa commit {xid} one phase"  # instead of a plain commit
             self._rollback_sql = f"xa end {xid}", f"xa rollback {xid}"  # instead of a plain rollback
-            self.chain_sql = ";".join([*self._commit_sql, self._opening[-1]])
+            self.chain_sql = ";".join([*self._commit_sql, self._opening[-1]])  # commit, and ``xa start`` again
         if handlers.login.has_tokens:
             self._add_named_locks(f"'{self._token}'", handlers.reaper.mark_sql())
+        # An ORM has set up its session itself, so all variables that we need are switched around our work. On our own
+        # connection, only the time zone may differ.
         if lender is not None:
             set_variables, restore_variables = switch_statements(has_snapshot_isolation(handlers.login.version))
             self._surrounding_sql = (set_variables,), (restore_variables,)
@@ -190,13 +211,16 @@ class HandlerTransaction(LongTransaction):
         """Make the transaction take the named locks that `reaper` needs, and release them at its end.
 
         Named locks outlast a transaction, and an ORM may use the session for something else next.
+
+        `token` and `mark` are SQL expressions for the locks' names. By the token, this process finds the session after
+        its connection has broken. By the mark, other processes find the session after this process has died.
         """
-        setup, *start = self._opening
+        setup, *start = self._opening  # take the locks in the ``set`` statement, before ``xa start``
         self._opening = (f"{setup}, @streamfw_locks = get_lock({token}, 0) + get_lock({mark}, 0)", *start)
         release = f"do release_lock({token}), release_lock({mark})"
         self._commit_sql += (release,)
         self._rollback_sql += (release,)
-        self._handlers.reaper.leased_tokens.add(self._token)
+        self._handlers.reaper.leased_tokens.add(self._token)  # the reaper now shows others that the owner is alive
 
     async def connect(self, on_lost: Callable[[], None] | None = None) -> Link:
         """Acquire the connection, and create the handler's proxy for it; see `LongTransaction.connect`."""
@@ -225,13 +249,14 @@ class HandlerTransaction(LongTransaction):
             if (await link.send([f"select {DATABASE_IDENTITY}"])).rows[0][0] != broker_rows[0][0]:
                 raise BrokerRefused("MySQL: the ORM's connection does not lead to the broker's database")
             self._handlers.verified_lenders.add(lender)
-        # XA cannot continue what a listener of the engine has begun.
+        # An event listener of the ORM's engine may have begun a transaction. Commit it, because ``xa start`` would fail
+        # in it.
         self._opening = (*["commit"] * link.in_transaction, *self._opening)
 
     async def begin(self, first: Work[None] | None) -> None:
         """Begin, set the savepoint and run `first`; see `OpenTransaction.begin`.
 
-        It may continue a claim's transaction.
+        With row locks, the transaction is already open, because it has claimed the rows. It is then continued.
         """
         if self._lender is not None:
             await self._borrow(self._lender)
@@ -239,11 +264,13 @@ class HandlerTransaction(LongTransaction):
             await self.connect()
         self._began_at = time.monotonic()
         if self._handlers.read_only:
-            # Fails as long as the server is read-only.
+            # An earlier handler has found the server read-only. This write changes nothing, but fails as long as that
+            # lasts, so the handler does not start in vain.
             await self.run(no_work, ("delete from streamfw_message where false",))
             self._handlers.read_only = False
         await self.run(first or no_work, ("savepoint streamfw",), (_SELECT_SESSION,))
         self._session_row = self._last_result.rows[0]
+        # Called if a statement gets no reply for long.
         self._handlers.silence.add(self.watch, self._abort_if_unresponsive)
         if isinstance(self._link, Link):
             driver = self._link.driver
@@ -253,7 +280,7 @@ class HandlerTransaction(LongTransaction):
                 vars(driver).update(dict.fromkeys(_FORBIDDEN_METHODS, _refuse_transaction_control))
 
     def holds_write_lock(self, file: str) -> bool:
-        """See `OpenTransaction.locks`."""
+        """Return False, because only SQLite has a write lock on a file."""
         return False
 
     def _revoke_connection(self) -> None:
@@ -265,7 +292,8 @@ class HandlerTransaction(LongTransaction):
     async def _watched_query(self, driver: asyncmy.Connection, sql: str | bytes, unbuffered: bool = False) -> object:
         """Replace the driver's ``query``, so that `watch` sees every statement of the handler's cursors.
 
-        Our own statements are bytes, and so are those of ``executemany``.
+        Our own statements are bytes, and so are the statements of the handler's ``executemany``. `_run_lock` tells them
+        apart, because it is held only during our own work.
         """
         query = partial(type(driver).query, driver)
         if not isinstance(sql, str):
@@ -279,18 +307,22 @@ class HandlerTransaction(LongTransaction):
         `SilenceCheck`.
 
         The server does not list the sessions of other users, so the check counts only if both users are the same.
+
+        `still_waits` says whether the handler waits for the same reply as before the check.
         """
         sql = "select substring_index(user(), '@', 1), (select command = 'Sleep' and time >= ? "
         sql += "from information_schema.processlist where id = ?)"
         session_id, user = self._session_row[:2]
         ((probe_user, is_idle),) = await self._handlers.rows(sql, [int(self._handlers.timeout / 2), session_id])
+        # `is_idle` is 1 for a session that has been idle for half the timeout, 0 for any other session, and None if the
+        # session is gone.
         if probe_user == user and is_idle != 0 and still_waits() and (link := self._link) is not None:
             link.abort()
 
     def _idle_limit_error(self) -> BrokerError | None:
         """Return an error if an idle limit of the server explains the lost connection.
 
-        MySQL has only the first limit.
+        MySQL has only the first of `_IDLE_LIMITS`, so its row is shorter than MariaDB's.
         """
         if self._link is None or not self._link.is_broken:
             return None
@@ -298,15 +330,17 @@ class HandlerTransaction(LongTransaction):
         return limit_reached("MySQL", limits, self._began_at, self._is_internal)
 
     def cause_of(self, error: BaseException) -> BrokerError | None:
-        """Return our error if the handler's error is due to its transaction or the server; see
-        `OpenTransaction.cause_of`.
+        """Return our error if the handler's `error` is due to its transaction or the server, and otherwise None.
+
+        See `OpenTransaction.cause_of`. The connection is aborted if the server is read-only or has killed the session.
         """
         if self.watch.cancelled:
             return None
-        error = self.watch.ungrouped(error)
+        error = self.watch.ungrouped(error)  # look inside an exception group
         # An ORM wraps the driver's error, and a driver the socket's.
         code = error_number(error.__cause__) or error_number(error)
         statement_error = self.watch.error  # `error` may wrap it, or come from another server
+        # The server has become read-only, as in a failover.
         if (
             self._link is not None
             and statement_error is not None
@@ -321,6 +355,7 @@ class HandlerTransaction(LongTransaction):
             and error_number(statement_error.__cause__ or statement_error) == KILLED
         ):
             self._link.abort()  # the server says so just before it closes the connection
+        # The connection is lost, either by an idle limit of the server or for another reason.
         is_from_driver = self.loan is not None or isinstance(error, DRIVER_ERRORS)
         if is_from_driver and (limit_error := self._idle_limit_error()):
             return limit_error
@@ -328,6 +363,7 @@ class HandlerTransaction(LongTransaction):
             return BrokerUnavailable(f"MySQL: the connection of a handler's transaction was lost: {error!r:.300}")
         if code == _ER_XA_TEMP_TABLE:
             return BrokerRefused(_NO_TEMPORARY_TABLES)
+        # `[1:]` leaves out "no such savepoint", which here may concern a savepoint of the handler itself.
         return BrokerRefused(_ENDED_IN_HANDLER) if code in _ENDED_ERRORS[1:] else None
 
     async def run(self, work: Work[T], first: tuple[str, ...] = (), last: tuple[str, ...] = ()) -> T:
@@ -346,6 +382,7 @@ class HandlerTransaction(LongTransaction):
         except BrokerRefused as error:
             if error_number(error) not in _ENDED_ERRORS:
                 raise
+        # Only after one of `_ENDED_ERRORS`.
         raise BrokerRefused(_ENDED_IN_HANDLER if self._handlers.has_xa else _ENDED_IN_HANDLER + _WITHOUT_XA_WARNING)
 
     async def commit(self, last: Work[None] | None, first: tuple[str, ...] = ("release savepoint streamfw",)) -> None:
@@ -361,16 +398,19 @@ class HandlerTransaction(LongTransaction):
         self._revoke_connection()
         self._handlers.silence.remove(self.watch)
         if isinstance(link, Link):
-            for name in ("query", *_FORBIDDEN_METHODS):
+            for name in ("query", *_FORBIDDEN_METHODS):  # remove the overrides that `begin` has set
                 vars(link.driver).pop(name, None)
         try:
             await super().close()
         finally:
             self._handlers.reaper.leased_tokens.discard(self._token)
             if link is not None and link.is_broken:
+                # Have the reaper kill the session, which may still hold locks. The slice is the session's id, if
+                # `begin` has read it.
                 self._handlers.login.abandon(self._token, *self._session_row[:1])
                 if isinstance(self._error, Lost):
-                    self._pool.close_unused()  # each of them might cost another timeout
+                    # The idle connections may be dead too, and each would cost another timeout.
+                    self._pool.close_unused()
             if loan is not None:
                 loan.lost = link is not None and link.is_broken
                 loan._is_stale = isinstance(link, LentLink) and link.timed_out
@@ -378,7 +418,7 @@ class HandlerTransaction(LongTransaction):
                     await loan.close(self._is_committed)
 
     async def undo(self) -> None:
-        """Roll back to `begin`. Earlier locks stay."""
+        """Roll back the handler's writes, to the savepoint of `begin`. Row locks from before that savepoint stay."""
         self._revoke_connection()
         await self.run(no_work, ("rollback to savepoint streamfw",))
 

@@ -1,4 +1,8 @@
-"""`NatsBroker`: the options of a NATS server, and what it can do."""
+"""`NatsBroker`: the options of a NATS server, and what it can do.
+
+This module does no I/O; `NatsConnection` does. A *mistake* is a configuration error that is reported when the app is
+built. An *exemption* is a guarantee of streamfw that this broker does not keep.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +54,7 @@ class NatsBroker(Broker):
     """
 
     connection_type = NatsConnection
-    # The last pattern is usual for private inboxes.
+    # The subjects that count as reply addresses. The last pattern is usual for private inboxes.
     reply_patterns: ClassVar[tuple[str, ...]] = (f"{REPLY_PREFIX}*", "_INBOX.*", "_INBOX_*")
     capabilities = Capabilities(
         retry=True, release=True, attempts="durable", ordered_by=frozenset({"key"}), replies=True, max_body=MAX_BODY
@@ -82,6 +86,7 @@ class NatsBroker(Broker):
         bucket: str | None = None,
         max_body: int | None = None,
     ) -> None:
+        # Collect the keyword arguments, which have the names of the fields of `Settings`.
         options = {name: value for name, value in locals().items() if name in Settings.__struct_fields__}
         super().__init__(normalize_url(clean_url(url)))
         settings = parse_settings(self.url, options)
@@ -89,6 +94,7 @@ class NatsBroker(Broker):
         capabilities = msgspec.structs.replace(
             self.capabilities, max_body=settings.max_body, kept=settings.declare == "create"
         )
+        # The key-value bucket stores the attempts and the lock of an ordered group, so these features need it.
         if not settings.bucket:
             capabilities = msgspec.structs.replace(
                 capabilities, retry=False, attempts="process", ordered_by=frozenset()
@@ -119,7 +125,7 @@ class NatsBroker(Broker):
         """See `Broker.mistakes`."""
         mistakes = list(subscription_mistakes(subscription))
         dead_letter = subscription.dead_letter
-        for core_filter in self._settings.core_filters:
+        for core_filter in self._settings.core_filters:  # the subjects that are published without JetStream
             if subscription.source is None and covers(core_filter, subscription.name):
                 mistakes.append(
                     f"a subscriber needs a stream, but core_subjects has {core_filter!r}: narrow that option"

@@ -1,4 +1,8 @@
-"""Keeps a connection (`Wire`) to one of the URL's servers, and replaces it when it has broken."""
+"""Keeps a connection (`Wire`) to one of the URL's servers, and replaces it when it has broken.
+
+A `Wire` is one TCP connection, which never reconnects. Code that needs the server calls `NatsClient.wire` each time. If
+the wire has broken, the first caller starts a task that connects again, and all callers wait for that task.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ from .settings import Settings
 from .wire import Wire
 
 log: Final = logging.getLogger("streamfw.nats")
-_STAGGER_SECONDS: Final = 0.75  # until the next attempt to connect starts beside one that hangs
+_STAGGER_SECONDS: Final = 0.75  # until the next server is tried while an attempt still hangs
 _Host: TypeAlias = tuple[str, int]
 
 
@@ -34,7 +38,10 @@ def _has_refused(host: _Host, errors: dict[_Host, BrokerError]) -> bool:
 
 
 class NatsClient:
-    """The connection that everything in one process shares. `server` names the servers in errors."""
+    """The connection that the publisher and all subscribers of a broker share in one process.
+
+    `server` names the servers in errors.
+    """
 
     def __init__(self, settings: Settings, owner: Supervisor | None = None) -> None:
         self.tasks = Supervisor(owner)
@@ -55,16 +62,17 @@ class NatsClient:
     async def wire(self) -> Wire:
         """Return the current connection, or wait for a new one. Raises `BrokerError`."""
         self.check_open()
-        if self._wire is not None and self._wire.broken is None:
+        if self._wire is not None and self._wire.broken is None:  # `broken` is the error that has ended it
             return self._wire
         if self._connecting is None or self._connecting.done():
             self._connecting = self.tasks.call("connecting to NATS", self._reconnect())
         connecting = self._connecting
-        await asyncio.wait([connecting])
+        await asyncio.wait([connecting])  # a cancelled caller does not cancel the shared task
         self.check_open()
         return connecting.result()
 
     async def _probe(self) -> None:
+        """Try to connect. `admission` calls this to find out whether a refused login works again."""
         await self.wire()
 
     async def close(self) -> None:
@@ -81,10 +89,13 @@ class NatsClient:
         return await self.admission.connect(self._connect_to_any())
 
     async def _connect_to_any(self) -> Wire:
-        """Try the servers in turn. Attempts overlap, because one that hangs must not use up the leases.
+        """Connect to the first server that accepts, and return the new connection. Raises `BrokerError`.
 
-        It gives up when each server has failed, so one that is down does not end a slow login at another. A server that
-        has refused the login is not tried again.
+        The servers are tried in turn, and the attempts overlap. Otherwise a server that hangs would delay the reconnect
+        until the leases of our messages have expired.
+
+        The method gives up at `connect_timeout`, or when each server has failed. So a server that is down does not end
+        a slow login at another. A server that has refused the login is not tried again.
         """
         options = await self._connect_options()
         previous_wire = self._wire
@@ -93,6 +104,7 @@ class NatsClient:
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(self.settings.connect_timeout):
+                    # Until an attempt has replaced `_wire`, or every server has failed.
                     while self._wire is previous_wire and len(errors) < len(set(self._hosts)):
                         self._hosts.rotate(-1)
                         if _has_refused(self._hosts[0], errors):
@@ -103,10 +115,10 @@ class NatsClient:
                             running, timeout=_STAGGER_SECONDS, return_when=asyncio.FIRST_COMPLETED
                         )
                         for task in done:
-                            task.result()
+                            task.result()  # raises an unexpected error of the attempt
         finally:
-            await to_its_end(attempts.close())
-        # An attempt may succeed until it has ended. Its connection counts even if it has broken at once.
+            await to_its_end(attempts.close())  # cancel the other attempts, and wait even if we are cancelled
+        # An attempt may have succeeded as late as during `close`. Its connection counts even if it has broken at once.
         if self._wire is not None and self._wire is not previous_wire:
             return self._wire
         for error in errors.values():

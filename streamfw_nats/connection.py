@@ -1,4 +1,11 @@
-"""`NatsConnection`: publishes, opens sources, and answers the commands for operators."""
+"""`NatsConnection`: the open state of a `NatsBroker`. It publishes, opens sources, and answers the commands for
+operators.
+
+A subscriber's *group* is a durable JetStream consumer on the stream that covers its subject. `Topology` creates both. A
+*source* fetches and settles the messages of one subscriber. An *inbox* subject, such as the address for replies, has no
+stream and is read over core NATS. For the commands, a *snapshot* is the state of a group as read from the server; it is
+None if the group does not exist.
+"""
 
 from __future__ import annotations
 
@@ -53,9 +60,9 @@ class NatsConnection(Administration, Retrying, Discarding, Connection):
 
     async def begin(self) -> None:
         """Connect, and check that JetStream is available; see `Connection.begin`."""
-        RAW_MESSAGES.require()
+        RAW_MESSAGES.require()  # checks the private parts of nats-py that we use
         try:
-            await self._jetstream.stream_names(f"{REPLY_PREFIX}check")
+            await self._jetstream.stream_names(f"{REPLY_PREFIX}check")  # any request to JetStream would do
         except NoResponders:
             if (domain := self._client.settings.domain) is not None:
                 raise BrokerUnavailable(
@@ -87,13 +94,21 @@ class NatsConnection(Administration, Retrying, Discarding, Connection):
         return self._client.admission.refusal
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
-        """See `Connection.publish`. The server confirms a message before it syncs its disk."""
+        """See `Connection.publish`.
+
+        The publisher returns an integer for a message that was accepted. The server confirms a message before it syncs
+        its disk.
+        """
         return [None if isinstance(result, int) else result for result in await self._publisher.publish(messages)]
 
     # -- groups
 
     async def expect(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
-        """Create the first groups of a name together, and warn of settings that lose messages."""
+        """Create the groups of all the app's subscriptions, and return warnings about settings that lose messages.
+
+        The first groups of a subject are created together, so that each of them gets the messages that the stream
+        already has.
+        """
         with_streams = [
             subscription
             for subscription in subscriptions
@@ -110,7 +125,10 @@ class NatsConnection(Administration, Retrying, Discarding, Connection):
         return list(dict.fromkeys(warnings))
 
     async def create_group(self, subscription: Subscription, among: Sequence[Subscription]) -> str | None:
-        """See `Connection.create_group`. It also creates the stream of the dead letters, for apps that may not."""
+        """See `Connection.create_group`.
+
+        It also creates the stream of the dead letters, for apps that have no right to create streams.
+        """
         self._check_subscription(subscription)
         await self._topology.ensure_group(subscription, [other for other in among if not other.elsewhere])
         if subscription.dead_letter is not None:
@@ -122,6 +140,7 @@ class NatsConnection(Administration, Retrying, Discarding, Connection):
         self._check_subscription(subscription)
         source: InboxSource | NatsSource
         if subscription.source is None and subscription.name.startswith(INBOX_PREFIXES):
+            # The callback runs when it closes.
             source = InboxSource(self._client, subscription.name, self._sources.discard)
         else:
             group, consumer = await self._topology.ensure_group(subscription, ())
@@ -135,7 +154,10 @@ class NatsConnection(Administration, Retrying, Discarding, Connection):
         return source
 
     async def open_broadcast(self, subscription: Subscription) -> Source:
-        """See `Broadcasts.open_broadcast`. Its subject is among the `INBOX_PREFIXES`."""
+        """See `Broadcasts.open_broadcast`.
+
+        The subject has one of the `INBOX_PREFIXES`, so `open` reads it over core NATS.
+        """
         return await self.open(subscription)
 
     def _check_subscription(self, subscription: Subscription) -> None:
@@ -156,7 +178,9 @@ class NatsConnection(Administration, Retrying, Discarding, Connection):
         return await snapshot.peek(limit) if snapshot else []
 
     async def claimed(self, subscription: Subscription, limit: int) -> Sequence[Message]:
-        """Return the first messages in flight, without bodies, so that `status` can show those behind a retry."""
+        """Return the first messages in flight, without bodies, so that `status` can show which messages wait behind a
+        retry.
+        """
         snapshot = await snapshot_of(self._topology, subscription)
         return await snapshot.claimed(limit) if snapshot else []
 
@@ -166,7 +190,10 @@ class NatsConnection(Administration, Retrying, Discarding, Connection):
         return await snapshot.retries(limit) if snapshot else []
 
     async def retry_now(self, subscription: Subscription, message_ids: Sequence[str]) -> int:
-        """See `Retrying.retry_now`. The retries of an ordered subscriber wait in its process."""
+        """See `Retrying.retry_now`.
+
+        The retries of an ordered subscriber wait in its process, so they cannot be started from here.
+        """
         snapshot = None if subscription.ordered_by else await snapshot_of(self._topology, subscription)
         return await snapshot.retry_now(message_ids) if snapshot else 0
 

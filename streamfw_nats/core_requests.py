@@ -1,7 +1,9 @@
 """Sends requests over core NATS, to subjects that no stream covers.
 
-A core service replies at the reply subject of the protocol, and echoes no header. So each request has a subscription,
-which hands the reply to the app's inbox. A handler of streamfw replies at the header ``reply_to`` instead.
+The app matches a reply with its request by a correlation id, and receives all replies at one subject, its *inbox*. But
+a plain NATS service replies at the reply subject of the NATS protocol, and echoes no header. So each request gets its
+own reply subject and subscription, which adds the correlation id and passes the reply to the inbox. A handler of
+streamfw does not need that, because it replies at the subject in the header ``reply_to``.
 """
 
 from __future__ import annotations
@@ -29,10 +31,13 @@ class CoreRequests:
         self._client = client
         self._sources = sources
         self._request_numbers = count()
-        self._unanswered: set[int] = set()  # `id` of each request
+        self._unanswered: set[int] = set()  # the `id()` of each `Outgoing` that waits for its reply
 
     def is_unanswered(self, message: Outgoing) -> bool:
-        """Return whether a request waits for its receivers, which may be slow or only listen, as ``nats sub`` does."""
+        """Return whether a request was sent and has no reply yet.
+
+        Its receiver may be slow, or only listen, as ``nats sub`` does.
+        """
         return id(message) in self._unanswered
 
     def stop_tracking(self, message: Outgoing) -> None:
@@ -42,20 +47,21 @@ class CoreRequests:
     async def send(self, wire: Wire, request: Request, message: Outgoing) -> Reply:
         """Send a request, and return the server's refusal, such as `NoResponders`, or empty bytes.
 
-        It does not wait for the reply. That goes to the app's inbox, if it arrives within the message's
-        `reply_timeout`.
+        The method does not wait for the service's reply. The reply goes to the app's inbox, if it arrives within the
+        message's `reply_timeout`.
         """
         refusals: list[BrokerError] = []
 
         def finish(_error: BrokerError | None = None) -> None:
+            """End the request: at its reply, at its timeout, or when the subscription is lost."""
             self.stop_tracking(message)
             timer.cancel()
             wire.drop_subscription(sid)
 
         def receive(_subject: bytes, _reply: bytes, body: bytes, raw_headers: bytes | None) -> None:
-            if status_of(raw_headers).startswith("503"):
+            if status_of(raw_headers).startswith("503"):  # the server's status for "no responders"
                 refusals.append(NoResponders(f"{wire.server}: nothing answers at {message.name}"))
-            elif _is_stream_ack(body, message.name):
+            elif _is_stream_ack(body, message.name):  # a stream has stored the request, so it is no reply
                 self.stop_tracking(message)
                 return
             else:
@@ -63,7 +69,7 @@ class CoreRequests:
             finish()
 
         reply_subject = b"%b.core.request.%d" % (wire.inbox, next(self._request_numbers))
-        sid = wire.subscribe(Listener(reply_subject, receive, finish))
+        sid = wire.subscribe(Listener(reply_subject, receive, finish))  # the subscription's id
         timer = asyncio.get_running_loop().call_later(message.reply_timeout, finish)
         self._unanswered.add(id(message))
         (result,) = await wire.publish_all([request], self._client.settings.command_timeout, reply_subject)
@@ -72,6 +78,7 @@ class CoreRequests:
         return refusals[0] if refusals else result
 
     def _pass_to_inbox(self, request: Outgoing, body: bytes, raw_headers: bytes | None) -> None:
+        """Hand a service's reply to the inbox that the request names, with the request's correlation id."""
         if error := decode_envelope(raw_headers).headers.get("Nats-Service-Error"):  # the caller sees only the body
             log.warning("the service at %r answers with an error: %.200r", request.name, error)
         for source in self._sources:

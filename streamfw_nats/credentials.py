@@ -27,8 +27,8 @@ def _read_file(option: str, path: str) -> bytes:
 
 def nkey_login(path: str) -> dict[str, object]:
     """Return the options of nats-py for a file with a seed. The file may also have comments and the public key."""
-    uncommented = re.sub(rb"#[^\r\n]*", b"", _read_file("nkeys_seed", path))
-    seeds = set(re.findall(rb"\bSU[A-Z2-7]{56}\b", uncommented))
+    uncommented = re.sub(rb"#[^\r\n]*", b"", _read_file("nkeys_seed", path))  # the file without its comments
+    seeds = set(re.findall(rb"\bSU[A-Z2-7]{56}\b", uncommented))  # "SU" and 56 characters of Base32
     if len(seeds) != 1:
         raise BrokerRefused(
             f"nkeys_seed={path!r} needs one user's seed (58 characters that begin with SU), and has {len(seeds)}"
@@ -47,4 +47,5 @@ def creds_login(path: str) -> dict[str, object]:
     if jwt is None or seed is None:
         raise BrokerRefused(f"creds={path!r} lacks a user's JWT or seed: create it with `nsc generate creds`")
     key = import_module("nkeys").from_seed(bytearray(seed[1]))
+    # nats-py calls these at the login: for the JWT, and to sign the server's nonce with the seed.
     return {"user_jwt_cb": lambda: jwt[1], "signature_cb": lambda nonce: base64.b64encode(key.sign(nonce.encode()))}

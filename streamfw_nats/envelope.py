@@ -3,6 +3,9 @@
 Other clients trim values, replace line breaks and keep one value per name. The server obeys headers that begin with
 ``Nats-``: for example, it drops a message whose ``Nats-Msg-Id`` it has seen. So only simple headers are written as they
 are. All others go into `PACKED_HEADER`, each with its index among the headers.
+
+A header is *simple* if its name is an ordinary token that does not begin with ``Nats-``, and its value is text without
+control characters or outer spaces. The index lets `decode_envelope` restore the original order.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ KEY_HEADER: Final = "streamfw-key"
 PACKED_HEADER: Final = "streamfw-headers"  # Base64 of MessagePack: a list of index, name and value
 _WIRE_NAMES: Final = {REPLY_TO: "reply_to", CORRELATION_ID: "correlation_id"}  # FastStream's names, as is `ID_HEADER`
 _OUR_NAMES: Final = {wire_name: our_name for our_name, wire_name in _WIRE_NAMES.items()}
-# nats-py takes the last for the server's status.
+# A user's header with one of these names is packed. nats-py would take "Status" for the server's status.
 _RESERVED_NAMES: Final = frozenset({ID_HEADER, KEY_HEADER, PACKED_HEADER, *_OUR_NAMES, "Status"})
 _DEDUP_HEADER: Final = "Nats-Msg-Id"
 # Begins a value of `_DEDUP_HEADER` that we have added, and that handlers do not see.
@@ -30,6 +33,7 @@ _ID_OR_KEY_INDEX: Final = -1  # the index of a packed id or key
 
 _SIMPLE_NAME: Final = re.compile(r"(?!nats-)[\w!#$%&'*+.^`|~-]+", re.ASCII | re.IGNORECASE)
 _SIMPLE_VALUE: Final = re.compile(r"(?!\s)[^\0-\x1f\x7f\ud800-\udfff]+(?<!\s)")
+# Matches the most common block: an id and perhaps a key, both in printable ASCII, and no other header.
 _ONLY_ID_AND_KEY: Final = re.compile(rb"NATS/1\.0\r\nmessage_id: ([!-~]+)\r\n(?:streamfw-key: ([!-~]+)\r\n)?\r\n")
 _PACKED_DECODER: Final = msgspec.msgpack.Decoder(list[tuple[int, bytes, bytes | None]])
 
@@ -65,7 +69,7 @@ def encode_headers(message: Outgoing, dedup_id: str = "") -> bytes:
     for index, (name, value) in enumerate(message.headers.pairs):
         wire_name = _WIRE_NAMES.get(name, name)
         text = _to_text(value or b"")
-        is_name_free = name not in _RESERVED_NAMES and wire_name not in lines
+        is_name_free = name not in _RESERVED_NAMES and wire_name not in lines  # a repeated name is packed
         if is_name_free and _SIMPLE_NAME.fullmatch(name) and _SIMPLE_VALUE.fullmatch(text):
             lines[wire_name] = text
         else:
@@ -87,7 +91,7 @@ def decode_envelope(block: bytes | None) -> Envelope:
     id_and_key: dict[str, str] = {}
     pairs: list[tuple[str, bytes | None]] = []
     packed: list[tuple[int, bytes, bytes | None]] = []
-    for line in block.split(b"\r\n")[1:]:
+    for line in block.split(b"\r\n")[1:]:  # the first line is "NATS/1.0"
         raw_name, colon, value = line.partition(b":")
         name = _to_text(raw_name.strip())
         value = value.strip()
@@ -99,16 +103,20 @@ def decode_envelope(block: bytes | None) -> Envelope:
             continue
         elif name and colon:
             pairs.append((_OUR_NAMES.get(name, name), value))
+    # Put each packed header back at its index. The index is clamped, because another client may have changed the
+    # headers.
     for index, raw_name, packed_value in packed:
         if index == _ID_OR_KEY_INDEX:
             id_and_key[_to_text(raw_name)] = _to_text(packed_value or b"")
         elif raw_name:
             pairs.insert(min(max(index, 0), len(pairs)), (_to_text(raw_name), packed_value))
     headers = Headers.of(tuple(pairs)) if pairs else NO_HEADERS
+    # Without our id header, another client's `Nats-Msg-Id` serves as the id.
     return Envelope(id_and_key.get(ID_HEADER) or headers.get(_DEDUP_HEADER, ""), id_and_key.get(KEY_HEADER), headers)
 
 
 def _unpack_headers(value: bytes) -> list[tuple[int, bytes, bytes | None]]:
+    """Decode the value of `PACKED_HEADER`, or return an empty list if it is malformed."""
     try:
         return _PACKED_DECODER.decode(base64.b64decode(value))
     except (ValueError, msgspec.DecodeError):  # another client's value stays a header

@@ -1,4 +1,7 @@
-"""Translates the errors of the server into those of the broker contract.
+"""Translates the errors of the NATS server into streamfw's errors.
+
+`BrokerUnavailable` and its subclasses mean that a retry may work. `BrokerRefused` means that a person must change
+something. `UnknownRefusal` is a rejection that this module does not know.
 
 The numbers are from https://github.com/nats-io/nats-server/blob/main/server/errors.json
 """
@@ -42,7 +45,7 @@ class NeedsMaxBytes(BrokerRefused):
 class Forbidden(BrokerRefused):
     """The user may not use a subject."""
 
-    of_rights = True
+    of_rights = True  # the refusal is about permissions
 
 
 # By JetStream's `err_code`.
@@ -68,7 +71,7 @@ class ApiError(msgspec.Struct):
         text = f"{server} refuses {subject}: {self.description}"
         if self.err_code in (10039, 10076):  # JetStream is not enabled, for the account or at all
             return BrokerRefused(f"{text}; {ENABLE_JETSTREAM}")
-        if self.err_code == 10047:
+        if self.err_code == 10047:  # insufficient storage resources
             text += "; raise the storage limit, or lower the max_bytes that other streams reserve"
         if self.err_code == 10057 and "no message" in self.description:  # a message that was deleted before
             return NotFound(text)

@@ -1,17 +1,21 @@
-"""One group on the server: its consumer, and its keys in the key-value bucket.
+"""`ConsumerGroup`: access to the state of one subscriber group on the NATS server.
 
-The server counts deliveries, but it cannot tell a release from a retry or a crash. It also knows nothing of processes.
-So a group keeps these keys, each behind the prefix ``STREAM.CONSUMER``:
+That state has two parts: a durable JetStream consumer, and some keys in a key-value bucket. The consumer counts the
+deliveries of a message, but it cannot tell a retry from a crash, or from a *release* (giving a message back without an
+attempt). It also knows nothing of processes. So the group keeps these facts in keys, each behind the prefix
+``STREAM.CONSUMER``:
 
-    note.SEQUENCE   `MessageNote`: about a message that was retried, released or delivered again, until it is finished
-    member.NAME     `GroupMember`: a process that has the group open
-    lock            `GroupMember`: the process that reads an ordered group
-    left            `GroupMember`: the last process that has closed the group
-    cut             `SequenceList`: the last message that may have been lost on its way to a process
-    discarded       `SequenceList`: messages that an operator has removed while they waited in a process
-    skipped         `SequenceList`: dead letters that were requeued for another group
+- ``note.SEQUENCE`` (`MessageNote`): a *note*, the state of a message that was retried, released or delivered again. It
+  exists until the message is finished. SEQUENCE is the message's number in the stream.
+- ``member.NAME`` (`GroupMember`): a *member*, a process that has the group open.
+- ``lock`` (`GroupMember`): the process that reads an ordered group.
+- ``left`` (`GroupMember`): the last process that has closed the group.
+- ``cut`` (`SequenceList`): the last message that may have been lost on its way to a process.
+- ``discarded`` (`SequenceList`): messages that an operator has removed while they waited in a process.
+- ``skipped`` (`SequenceList`): dead letters that were requeued for another group.
 
-With ``bucket=""``, every write is dropped and every key is missing.
+The bucket is the stream ``KV_<bucket>``, and each key is a subject of it. This module uses that stream directly. With
+``bucket=""``, every write is dropped and every key is missing.
 """
 
 from __future__ import annotations
@@ -43,18 +47,20 @@ def nak(delay: float = 0.0) -> bytes:
 
     The server delivers it again after `delay` seconds.
     """
-    return b'-NAK {"delay":%d}' % min(delay * SECOND, 2**62) if delay > 0 else b"-NAK"
+    return b'-NAK {"delay":%d}' % min(delay * SECOND, 2**62) if delay > 0 else b"-NAK"  # nanoseconds, within an int64
 
 
 class MessageNote(msgspec.Struct, omit_defaults=True):
     """The state of a message for one group.
 
-    - `stamp`: when the stream stored the message, in nanoseconds. A recreated stream repeats the sequences.
-    - `attempt`: the number of the attempt that runs or comes next. `error`: that of the last one.
+    - `stamp`: when the stream stored the message, in nanoseconds. A recreated stream repeats the sequences, so this
+      time shows whether the note is about the same message.
+    - `attempt`: the number of the attempt that runs or comes next. `error`: the error of the last attempt.
     - `holder`: the member that has the message. Empty: the message was released.
     - `due`: when its retry delay ends or its last run was interrupted, in seconds since 1970. 0: it is due since
       `stamp`.
-    - `crashes`: the evidence for `streamfw.brokerkit.suspects`. `holds_key`: later messages of its key wait for it.
+    - `crashes`: the evidence that the message has crashed its process, which `streamfw.brokerkit.suspects` evaluates.
+      `holds_key`: later messages of its key wait for it.
     """
 
     stamp: int
@@ -69,7 +75,8 @@ class MessageNote(msgspec.Struct, omit_defaults=True):
 class GroupMember(msgspec.Struct):
     """A process that counts as dead `term` seconds after its last write. A free lock has no `name`.
 
-    `sweeping`: it may release any unfinished message of the group, so the others must not pull.
+    `sweeping` is set while the process may release any unfinished message of the group, whichever process has it. The
+    other members must not pull messages meanwhile.
     """
 
     name: str = ""
@@ -79,7 +86,7 @@ class GroupMember(msgspec.Struct):
 
 
 class SequenceList(msgspec.Struct):
-    """Sequences of messages that the stream had when this value was written."""
+    """Sequence numbers of messages. They refer to messages that the stream had when this value was written."""
 
     sequences: list[int] = []
 
@@ -128,7 +135,9 @@ class ConsumerGroup:
         return info
 
     def ack_subject(self, sequence: int, info: ConsumerInfo) -> bytes:
-        """Return a subject for acknowledgements of a message that was delivered elsewhere, or not at all."""
+        """Build the ack subject of a message that was delivered to another process, or not at all."""
+        # After the names come the delivery count, the stream sequence, the consumer sequence, the timestamp and the
+        # number of pending messages. The count and the last two are placeholders.
         return f"$JS.ACK.{self.stream}.{self.durable}.1.{sequence}.{info.delivered.consumer_seq}.0.0".encode()
 
     async def send_acks(self, wire: Wire, acks: Sequence[tuple[bytes, bytes]], timeout: float | None = None) -> None:
@@ -175,8 +184,11 @@ class ConsumerGroup:
         return revisions
 
     async def write_unless_full(self, writes: Sequence[KeyWrite], timeout: float | None = None) -> list[int] | None:
-        """Like `write`, but return None if the server is full, because only consuming can end that state. Some of the
-        values may be stored then."""
+        """Like `write`, but return None instead of raising if the server is full. Some of the values may be stored
+        then.
+
+        Only consuming can free space, so a full server must not stop the subscriber.
+        """
         try:
             return await self.write(writes, timeout)
         except Full as error:
@@ -192,7 +204,11 @@ class ConsumerGroup:
         return time.monotonic() - self._full_at < self.jetstream.client.settings.lease
 
     async def delete(self, keys: Iterable[str]) -> None:
-        """Remove keys, which may have wildcards. The usual way would leave a marker of each in the bucket."""
+        """Remove keys, which may have wildcards.
+
+        Their subjects are purged from the bucket's stream, because the usual key-value delete would leave a marker for
+        each key.
+        """
         if self.bucket and (filters := [{"filter": self._prefix + key} for key in keys]):
             await self.jetstream.change(f"STREAM.PURGE.KV_{self.bucket}", *filters)
 

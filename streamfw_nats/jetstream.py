@@ -1,4 +1,8 @@
-"""The requests of JetStream's API, and the parts of its responses that this package reads.
+"""`JetStream`: a thin client of JetStream's API, with structs for the parts of its responses that this package reads.
+
+Each call is a NATS request to a subject under ``$JS.API``, with JSON in both directions. A *stream* stores the messages
+of some subjects, and numbers them by their *sequence*. A *consumer* tracks which of them it has delivered, and which
+were acknowledged.
 
 See https://docs.nats.io/reference/reference-protocols/nats_api_reference. Durations are in nanoseconds. The fields of
 the structs are the keys of the API's JSON.
@@ -87,17 +91,23 @@ class ConsumerConfig(msgspec.Struct):
     @property
     def lease(self) -> float:
         """The seconds without a heartbeat after which the server may deliver a message again."""
-        return min(self.backoff or [self.ack_wait]) / SECOND
+        return min(self.backoff or [self.ack_wait]) / SECOND  # a `backoff` list replaces `ack_wait`
 
 
 class SequencePair(msgspec.Struct, frozen=True):
+    """A position, both among the deliveries of a consumer and in its stream."""
+
     consumer_seq: int = 0
     stream_seq: int = 0
 
 
 class ConsumerInfo(_Response):
-    """A consumer. `num_pending` counts the messages that it has never delivered, and `num_ack_pending` the delivered
-    ones without an acknowledgement. These lie after `ack_floor`, up to `delivered`. The server does not list them.
+    """The state of a consumer.
+
+    - `num_pending`: the number of messages that it has never delivered.
+    - `num_ack_pending`: the number of delivered messages without an acknowledgement. They lie after `ack_floor`, up to
+      `delivered`. The server does not list them.
+    - `num_waiting`: the number of open pull requests.
     """
 
     name: str = ""
@@ -137,7 +147,7 @@ class AccountLimits(msgspec.Struct):
 
 class _AccountInfo(_Response):
     limits: AccountLimits = msgspec.field(default_factory=AccountLimits)
-    tiers: dict[str, _AccountInfo] = {}
+    tiers: dict[str, _AccountInfo] = {}  # limits by the number of replicas: "R1", "R3"
 
 
 class _MessageResponse(_Response):
@@ -188,12 +198,16 @@ class JetStream:
         responses: list[_R | None] = []
         for result in await self.request_all(requests, response_type, timeout):
             if isinstance(result, BrokerError) and not isinstance(result, NotFound):
-                raise type(result)(str(result))
+                raise type(result)(str(result))  # a copy, because callers may share the error
             responses.append(None if isinstance(result, NotFound) else result)
         return responses
 
     async def change(self, subject: str, *bodies: object) -> int:
-        """Create, update or delete something, once for each body. Return how often its object was found."""
+        """Call the endpoint `subject`, which creates, updates or deletes something, once for each body or once without
+        one.
+
+        Return the number of calls that have found their stream, consumer or message.
+        """
         return sum(response is not None for response in await self._call_each(subject, bodies or [None], _Response))
 
     async def stream(self, stream: str, timeout: float | None = None) -> StreamInfo | None:
@@ -254,7 +268,8 @@ class JetStream:
     ) -> AsyncGenerator[StoredMessage, None]:
         """Yield the messages that match a filter, with sequences above `after` and up to `last`. It consumes nothing.
 
-        The server skips gaps for one message per request. Where there are no gaps, many are read together.
+        A ``next_by_subj`` query skips any gap, but returns only one message. So each round finds the next match in that
+        way, and then reads the following sequences together. That batch grows while most of them match.
         """
         batch_size = 1
         while after < last:

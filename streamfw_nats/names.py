@@ -1,4 +1,10 @@
-"""Subjects, the names of streams and consumers, and `NatsConsumer`."""
+"""Subjects, the names of streams and consumers, and `NatsConsumer`.
+
+A streamfw *name*, such as ``orders.paid``, is a NATS subject. For that name, streamfw creates the stream
+``streamfw-orders_paid``, and for its group ``mail`` the durable consumer ``orders_paid==mail``. The functions here
+build and parse such names, match subjects against wildcards, and report invalid names as *mistakes*, which are
+sentences for the user.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +22,9 @@ INBOX_PREFIXES: Final = (REPLY_PREFIX, "_INBOX.", "streamfw.broadcast.")
 """The prefixes of subjects for replies and broadcasts, which no stream stores."""
 PLACEHOLDER: Final = "streamfw-placeholder"  # the consumer that keeps a stream's messages until it has a group
 _MAX_NAME_BYTES: Final = 255  # of a stream or consumer
+# Tokens joined by single dots, without white space, control characters or surrogates.
 _SUBJECT: Final = re.compile(r"[^\s.\0-\x1f\x7f\ud800-\udfff]+(\.[^\s.\0-\x1f\x7f\ud800-\udfff]+)*")
-_WILDCARD: Final = re.compile(r"(^|\.)[*>](\.|$)")
+_WILDCARD: Final = re.compile(r"(^|\.)[*>](\.|$)")  # a whole token that is * or >
 _STREAM_OR_CONSUMER_NAME: Final = re.compile(r"[^\s.*>/\\\0-\x1f\x7f\ud800-\udfff]{1,255}")
 
 
@@ -54,7 +61,7 @@ class NatsConsumer:
         return lambda _key, headers: not is_stray_dead_letter(self.subject, name, headers)
 
     def queue_of(self, group: str) -> Hashable:
-        """See `NamesQueue`."""
+        """Return a value that identifies the queue: all groups on one consumer share its messages. See `NamesQueue`."""
         return "nats", self.stream, self.durable
 
 
@@ -63,14 +70,18 @@ def covers(pattern: str, subject: str) -> bool:
     pattern_tokens = pattern.split(".")
     tokens = subject.split(".")
     if pattern_tokens[-1] == ">" and len(tokens) >= len(pattern_tokens):
-        pattern_tokens[-1:] = ["*"] * (len(tokens) - len(pattern_tokens) + 1)
+        pattern_tokens[-1:] = ["*"] * (len(tokens) - len(pattern_tokens) + 1)  # one * for each token that > stands for
     return len(pattern_tokens) == len(tokens) and all(
         expected in ("*", token) for expected, token in zip(pattern_tokens, tokens, strict=True)
     )
 
 
 def is_stray_dead_letter(pattern: str, subject: str, headers: Headers) -> bool:
-    """Return whether a message is a dead letter that only a wildcard matches. Retries have no subject of their own."""
+    """Return whether a message is a dead letter that `pattern` matches only through a wildcard.
+
+    A subscriber of ``orders.>`` should not get ``orders.paid.dead``. Retries need no such test, because they have no
+    subject of their own. `pattern` may be several filters, separated by spaces.
+    """
     return ORIGIN in headers and is_unasked_copy(pattern, subject, headers, _any_covers)
 
 
@@ -112,7 +123,10 @@ def durable_name_of(name: str, group: str) -> str:
 
 
 def placeholder_of(stream: str, name: str) -> str:
-    """Return the name of the consumer that keeps the messages of a name without a group."""
+    """Return the name of the placeholder: the consumer that keeps the messages of `name` until it has a group.
+
+    Another party's stream may cover several names, so there the placeholder's name includes `name`.
+    """
     return PLACEHOLDER if stream == stream_name_of(name) else durable_name_of(name, "")
 
 
@@ -141,7 +155,7 @@ def subscription_mistakes(subscription: Subscription) -> Iterator[str]:
     source = subscription.source
     dead_letter = subscription.dead_letter
     if isinstance(source, NatsConsumer):
-        yield from _consumer_mistakes(source, subscription.listed_at)
+        yield from _consumer_mistakes(source, subscription.listed_at)  # `listed_at` is the dead letters' name
     elif source is not None:
         yield f"{type(source).__name__} is not a source of NatsBroker"
     elif mistake := name_mistake(subscription.name):

@@ -1,7 +1,13 @@
-"""Publishes messages to streams, and replies to inboxes. Only a message that must be kept creates a stream.
+"""`NatsPublisher`: publishes messages to JetStream streams, and replies and requests over core NATS.
 
-Each message gets a *route*: to a stream, which confirms it, or over core NATS, which does not. A message with `at_once`
-is a request whose caller waits for a reply. One with `stored` is a dead letter or its requeued copy.
+Each message first gets a *route* (`_Route`): to a stream, which confirms it, or over core NATS, which does not. The
+messages of a call are then sent in *windows*, groups whose confirms are awaited together. The route depends on the
+message's name (its subject), and on these flags of `Outgoing`:
+
+- `kept`: the message must be kept even if no group has subscribed yet. Only such a message creates a stream.
+- `at_once`: the message is a request whose caller waits for a reply.
+- `is_reply`: the message answers a request.
+- `stored`: the message is a dead letter or its requeued copy, so the server has accepted its body before.
 """
 
 from __future__ import annotations
@@ -67,12 +73,13 @@ class _PreparedMessage(NamedTuple):
 
 def _publish_error(error_type: type[PublishError], reason: object, message: Outgoing) -> PublishError:
     error = error_type(str(reason), name=message.name, message_id=message.message_id)
-    # Tells an outbox that only a right is missing.
+    # The cause lets an outbox see whether only a permission is missing.
     error.__cause__ = reason if isinstance(reason, BrokerError) else None
     return error
 
 
 def _blocked_error(reason: str, message: Outgoing, of_queue: bool) -> Blocked:
+    """Return the error for a full server. `of_queue` says that only this name is affected."""
     error = Blocked(reason, name=message.name, message_id=message.message_id)
     error.of_queue = of_queue
     return error
@@ -101,7 +108,11 @@ def _dedup_id_of(message: Outgoing) -> str:
 
 
 class NatsPublisher:
-    """Sends the messages of a call together, and then waits for their confirms."""
+    """Sends the messages of a call together, and then waits for their confirms.
+
+    `topology` finds and creates streams. `requests` sends the requests that no stream takes. The names that have a
+    stream are cached, so most publishes need no lookup.
+    """
 
     def __init__(self, jetstream: JetStream, topology: Topology, requests: CoreRequests) -> None:
         self._jetstream = jetstream
@@ -117,16 +128,19 @@ class NatsPublisher:
         """Return for each message its error, or its sequence in the stream, or 0 without one. Raises `BrokerClosed`."""
         cached_names = self._stream_backed & {message.name for message in messages}
         results = await self._publish(messages)
-        if deleted := cached_names - self._stream_backed:  # their streams do not reply, so they are looked up again
+        # A name leaves the cache if its stream does not reply. That stream may have been deleted, so publish the failed
+        # messages once more, which looks the stream up again.
+        if deleted := cached_names - self._stream_backed:
             to_retry = [
                 i for i, message in enumerate(messages) if message.name in deleted and type(results[i]) is Unavailable
             ]
-            # A retry would reorder these names.
+            # Leave out each name of which a message has succeeded, because a retry would change their order.
             overtaken = {message.name for i, message in enumerate(messages) if isinstance(results[i], int)}
             to_retry = [i for i in to_retry if messages[i].name not in overtaken]
             for index, result in zip(to_retry, await self._publish([messages[i] for i in to_retry]), strict=True):
                 results[index] = result
-        # A request comes alone.
+        # A request is always the only message of its call. If no subscriber has received it yet, report success, and
+        # keep trying in the background.
         if messages and messages[0].at_once and self._may_wait_for_responder(messages[0], results[0]):
             self._client.check_open()
             self._client.tasks.call("looking for a responder", self._repeat_request(messages[0], results[0]))
@@ -144,8 +158,9 @@ class NatsPublisher:
     async def _repeat_request(self, request: Outgoing, result: _PublishResult) -> None:
         """Repeat a request that nothing has received, until its timeout.
 
-        A listener that never answers hides "no responders". So an unanswered request also goes to a stream that
-        appears. This runs beside the caller, because the app would take a long publish for a fault of the broker.
+        The server reports "no responders" only if no client subscribes to the subject. A listener that never answers
+        suppresses that report. So a request without a reply is also sent again if a stream for its subject appears.
+        This runs beside the caller, because the app would take a long publish for a fault of the broker.
         """
         with suppress(TimeoutError, BrokerClosed):
             async with asyncio.timeout(request.reply_timeout):
@@ -162,7 +177,7 @@ class NatsPublisher:
     async def _next_route(self, request: Outgoing) -> _RouteOrError:
         """Wait a little, and then find the request's route again.
 
-        Requests to one name share that lookup, because all clients share JetStream.
+        Requests to one name share that lookup, to limit the load on JetStream's API, which all clients use.
         """
 
         async def find_route() -> _RouteOrError:
@@ -183,6 +198,7 @@ class NatsPublisher:
     ) -> list[_PublishResult]:
         """Route and send messages in windows of limited size. `known_route` replaces the lookup."""
         results: list[_PublishResult] = [0] * len(messages)
+        # By `route_key`, so that like messages share a lookup.
         routes: dict[tuple[str, bool, bool, bool, bool], _RouteOrError] = {}
         try:
             wire = await self._client.wire()
@@ -218,6 +234,8 @@ class NatsPublisher:
         """Return the route of messages like this one, or the reason why they have none."""
         name = message.name
         is_core = self._core_filters and self._is_core(message)
+        # The cache suffices for a `kept` message. Any other message also needs a group, which is checked every few
+        # seconds.
         is_known = name in self._stream_backed and (
             message.kept or time.monotonic() < self._has_reader_until.get(name, 0.0)
         )
@@ -262,6 +280,7 @@ class NatsPublisher:
             if message.at_once:  # such a stream records the requests to a core service
                 return _Route.SERVICE
             return Rejected(f"the stream {stream!r} has no_ack, so it would not confirm the message")
+        # A stream with interest retention drops a message that no consumer wants.
         needs_reader = info is not None and info.config.retention == "interest"
         readers = await self._topology.reader_names(stream, name) if needs_reader or not message.kept else []
         if needs_reader and not readers:
@@ -270,7 +289,7 @@ class NatsPublisher:
             self._stream_backed.clear()
             self._has_reader_until.clear()
         if not message.kept:
-            if not set(readers) - {placeholder_of(stream, name)}:
+            if not set(readers) - {placeholder_of(stream, name)}:  # the placeholder consumer is no group
                 return Unroutable("no group has subscribed to this name")
             self._has_reader_until[name] = time.monotonic() + _READER_TTL_SECONDS
         self._stream_backed.add(name)
@@ -294,13 +313,14 @@ class NatsPublisher:
             if body_size > self._client.settings.max_body:
                 reason = f"its body has {body_size} bytes, and the limit is max_body={self._client.settings.max_body}"
                 return _publish_error(TooLarge, reason, message)
-        excess = len(headers) - min(MAX_HEADERS, max_size - body_size)
+        excess = len(headers) - min(MAX_HEADERS, max_size - body_size)  # bytes by which the headers are too long
         if excess > 0:
             reason = (
                 f"it has {body_size} bytes of body and {len(headers)} of headers. The server's max_payload leaves "
-                f"{max_size} "
-                f"for both, and headers may have {MAX_HEADERS}"
+                f"{max_size} for both, and headers may have {MAX_HEADERS}"
             )
+            # `headers_over` tells the caller how many bytes of headers it must drop for the message to fit. It is 0 if
+            # the body alone is too large.
             if PACKED_HEADER.encode() in headers:  # Base64 has made them a third larger
                 excess = math.ceil(excess * 3 / 4)
             excess = excess if body_size < max_size else 0
@@ -330,7 +350,10 @@ class NatsPublisher:
                 results[index] = self._result_of(reply, messages[index], is_stored)
 
     def _result_of(self, reply: Reply, message: Outgoing, is_stored: bool) -> _PublishResult:
-        """Return the result of a publish from the server's reply. `is_stored`: it was sent to a stream."""
+        """Return the result of a publish from the server's reply.
+
+        `is_stored` says that the message was sent to a stream.
+        """
         if isinstance(reply, bytes):
             return self._read_confirm(reply, message) if is_stored else 0
         if isinstance(reply, NoResponders) and not is_stored:

@@ -1,6 +1,7 @@
-"""`RawClient`, the only code of this package that uses private names of nats-py.
+"""`RawClient`: the client of nats-py, reduced to a connection that passes raw messages on. `Wire` builds on it.
 
-`RAW_MESSAGES` checks that they exist.
+This is the only code of this package that uses private names of nats-py. `RAW_MESSAGES` lists them, and checks at the
+start that they exist.
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ from nats.errors import SecureConnWantedError
 
 from streamfw.brokerkit import PrivateParts
 
+# The arguments are the package, a release that has all the names, the consequence of a missing name, and the names by
+# class.
 RAW_MESSAGES: Final = PrivateParts(
     "nats-py",
     "2.17.0",
@@ -28,8 +31,9 @@ _Receiver: TypeAlias = Callable[[int, bytes, bytes, bytes, bytes | None], None]
 class RawClient(Client):
     """A client of nats-py that connects, logs in, parses and answers pings, but leaves the messages as bytes.
 
-    Its own subscriptions change headers and drop messages when their queue is full. Its `publish` can swallow a
-    cancellation. `receive` gets the id of the subscription, the subject, the reply subject, the body and the headers.
+    The subscriptions of nats-py are bypassed, because they change headers and drop messages when their queue is full.
+    Its `publish` is bypassed by `write`, because it can swallow a cancellation. `receive` gets the id of the
+    subscription, the subject, the reply subject, the body and the headers.
     """
 
     def __init__(self, receive: _Receiver) -> None:
@@ -72,7 +76,10 @@ class RawClient(Client):
             writer.write(data)
 
     def abort(self) -> None:
-        """Close the socket without waiting for the server. The layer of TLS above it would raise if it is closed."""
+        """Close the socket without waiting for the server.
+
+        This aborts the TCP transport, because the TLS transport above it would raise if it is already closed.
+        """
         writer = getattr(self._transport, "_bare_io_writer", None)
         if writer is not None:
             writer.transport.abort()

@@ -1,4 +1,8 @@
-"""Options of a NATS broker, from its URL and its arguments."""
+"""Options of a NATS broker, from its URL and its arguments.
+
+`NatsBroker` calls `normalize_url` and `parse_settings`, and its docstring explains each option. A *mistake* is a
+sentence that tells the user what is wrong.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from streamfw.brokerkit import BrokerOptions, Secret, UrlReader, range_mistakes,
 
 from .names import is_filter, name_mistake
 
-MAX_HEADERS: Final = 65_535  # bytes that a stream stores
+MAX_HEADERS: Final = 65_535  # the most bytes of headers that a stream stores per message
 MAX_BODY: Final = 960 * 1024  # the default ``max_payload``, less 64 KiB for the headers of a dead letter
 
 
@@ -44,7 +48,7 @@ class Settings(BrokerOptions, frozen=True, kw_only=True):
         if mistakes := list(_mistakes(self)):
             raise ValueError("; ".join(mistakes))
         if self.tls:
-            tls_context(self.ca, self.cert, self.key)
+            tls_context(self.ca, self.cert, self.key)  # raises if the files cannot be loaded
 
     @property
     def core_filters(self) -> list[str]:
@@ -70,7 +74,7 @@ _URL_READER: Final = UrlReader(
 
 
 def _mistakes(settings: Settings) -> Iterator[str]:
-    yield from range_mistakes(settings, _RANGES, ("replicas", "max_body"))
+    yield from range_mistakes(settings, _RANGES, ("replicas", "max_body"))  # these two are integers
     yield from tls_mistakes(settings, "nats+tls://")
     if not re.fullmatch(r"[\w-]{0,200}", settings.bucket, re.ASCII):
         yield f"bucket={settings.bucket!r}: only letters, digits, '_' and '-' are allowed"
@@ -97,11 +101,15 @@ def _login_mistakes(settings: Settings) -> Iterator[str]:
 
 
 def normalize_url(url: str) -> str:
-    """Rewrite the forms of other clients: ``tls://``, and a list that repeats the scheme and perhaps the login."""
+    """Rewrite the forms of other clients: ``tls://``, and a list that repeats the scheme and perhaps the login.
+
+    For example, ``tls://u:p@a,tls://u:p@b`` becomes ``nats+tls://u:p@a,b``.
+    """
     url = re.sub(r"(^\s*|, *)tls://", r"\1nats+tls://", url, flags=re.IGNORECASE)
-    match = re.match(r"\s*(nats(?:\+tls)?://)([^/?#@]*@)?", url)
+    match = re.match(r"\s*(nats(?:\+tls)?://)([^/?#@]*@)?", url)  # the scheme, and the login if any
     if match is None:
         return url
+    # A comma, the same scheme and perhaps the same login. A host with another login is left unchanged.
     repeated = f", *{re.escape(match[1])}({re.escape(match[2] or '')})?(?![^,?]*@)"
     return match[0] + re.sub(repeated, ",", url[match.end() :])
 
@@ -111,7 +119,8 @@ def parse_settings(url: str, options: Mapping[str, object]) -> Settings:
     if re.match(r"\s*wss?://", url, re.IGNORECASE):
         raise ValueError("url: WebSocket is not supported; use nats:// or tls:// with the client port, usually 4222")
     has_password = options.get("password") or options.get("password_file") or "password" in url.partition("?")[2]
-    if re.match(r"[^/]*//[^:/?@]+@", url) and not has_password:  # messages show whatever stands in the user's place
+    # A user without a password may be a misplaced token, and error messages would show it as the user's name.
+    if re.match(r"[^/]*//[^:/?@]+@", url) and not has_password:
         raise ValueError("url: a user needs a password, and a token needs a colon before it: nats://:TOKEN@host")
     values = _URL_READER.read(url, options)
     values["password"] = Secret(values.get("password") or None, values.get("password_file")) or None

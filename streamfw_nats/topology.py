@@ -1,13 +1,19 @@
-"""Finds streams and consumers, and creates the missing ones. It changes nothing that exists.
+"""`Topology`: finds the streams, consumers and key-value bucket that an app needs, and creates the missing ones.
 
-Theory of operation
-    A name belongs to the stream that covers its subject. If there is none, it gets its own stream with interest
-    retention, which keeps a message until every consumer has acknowledged it.
+It changes nothing that exists, but warns of settings that lose messages. A *name* is a subject, and a subscriber's
+*group* is a durable consumer. A name belongs to the stream that covers its subject. If there is none, the name gets its
+own stream with interest retention, which keeps a message until every consumer has acknowledged it.
 
-    Without a consumer, such a stream confirms messages and drops them. So it is created with a placeholder consumer,
-    and gets its subject last. The first groups start at its first message, and replace the placeholder. Any process can
-    finish the steps that another has started. The subject of dead letters also gets a placeholder if it lies in an
-    interest stream that streamfw has not created.
+Without a consumer, such a stream confirms messages and drops them. A *placeholder*, a consumer that is never read,
+prevents that. The steps are:
+
+1. Create the stream without its subject.
+2. Create the placeholder.
+3. Add the subject to the stream. Messages are kept from now on.
+4. When the first groups subscribe, create their consumers at the stream's first message, and delete the placeholder.
+
+Any process can finish the steps that another has started. The subject of dead letters also gets a placeholder if it
+lies in an interest stream that streamfw has not created.
 """
 
 from __future__ import annotations
@@ -26,7 +32,9 @@ from .group import ConsumerGroup
 from .jetstream import SECOND, ConsumerInfo, JetStream, StreamInfo
 from .names import PLACEHOLDER, NatsConsumer, covers, durable_name_of, name_and_group, placeholder_of, stream_name_of
 
-_MAX_TRIES: Final = 7  # to see what was just created, which the nodes of a cluster learn one after another
+# A new stream or consumer may need several tries to become visible, because the nodes of a cluster learn of it one
+# after another.
+_MAX_TRIES: Final = 7
 _STREAM_WARNING_THRESHOLD: Final = 20  # streams that one process creates by publishing, until it warns
 # Sizes for an account that requires ``max_bytes``. The server reserves them, so each takes only a share of the account.
 _MAX_STREAM_BYTES: Final = 256 * 1024 * 1024
@@ -47,8 +55,9 @@ class Topology:
         self._may_create = self._settings.declare == "create"
         self._creating: dict[str, asyncio.Task[str]] = {}  # by name, so that concurrent callers share one creation
         self._subscribed_names: set[str] = set()
-        self._by_dead_letter_name: dict[str, Subscription] = {}
-        self._publish_only_streams = 0  # created for names that are in neither of the two above
+        self._by_dead_letter_name: dict[str, Subscription] = {}  # the subscription whose dead letters go to each name
+        # Streams created for names that are neither subscribed to nor used for dead letters.
+        self._publish_only_streams = 0
 
     # -- streams
 
@@ -64,7 +73,7 @@ class Topology:
             task = self._jetstream.client.tasks.call("creating a stream", self._find_or_create(name))
             self._creating[name] = task
             task.add_done_callback(lambda _: self._creating.pop(name))
-        await asyncio.wait([task])
+        await asyncio.wait([task])  # a cancelled caller does not cancel the shared task
         self._jetstream.client.check_open()
         return task.result()
 
@@ -94,9 +103,12 @@ class Topology:
             subscriptions = [self._by_dead_letter_name[name]] if name in self._by_dead_letter_name else []
             config = await self._create_with_limit(config, await self._replicas_for(subscriptions), _MAX_STREAM_BYTES)
             self._count_stream(name)
-        elif info.config.subjects != [stream]:  # a stream without subjects has its own name as one
+        # A stream that was created without subjects has its own name as its only subject. Any other subjects mean that
+        # it is not half created.
+        elif info.config.subjects != [stream]:
             raise Conflict(f"the stream {stream!r} exists with the subjects {info.config.subjects}")
         else:
+            # Another process has done the first step. Keep its settings in the update below.
             existing = info.config
             config |= {
                 "num_replicas": existing.num_replicas,
@@ -106,7 +118,8 @@ class Topology:
         if not await self._create_consumer(stream, PLACEHOLDER, {}):
             return False
         await jetstream.change(f"STREAM.UPDATE.{stream}", {**config, "subjects": [name]})
-        if await self.group_names(stream, name):  # a quicker process has replaced the placeholder before
+        # A quicker process has already replaced the placeholder by groups, so ours is left over.
+        if await self.group_names(stream, name):
             await jetstream.change(f"CONSUMER.DELETE.{stream}.{PLACEHOLDER}")
         return True
 
@@ -129,7 +142,10 @@ class Topology:
         return config
 
     async def _replicas_for(self, subscriptions: Sequence[Subscription]) -> int:
-        """Return the replicas of a stream that these subscriptions need, so that it survives whatever theirs do."""
+        """Return the number of replicas for a new stream that serves these subscriptions, such as their bucket.
+
+        It gets as many replicas as their own streams have, so that it survives the same failures.
+        """
         replicas = self._settings.replicas
         for subscription in subscriptions:
             group = await self.locate_group(subscription)
@@ -150,8 +166,9 @@ class Topology:
             log.warning(text, self._publish_only_streams, name)
 
     async def _retain_dead_letters(self, name: str) -> None:
-        """Add a placeholder if dead letters go to a foreign interest stream, which would drop them without
-        a consumer.
+        """Add a placeholder if dead letters go to an interest stream that streamfw has not created.
+
+        Without a consumer, that stream would drop them.
         """
         stream = await self.find_stream(name)
         if stream is None or stream == stream_name_of(name):
@@ -206,7 +223,10 @@ class Topology:
         return durables
 
     async def locate_group(self, subscription: Subscription) -> ConsumerGroup | None:
-        """Return where a group is or would be. None if its name has no stream."""
+        """Return the `ConsumerGroup` of a subscription, whether or not its consumer exists.
+
+        Return None if its name has no stream.
+        """
         if isinstance(source := subscription.source, NatsConsumer):
             return ConsumerGroup(self._jetstream, source.stream, source.durable)
         if (stream := await self.find_stream(subscription.name)) is None:
@@ -218,11 +238,11 @@ class Topology:
     ) -> tuple[ConsumerGroup, ConsumerInfo]:
         """Return a group and its consumer, and create what is missing if that is allowed.
 
-        `among` are the subscriptions of its app. If the group is the first of its name, their groups of that name are
-        created too.
+        `among` has all subscriptions of the app. If this is the first group of its name, the app's other groups of that
+        name are created too, so that each gets the messages that are already stored.
         """
         name = subscription.name
-        is_plain = subscription.source is None
+        is_plain = subscription.source is None  # a plain name, and no `NatsConsumer`
         self._subscribed_names.add(name)
         if subscription.dead_letter is not None:
             self._by_dead_letter_name[subscription.dead_letter] = subscription
@@ -235,6 +255,7 @@ class Topology:
             if group is not None and info is not None:
                 await self._check_consumer(subscription, group, info)
                 placeholder = placeholder_of(group.stream, name)
+                # A remaining placeholder means that a process has not finished creating the first groups.
                 if is_plain and self._may_create and await self._jetstream.consumer(group.stream, placeholder):
                     await self._create_groups(group.stream, subscription, among)
                 if subscription.dead_letter is not None and self._may_create:
@@ -268,7 +289,7 @@ class Topology:
             "filter_subject": name,
             "deliver_policy": "all" if are_first else "new",
             "ack_wait": round(term_of(self._settings.lease) * SECOND),
-            "max_ack_pending": -1,  # waiting retries count towards it
+            "max_ack_pending": -1,  # no limit, because waiting retries would count towards it
         }
         created = [
             await self._create_consumer(stream, durable_name_of(name, group), config)
@@ -326,6 +347,7 @@ class Topology:
             texts.append(
                 f"{group} delivers {', '.join(config.filters)}, and not {source.subject} as its NatsConsumer says"
             )
+        # `config.lease` is the consumer's ack_wait, which should be 4/3 of the option ``lease`` (`term_of`).
         if source is None and abs(config.lease - term_of(self._settings.lease)) > 0.001:
             effect = "shortens" if config.lease < term_of(self._settings.lease) else "lengthens"
             texts.append(
@@ -348,10 +370,11 @@ class Topology:
         ]
 
     async def _restart_can_lose(self, stream: StreamInfo) -> bool:
-        """Return whether a restart of the server can lose messages of an interest stream with several consumers. At its
-        start, an old server purges such a stream up to the lowest ack floor, and takes a floor of 0 for none.
+        """Return whether a restart of the server can lose messages of an interest stream with several consumers.
 
-        See ``checkForOrphanMsgs`` in the source of nats-server 2.9.15.
+        At its start, a server before 2.9.16 purges such a stream up to the lowest ack floor of the consumers. It
+        ignores a floor of 0, so a consumer that has acknowledged nothing loses messages. See ``checkForOrphanMsgs`` in
+        the source of nats-server 2.9.15.
         """
         if stream.config.retention != "interest" or stream.state.consumer_count < 2:
             return False
@@ -359,6 +382,7 @@ class Topology:
         return wire.version < (2, 9, 16)
 
     async def _dead_letter_warnings(self, name: str) -> list[str]:
+        """Return warnings if the dead letters at `name` would not be kept."""
         stream = await self.find_stream(name)
         info = await self._jetstream.stream(stream) if stream else None
         if stream is None or info is None:
@@ -377,7 +401,7 @@ def _stream_warnings(stream: StreamInfo) -> Iterator[str]:
     """Yield a warning for each setting by which a stream loses messages."""
     config = stream.config
     limits = {"max_age": config.max_age, "max_msgs_per_subject": config.max_msgs_per_subject}
-    if config.discard == "old":
+    if config.discard == "old":  # with "new", a full stream refuses messages instead
         limits |= {"max_msgs": config.max_msgs, "max_bytes": config.max_bytes}
     if set_limits := [name for name, value in limits.items() if value > 0]:
         yield (

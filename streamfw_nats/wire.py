@@ -1,4 +1,11 @@
-"""One connection to one server. It never reconnects, so its users know when requests and subscriptions have died.
+"""`Wire`: one connection to one NATS server, which sends protocol commands and matches replies to requests.
+
+It never reconnects, so its users know when their requests and subscriptions have died. `NatsClient` replaces a broken
+wire. nats-py (`RawClient`) only logs in and parses.
+
+Requests are sent in *batches*. Each request has the reply subject ``INBOX.TOKEN.INDEX``, where the token identifies the
+batch and the index the request in it. One subscription receives all replies. A *ping* is a message to our own inbox:
+when it comes back, the server has read all earlier commands.
 
 The commands are those of https://docs.nats.io/reference/reference-protocols/nats-protocol
 """
@@ -21,7 +28,7 @@ from streamfw.brokerkit import BrokerError, BrokerUnavailable
 from .errors import Forbidden, NoResponders, Unanswered, login_failure
 from .raw_client import RawClient
 
-Reply: TypeAlias = bytes | BrokerError
+Reply: TypeAlias = bytes | BrokerError  # the body of a reply, or why there is none
 _CLOSE_TIMEOUT_SECONDS: Final = 1.0  # before 2.17, nats-py waits for ever after a failed handshake of TLS
 _PERMISSION_VIOLATION: Final = re.compile(r'permissions violation for (\w+) to "(.*?)"')
 
@@ -90,12 +97,12 @@ class Wire:
         # The prefix of the subjects at which this connection gets replies.
         self.inbox = f"{inbox_prefix or '_INBOX'}.{secrets.token_hex(11)}".encode()
         self._domain = domain
-        self._ping = Request(self.inbox + b".ping.0")  # a PING of nats-py would overtake our commands
+        self._ping = Request(self.inbox + b".ping.0")  # not a PING of nats-py, which would overtake our commands
         self._url = f"nats://{host}:{port}"
         self._client = RawClient(self._receive)
         self._ids = count(1)  # of subscriptions and of request batches
         self._listeners: dict[int, Listener] = {}  # by the id of the subscription
-        # Those that wait for replies, by the token in their reply subjects.
+        # The batches that wait for replies, by the token in their reply subjects.
         self._batches: dict[bytes, _RequestBatch] = {}
         self._unsent: list[bytes] = []  # the commands of this iteration of the event loop
         self._received_count = 0  # messages of any kind, as a sign of life
@@ -151,7 +158,10 @@ class Wire:
     # -- sending
 
     def in_domain(self, subject: bytes) -> bytes:
-        """Return the subject that leads to the JetStream domain. See ``generateJSMappingTable`` in nats-server."""
+        """Return the subject by which an API or bucket request reaches the configured JetStream domain.
+
+        Other subjects are returned unchanged. See ``generateJSMappingTable`` in nats-server.
+        """
         if self._domain is None or not subject.startswith((b"$JS.API.", b"$KV.")):
             return subject
         return b"$JS.%b.API.%b" % (self._domain.encode(), subject.removeprefix(b"$JS.API."))
@@ -190,7 +200,10 @@ class Wire:
         return reply
 
     async def request_each(self, requests: Sequence[Request], timeout: float) -> list[Reply]:
-        """Send requests in order, and return their replies. Give up after `timeout` seconds without one."""
+        """Send requests in order, and return their replies.
+
+        Give up when no further reply has arrived for `timeout` seconds.
+        """
         return await self._exchange(requests, timeout, awaits_replies=True)
 
     async def notify_all(self, messages: Sequence[Request], timeout: float) -> list[Reply]:
@@ -201,7 +214,10 @@ class Wire:
         return await self._exchange(messages, timeout, awaits_replies=False)
 
     async def publish_all(self, messages: Sequence[Request], timeout: float, reply: bytes = b"") -> list[Reply]:
-        """Like `notify_all`, with the caller's reply subject or none. So a missing receiver is no refusal."""
+        """Like `notify_all`, but with the reply subject `reply`, or with none.
+
+        The server reports "no responders" at the reply subject, so a missing receiver is not returned as a refusal.
+        """
         return await self._exchange(messages, timeout, awaits_replies=False, reply=reply)
 
     async def ping(self, timeout: float) -> None:
@@ -217,6 +233,7 @@ class Wire:
         `awaits_replies`, a ping follows, and its reply ends the wait.
         """
         if self.broken is not None:
+            # Nothing is sent, so the error must not be `Unanswered`, which means that a request may have taken effect.
             error = BrokerUnavailable(str(self.broken)) if self.broken.transient else self.broken
             return [error] * len(requests)
         token = b"%d" % next(self._ids)
@@ -232,7 +249,9 @@ class Wire:
             commands = [publish_command(request, reply) for request in requests]
         self.send(b"".join(commands))
         try:
-            if not awaits_replies:  # a refusal comes before the reply to a later command
+            # The server sends any refusal before it delivers the later ping. So the messages without a refusal get the
+            # ping's reply.
+            if not awaits_replies:
                 (ping_reply,) = await self.request_each([self._ping], timeout)
                 batch.record_remaining(ping_reply)
             while len(batch.replies) < len(requests):
@@ -262,7 +281,8 @@ class Wire:
 
     def _on_reply(self, subject: bytes, reply: bytes, body: bytes, headers: bytes | None) -> None:
         """Record a message at ``INBOX.TOKEN.INDEX`` as the reply to that request of that batch."""
-        if subject == self._ping.subject and reply.startswith(self.inbox):  # a ping is its own reply
+        # A ping comes back as the message itself, and its reply subject has the token and the index.
+        if subject == self._ping.subject and reply.startswith(self.inbox):
             subject = reply
         _, token, index = subject.rsplit(b".", 2)
         batch = self._batches.get(token)
@@ -280,7 +300,9 @@ class Wire:
     async def _on_error(self, error: Exception) -> None:
         """Fail the requests and listeners that a permissions violation names, which would otherwise only time out.
 
-        The server names the subject in its error, and nats-py lowers the case. Of other errors, the first is kept.
+        The server names the subject in its error, and nats-py lowers the case. So if two pending subjects differ only
+        in case, it is unknown which was refused, and both fail as `Unanswered`. Of other errors, the first is kept to
+        explain a failed login.
         """
         denied = _PERMISSION_VIOLATION.search(str(error))
         if denied is None:
@@ -300,7 +322,8 @@ class Wire:
             (batch, index, subject)
             for batch in self._batches.values()
             for index, request in enumerate(batch.requests)
-            for subject in (request.subject, self.in_domain(request.subject))  # a server in the domain names the first
+            # The server's error may name either form of the subject.
+            for subject in (request.subject, self.in_domain(request.subject))
             if index not in batch.replies and subject.decode().lower() == denied[2]
         ]
         is_unambiguous = len({subject for _, _, subject in denied_requests}) == 1

@@ -1,8 +1,12 @@
 """Postgres broker for streamfw: queues in tables, for ``postgres``, ``postgresql`` and ``postgres+embedded`` URLs.
 
-Rows are claimed in one of three forms. `lease`, `rowlock` and `advisory` have one form each, and `consume` has what
-they share. `own_tables` has the statements for a service's tables, `sessions` the connections, ``migrations`` the SQL
-files that create all tables, and `schema` the code that applies them.
+Begin with `broker` and `connection`. The main subpackages are:
+
+- `lease`, `rowlock` and `advisory`: the three *forms* in which a process claims rows: by an expiring lease in the row,
+  by a row lock, or by an advisory lock. `consume` has what they share.
+- `own_tables`: the statements for tables of the user's service that serve as queues.
+- `sessions`: the connections to the server.
+- ``migrations``: the SQL files that create all tables. `schema` has the code that applies them.
 """
 
 from typing import Annotated, TypeAlias

@@ -1,4 +1,9 @@
-"""The database sessions of one `PostgresConnection`, which all its stores, sources and commands share."""
+"""The database sessions of one `PostgresConnection`, which all its stores, sources and commands share.
+
+A *session* is one TCP connection to Postgres. Many features need the database, but an app should hold few sessions. So
+each feature gets this `DatabaseAccess`, and takes its statements to one of three small pools: for claims and
+settlements, for slow work, and for the renewal of leases. Slow work can then delay neither a claim nor a renewal.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +66,10 @@ class DatabaseAccess:
             self._checked_series.clear()
 
     def use_few_sessions(self, purpose: Purpose) -> None:
-        """Let all pools share one session. A relay also publishes on that session, so `publishing` is replaced."""
+        """Let all pools share one session.
+
+        A relay, which forwards an outbox's messages, also publishes on that session, so `publishing` is replaced.
+        """
         self.purpose = purpose
         self.quick_pool.share_one_session(self._slow_pool, self.renewal_pool)
         if purpose == "relaying":
@@ -99,8 +107,10 @@ class DatabaseAccess:
         await connection.close()
 
     async def require_tables(self, series: MigrationSeries) -> None:
-        """Check that the tables of a feature are up to date, or migrate them if the settings allow that. Only the first
-        successful call for a `series` asks the server."""
+        """Check that the tables of a feature are up to date, or migrate them if the settings allow that.
+
+        A `series` is the list of migrations of one feature. Only the first successful call for it asks the server.
+        """
         self.check_open()
         if series.name in self._checked_series:
             return

@@ -1,4 +1,8 @@
-"""Builds the address of a Postgres database, by which two URLs can be compared; see `streamfw.util.addresses`."""
+"""Builds the address of a Postgres database, by which two URLs can be compared; see `streamfw.util.addresses`.
+
+An address has only the hosts, the ports and the database's name, in one spelling. So two URLs that differ in their
+user, their options or their defaults have the same address.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +16,7 @@ from urllib.parse import parse_qsl, quote, unquote, urlsplit
 from streamfw.util.addresses import address
 from streamfw_postgres.sessions.database import EMBEDDED
 
+# No host, and the usual directories of the Unix socket. They all count as localhost.
 _LOCAL_HOSTS: Final = frozenset({"", "/run/postgresql", "/var/run/postgresql"})
 
 
@@ -36,7 +41,9 @@ def servers_of_dsn(dsn: str) -> list[tuple[str, int | str]]:
     """Return the hosts of a URL with their ports. An embedded server has none."""
     if dsn.startswith(EMBEDDED):
         return []
+    # The part between "@" and the path.
     hosts = dsn.partition("://")[2].partition("?")[0].partition("/")[0].rpartition("@")[2]
+    # One port serves all hosts, or each host has its own.
     ports = cycle((_parameter_or_env(dsn, "port") or "5432").split(","))
     return list(map(_host_and_port, unquote(hosts or _parameter_or_env(dsn, "host")).split(","), ports))
 

@@ -1,4 +1,16 @@
-"""`PostgresBroker`: the options of a Postgres database, and connecting to it."""
+"""`PostgresBroker`: the options of a Postgres database, and what it can do. The I/O is in `PostgresConnection`.
+
+The capabilities depend on what a subscription reads:
+
+- `Queue` or a plain name: streamfw's queue table. Its rows are claimed in one of three *forms*: by an expiring lease, a
+  row lock or an advisory lock.
+- `QueueTable`: an *own table*, which belongs to the user's service and serves as a queue.
+- `LogSource`, such as `Wal`: the write-ahead log, read through a replication slot.
+- `Shared`: a log from which many processes claim single messages.
+
+An outbox can also *emit* its messages into the write-ahead log instead of a table. The methods with `slot` in their
+names serve such an outbox. A *mistake* is a configuration error that is reported when the app is built.
+"""
 
 from __future__ import annotations
 
@@ -53,12 +65,12 @@ MIGRATION_SERIES = (
     QUEUES,
     *[MigrationSeries.read(name) for name in series_names() if name not in (QUEUES.name, OFFSETS.name)],
 )
-"""The migration series of the tables that `migrate` creates. `PostgresOffsets` creates its own."""
+"""The migration series that `migrate` applies, one for each feature with tables. `PostgresOffsets` creates its own."""
 
 _MAX_BODY = 16 * 1024 * 1024
 
 
-@released_flags
+@released_flags  # sets the flags that programs written for earlier releases may read
 class PostgresBroker(CallerTransactions, OutboxSlots, OutboxSources, RoutesTables, Broker):
     """Queues in Postgres 14 or later, by way of asyncpg.
 
@@ -94,14 +106,14 @@ class PostgresBroker(CallerTransactions, OutboxSlots, OutboxSources, RoutesTable
     Raises `ValueError`, which names the option, for a wrong value.
     """
 
-    needs_loop = False
+    needs_loop = False  # publishing on a caller's blocking connection needs no event loop
     literal_names = True
     connection_type = PostgresConnection
     url_drivers = DRIVERS
     capabilities = Capabilities(
         settlement="immediate",
         retry=True,
-        delay=1.3,
+        delay=1.3,  # 1.3 times the default of `poll`
         release=True,
         attempts="durable",
         dead_letter=True,
@@ -137,6 +149,7 @@ class PostgresBroker(CallerTransactions, OutboxSlots, OutboxSources, RoutesTable
         password_file: str | None = None,
         routes: Mapping[str, QueueTable] | None = None,
     ) -> None:
+        # Collect the keyword arguments, which have the names of the fields of `Settings`.
         options = {name: value for name, value in locals().items() if name in Settings.__struct_fields__}
         super().__init__(url)
         settings = parse_settings(url, **options)
@@ -171,12 +184,12 @@ class PostgresBroker(CallerTransactions, OutboxSlots, OutboxSources, RoutesTable
             prefetch=500,
             max_body=None,
         )
-        self._emit_slots = EmitSlots(settings)
-        # By the name and group of a subscription; filled by `decoder`.
+        self._emit_slots = EmitSlots(settings)  # the replication slots of outboxes that emit
+        # The decoders for the changes of `Wal`, by the name and group of a subscription. `decoder` fills it.
         self._row_decoders: dict[tuple[str, str], RowDecoder] = {}
         # The same for the subscriptions that read own tables.
         self._row_bodies: dict[tuple[str, str], RowBodyDecoder] = {}
-        self.capabilities = self.capabilities_of(Subscription("any"))
+        self.capabilities = self.capabilities_of(Subscription("any"))  # for a subscription with default options
 
     def capabilities_of(self, subscription: Subscription) -> Capabilities:
         """Return the capabilities for the source and the form of a subscription.
@@ -193,7 +206,7 @@ class PostgresBroker(CallerTransactions, OutboxSlots, OutboxSources, RoutesTable
         if form_of(subscription, self._settings.form) == "rowlock" and subscription.ordered_by != "key":
             attempts = "process" if subscription.attempts is None else "durable"
             return msgspec.structs.replace(self._rowlock_capabilities, attempts=attempts)
-        if form_of(subscription, self._settings.form) == "advisory":  # a crash leaves no trace
+        if form_of(subscription, self._settings.form) == "advisory":  # a crash writes nothing, so it counts no attempt
             is_ordered = subscription.ordered_by is not None
             limits = frozenset() if is_ordered else self._rowlock_capabilities.limits
             return msgspec.structs.replace(
@@ -230,7 +243,9 @@ class PostgresBroker(CallerTransactions, OutboxSlots, OutboxSources, RoutesTable
 
     def ordered_source(self, name: str) -> Queue:
         """See `OutboxSources.ordered_source`. Row locks keep no order."""
-        if ".to-" in name:  # relays append to a target's own queue while it has rows, so those must not linger
+        # The name is the queue of one target of the outbox. Relays append to that queue for as long as it has rows, so
+        # its rows must not linger. `OutboxQueue` would space its claims apart.
+        if ".to-" in name:
             return Queue(name, form="lease")
         return OutboxQueue(name, form="lease")
 
@@ -257,7 +272,10 @@ class PostgresBroker(CallerTransactions, OutboxSlots, OutboxSources, RoutesTable
         return OutboxSlotHealth(store, self._emit_slots, slots, sorted(default_slots.difference(slots)))
 
     def decoder(self, subscription: Subscription, annotation: object) -> Callable[[Any], Any] | None:
-        """See `Broker.decoder`. Changes of rows are not bytes, and the rows of a table are JSON with any codec."""
+        """Return a decoder for messages that bypass the app's codec, or None; see `Broker.decoder`.
+
+        A change from `Wal` is an object and not bytes. The row of an own table without a payload column is always JSON.
+        """
         if isinstance(subscription.source, QueueTable) and subscription.source.payload is None:
             bodies = RowBodyDecoder(annotation)
             self._row_bodies[subscription.name, subscription.group] = bodies

@@ -1,10 +1,14 @@
-"""Change data capture: sends the changes of tables to any broker.
+"""Change data capture: sends the changes of Postgres tables to any broker.
 
-    app = capture("postgres://localhost/shop", "kafka://localhost:9092", ["orders", "items"], name="shop.{table}")
+For example, ``capture("postgres://localhost/shop", "kafka://localhost:9092", ["orders", "items"],
+name="shop.{table}")`` returns an app that does so for two tables.
 
-It is an ordinary app with a subscriber per table. So it drains, retries, and shows health and metrics like any other.
-The position in the database moves on when the other broker has accepted the changes. Those of one key are sent in the
-order of the log, and again after a failure. A truncation or a change of a key keeps its place among all others.
+It is an ordinary app with one `Wal` subscriber per table, which reads the write-ahead log through a replication slot.
+So it stops gracefully, retries, and shows health and metrics like any other app. Each handler gets a batch of changes,
+wraps them in an *envelope* (the message format), and publishes them to the target broker.
+
+The slot's position moves on when the target has accepted the changes. The changes of one key are sent in the order of
+the log, and again after a failure. A truncation or a change of a key keeps its place among all other changes.
 """
 
 from __future__ import annotations
@@ -43,7 +47,8 @@ from .wal.values import VALUE_FORMATS
 __all__ = ["DebeziumOptions", "Envelope", "capture", "change_shards", "create_missing"]
 
 log = logging.getLogger("streamfw.postgres")
-_MAX_ENCODERS: Final = 100  # per table; each connection and shard describes the table again
+# Encoders that are cached per table. Each connection and shard describes the table again, which adds one.
+_MAX_ENCODERS: Final = 100
 _BACKOFF: Final = Backoff(first=0.1, max=30.0)
 _TARGET_BROKER: Final = "target"
 
@@ -87,8 +92,10 @@ def capture(
     if mistakes := [*_name_mistakes(tables, name, group), *_option_mistakes(envelope, snapshot, batch, debezium)]:
         raise WrongOptions(mistakes)
     app = App(name=group, brokers={_TARGET_BROKER: target})  # type: ignore[dict-item]
-    app.use(source)  # type: ignore[arg-type]  # the environment may name the default broker of a service
+    # `use`, because the environment may name another default broker for a service.
+    app.use(source)  # type: ignore[arg-type]
     options = debezium or DebeziumOptions()
+    # Debezium's topic prefix. Its default is the part of `name` before the placeholder, or else the group.
     prefix = options.prefix or name.partition("{")[0].rstrip(".").removesuffix(".public") or group
     sender = _ChangeSender(app, envelope, msgspec.structs.replace(options, prefix=prefix))
     app.add_component(sender)
@@ -117,6 +124,7 @@ def capture(
 def _unquoted_table_name(wal: Wal) -> str:
     """Return the name of a table, with its schema if that was given."""
     schema, table = wal.place
+    # A quoted name may contain dots itself.
     return f"{schema}.{table}" if wal.table.count(".") > table.count(".") else table
 
 
@@ -155,7 +163,8 @@ class _ChangeSender(Component):
     """Creates the handlers that publish the changes, and is unhealthy while one of them cannot send."""
 
     name = "capture"
-    # Before pg_upgrade, a capture moves its slot by a start and a stop. Its report would leave the other slots behind.
+    # Keep this component out of the stored process reports. Before pg_upgrade, a capture is started and stopped to move
+    # its slot to the end of the log. Writing a report would extend the log, and leave the other slots behind.
     _is_listed_by_default = False
     _catalog_connection: DedicatedConnection
     _has_tombstones: bool  # whether the target broker has tombstones
@@ -164,7 +173,7 @@ class _ChangeSender(Component):
         self._app = app
         self._envelope = envelope
         self._options = options
-        self._troubles: list[Trouble] = []
+        self._troubles: list[Trouble] = []  # the current sending problem of each table
         self._warned: set[tuple[str, ...]] = set()  # (table,) or (table, *columns) for each warning that was logged
 
     async def begin(self, app: RunningApp) -> None:
@@ -175,7 +184,8 @@ class _ChangeSender(Component):
         # buffers of each batch to the system, and faulting them in again costs a tenth of the CPU time.
         bytes(4 * 1024 * 1024)
         source = app.connection()
-        if isinstance(source, PostgresConnection):  # it connects at its first use, and is closed with the source
+        # The connection opens at its first use, and is closed with the source.
+        if isinstance(source, PostgresConnection):
             self._catalog_connection = source.dedicated("describing captured tables", session=dict(VALUE_FORMATS))
 
     def health(self) -> Health:
@@ -191,6 +201,7 @@ class _ChangeSender(Component):
         encoders: dict[Relation, ChangeEncoder] = {}
 
         async def send(changes: list[Message]) -> list[Outcome | None] | None:
+            """Publish a batch of changes. Return None if all were sent, and otherwise the outcome of each."""
             try:
                 messages, end_indexes, dead_letters = await self._encode(changes, target, encoders)
                 results = await self._publish_in_runs(
@@ -200,6 +211,7 @@ class _ChangeSender(Component):
                 trouble.failed(error)
                 raise Retry from error
             errors = list(filter(None, results))
+            # A `Rejected` message becomes a dead letter, so it does not make the capture unhealthy.
             if errors and not isinstance(errors[0], Rejected):
                 trouble.failed(errors[0])
             else:
@@ -208,7 +220,7 @@ class _ChangeSender(Component):
 
         send.__name__ = f"capture_{table.replace('.', '_')}"
         send.__qualname__ = send.__name__
-        COMMAND_HANDLERS.add(send)
+        COMMAND_HANDLERS.add(send)  # marks it as made by a command, not by the user
         return send
 
     async def _publish_in_runs(
@@ -221,7 +233,7 @@ class _ChangeSender(Component):
         results: list[PublishError | None] = []
         for end in (*cuts, len(messages)):
             run = messages[len(results) : end]
-            with reported_by_caller():
+            with reported_by_caller():  # `forward` logs no refusals; the handler reports them
                 errors = await self._app.forward(run, broker=_TARGET_BROKER, ordered=True)
             results += (
                 [_reclassify_rejection(*pair, relation) for pair in zip(run, errors, strict=True)]
@@ -246,7 +258,8 @@ class _ChangeSender(Component):
         dead_letters: dict[int, DeadLetter] = {}
         if len(encoders) > _MAX_ENCODERS:
             encoders.clear()
-        if self._envelope == "debezium" and self._has_tombstones:  # Debezium's topic for a name that Kafka forbids
+        # A target with tombstones is taken for Kafka. Replace the characters that Kafka forbids, as Debezium does.
+        if self._envelope == "debezium" and self._has_tombstones:
             target = re.sub("[^A-Za-z0-9._-]", "_", target)
         transaction = None
         message_id_suffix = ""
@@ -277,20 +290,23 @@ class _ChangeSender(Component):
         return messages, end_indexes, dead_letters
 
     async def _create_encoder(self, relation: Relation) -> ChangeEncoder:
-        """Return the function that wraps a change of this table in the envelope. Warn once of what it gets wrong."""
+        """Return the function that wraps a change of this table in the envelope.
+
+        Warn once if the envelope omits columns, or follows a newer definition of the table.
+        """
         if self._envelope != "debezium":
             plain = PlainEncoders(relation, self._has_tombstones)
             return {"change": plain.change, "row": plain.row, "cloudevents": plain.cloudevent}[self._envelope]
-        form = DebeziumEncoder(relation, await read_table_facts(self._catalog_connection, relation), self._options)
-        if form.omitted_columns and (relation.name, *form.omitted_columns) not in self._warned:
-            self._warned.add((relation.name, *form.omitted_columns))
+        encoder = DebeziumEncoder(relation, await read_table_facts(self._catalog_connection, relation), self._options)
+        if encoder.omitted_columns and (relation.name, *encoder.omitted_columns) not in self._warned:
+            self._warned.add((relation.name, *encoder.omitted_columns))
             text = "columns %s of %r are left out, as by Debezium; unknown_types = true under [debezium] sends them"
-            log.warning(text, form.omitted_columns, relation.name)
+            log.warning(text, encoder.omitted_columns, relation.name)
         if relation.is_altered and (relation.name,) not in self._warned:
             self._warned.add((relation.name,))
             text = "table %r was altered before some of its changes were read: their events follow its new definition"
             log.warning(text, relation.name)
-        return form.encode
+        return encoder.encode
 
 
 async def change_shards(app: App) -> Sequence[str]:
@@ -333,10 +349,11 @@ def _reclassify_rejection(message: Outgoing, error: PublishError | None, relatio
 
 
 def _find_cuts(changes: Sequence[Message], messages: Sequence[Outgoing], end_indexes: Sequence[int]) -> list[int]:
-    """Return the indexes of the messages that must wait until all earlier ones are published.
+    """Return the *cuts*: the indexes of the messages that must wait until all earlier ones are published.
 
-    `App.forward` holds back messages whose key is repeated. A message that concerns other keys than its own would
-    overtake them.
+    `App.forward` sends different keys together, and holds a message back while an earlier one with its key is
+    unconfirmed. A truncation or a change of a key also concerns other keys than its own, so it could overtake such a
+    held message. It gets a cut if a key is repeated since the last cut, because only then is any message held back.
     """
     cuts = [0]
     for change, start, end in zip(changes, (0, *end_indexes), end_indexes, strict=False):
@@ -350,7 +367,8 @@ def _find_cuts(changes: Sequence[Message], messages: Sequence[Outgoing], end_ind
 
 def _concerns_other_keys(row: ChangedRow, key: str | None) -> bool:
     """Return whether a change is a truncation, or an update that changes the row's key."""
-    has_old_image = row.data[5] in b"KO"  # pgoutput: "K" begins the old key, and "O" the old row
+    # In pgoutput, byte 5 follows the message type and the table's id. "K" begins the old key, and "O" the old row.
+    has_old_image = row.data[5] in b"KO"
     return row.operation == "truncate" or (has_old_image and key_of(row, row.images()[0]) != key)
 
 
@@ -359,7 +377,8 @@ def _outcomes_of_changes(
 ) -> list[Outcome | None]:
     """Return the outcome of each change, or None if it was sent.
 
-    After one that was not accepted, all are sent again, to keep their order.
+    A rejected change becomes a dead letter. After any other failure, that change and all later ones are retried, to
+    keep their order.
     """
     outcomes: list[Outcome | None] = []
     start = 0

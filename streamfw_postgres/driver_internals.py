@@ -2,8 +2,8 @@
 
 Each `PrivateParts` has the package, a version that is known to work, what fails if a name is missing, and the names.
 
-The version of asyncpg has an upper bound, and its names are on the path of each message. So `sessions/` uses them
-directly.
+The version of asyncpg has an upper bound, and its private names are needed for each message. So `sessions/` uses them
+directly, without a wrapper.
 """
 
 from __future__ import annotations
@@ -56,7 +56,8 @@ def force_autocommit(driver: Any, value: bool) -> None:
 def pending_reply(connection: object) -> object:
     """Return the future in which a connection of asyncpg waits for its server, or None.
 
-    The compiled protocol has no attribute for it, and the connection's slots admit no wrapper of a method.
+    The compiled protocol object does not expose that future, and the connection's `__slots__` prevent wrapping its
+    methods. So the future is found among the objects that the protocol refers to, through the garbage collector.
     """
     for value in gc.get_referents(getattr(connection, "_protocol", None)):
         if asyncio.isfuture(value) and not value.done():

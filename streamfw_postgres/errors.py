@@ -1,6 +1,10 @@
 """Classifies errors of asyncpg, the socket and the server, and translates them into errors of streamfw.
 
 SQLSTATE classes and codes: PostgreSQL documentation, appendix A.
+
+A code has five characters, and its first two are its class. The tuples below hold both, as prefixes. `translate_error`
+returns `BrokerUnavailable` if a retry may work, `BrokerRefused` if a person must change something, and `UnknownRefusal`
+for a code that this module does not know.
 """
 
 from __future__ import annotations
@@ -38,7 +42,7 @@ _TRANSIENT_STATES = (
     "25006",  # read-only: a standby, during a failover
     *("25P03", "25P04"),  # the server has ended a transaction that was idle or long
     "0A000",  # "cached plan must not change result type", during a migration
-    "XX000",
+    "XX000",  # an internal error
 )
 _PERMANENT_STATES = (
     *("21", "22", "23", "27", "44", "54"),  # values, constraints and limits
@@ -50,7 +54,7 @@ _PERMANENT_STATES = (
 _STANDBY_WAIT_SETTING = "synchronized_standby_slots"
 _DATA_STATES = ("21", "22", "23", "27", "44")  # the statement's values are at fault
 _BROKEN_CONNECTION_STATES = ("08", "25P03", "25P04", "57P", "58")
-# The login or the moment is at fault, so the same statement may succeed later.
+# The login or a passing condition is at fault, so the same statement may succeed later.
 _NOT_STATEMENT_FAULT_STATES = ("08", "25P", "28", "3D", "40", "53", "55P03", "57", "58030")
 # asyncpg's messages for a connection that has ended.
 _CONNECTION_LOST_PATTERN = re.compile("closed|released back to the pool")
@@ -74,7 +78,7 @@ def translate_error(error: BaseException, action: str) -> BrokerError:
 
 
 def refuses_login(error: BaseException | None) -> bool:
-    """Return whether the credentials were refused. PgBouncer reports that as a violation of the protocol."""
+    """Return whether the credentials were refused. PgBouncer reports that as a protocol violation (08P01)."""
     state = error.sqlstate or "" if isinstance(error, asyncpg.PostgresError) else ""
     return state.startswith("28") or (state == "08P01" and "authentication failed" in str(error))
 
@@ -85,7 +89,7 @@ def refuses_tls(error: BaseException) -> bool:
 
 
 def refuses_writes(error: BaseException | None) -> bool:
-    """Return whether an error, or one of its causes, is that of a write in a read-only transaction. For any driver."""
+    """Return whether an error of any driver, or one of its causes, reports a write in a read-only transaction."""
     if error is None:
         return False
     return getattr(error, "sqlstate", None) == "25006" or refuses_writes(error.__cause__)
@@ -95,11 +99,11 @@ def _translate_by_sqlstate(error: asyncpg.PostgresError, action: str) -> BrokerE
     state = error.sqlstate or ""
     text = f"Postgres: {action}: {describe_error(error)} (SQLSTATE {state or 'unknown'})"
     hint = _REFUSAL_HINTS.get(state) or _REFUSAL_HINTS.get(state[:2])
-    if state == "42501" and action.startswith("connecting ("):
+    if state == "42501" and action.startswith("connecting ("):  # 42501: insufficient privilege
         hint = "grant the user connect on the database, and replication for reading the log"
     if hint:
         refusal = BrokerRefused(f"{text}; {hint}")
-        refusal.of_rights = state == "42501"
+        refusal.of_rights = state == "42501"  # a privilege is missing
         return refusal
     if state.startswith(_TRANSIENT_STATES) or not state:
         return BrokerUnavailable(text)
@@ -126,13 +130,18 @@ def describe_error(error: BaseException) -> str:
 def may_have_broken_connection(error: BaseException) -> bool:
     """Return whether the connection may have broken during the statement, which leaves its commit in doubt."""
     if isinstance(error, asyncpg.PostgresError):
+        # No SQLSTATE counts as a connection error.
         return (error.sqlstate or "08").startswith(_BROKEN_CONNECTION_STATES)
-    return not isinstance(error, asyncpg.DataError | UnicodeError)
+    return not isinstance(error, asyncpg.DataError | UnicodeError)  # these arise before anything is sent
 
 
 def refuses_statement(error: BaseException | None) -> bool:
-    """Return whether the server refuses a statement itself, and not the login or the moment. Providers have codes of
-    their own for a function that they lack: that of Aurora is 0A000."""
+    """Return whether the server refuses the statement itself, so that neither the login nor a passing condition is at
+    fault.
+
+    The test excludes known codes instead of listing them, because hosting providers have their own codes for a function
+    that they lack. Aurora's is 0A000.
+    """
     if not isinstance(error, asyncpg.PostgresError):
         return False
     return not (error.sqlstate or "08").startswith(_NOT_STATEMENT_FAULT_STATES)

@@ -1,7 +1,8 @@
 """The promises that Postgres does not keep, and its other differences from the usual broker.
 
-`PostgresBroker` reports them for each subscription. An `Exemption` names promises of `streamfw.contracts.promises`, and
-gives the reason why they do not hold.
+`PostgresBroker` reports them for each subscription. A *promise* is a guarantee of streamfw with a short name, such as
+"no repeats"; `streamfw.contracts.promises` defines them. An `Exemption` names some promises, and gives the reason why
+they do not hold, as a text for users.
 """
 
 from __future__ import annotations
@@ -46,9 +47,12 @@ _WHOLE_HISTORY: Final = Exemption(
 
 
 def find_exemptions(subscription: Subscription, capabilities: Capabilities) -> Iterator[Exemption]:
-    """Yield the exemptions of a subscription with these capabilities. The core knows those of an own table."""
+    """Yield the exemptions of a subscription with these capabilities.
+
+    The core itself adds the exemptions of a `QueueTable`.
+    """
     source = subscription.source
-    if isinstance(source, LogSource):
+    if isinstance(source, LogSource):  # reads the write-ahead log
         yield from _wal_exemptions(subscription)
     elif isinstance(source, Shared):
         if isinstance(source.log, Log) and source.log.start == "earliest":
@@ -58,7 +62,7 @@ def find_exemptions(subscription: Subscription, capabilities: Capabilities) -> I
 
 
 def _orders_or_limits_by_key(subscription: Subscription) -> bool:
-    permits = subscription.permits
+    permits = subscription.permits  # the subscriber's limit, if it has one
     return subscription.ordered_by is not None or (permits is not None and permits.by_key)
 
 

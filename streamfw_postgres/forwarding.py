@@ -1,8 +1,9 @@
-"""How `PostgresConnection` offers the contracts of its stored features.
+"""A class decorator by which `PostgresConnection` offers the contracts of its features without inheriting from them.
 
-A feature is a class that implements contracts of the core. The connection has one instance of it, and forwards each
-method of those contracts to that instance. Callers therefore keep talking to the connection, and a subclass of the
-connection can override any of these methods.
+A *contract* is an abstract class of the core, such as `JobStore`, and callers detect it with `isinstance`. A *feature*
+is a class that implements contracts. The connection has one instance of each feature, and forwards each method of those
+contracts to that instance. Callers therefore keep talking to the connection, and a subclass of the connection can
+override any of these methods.
 """
 
 from __future__ import annotations

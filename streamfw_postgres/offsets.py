@@ -1,9 +1,14 @@
 """Stores the offsets of RabbitMQ streams in a Postgres table.
 
-Theory of operation
-    There is one row per group and stream. The owner has written its token into the row, and storing needs that token.
-    If a connection breaks, its statement may still be executed, even after later ones. So each statement has a number,
-    and does nothing if the row has a higher one.
+There is one row per group and stream, and a `Bookmark` is one process's handle on that row. Two rules keep a stale
+write out:
+
+- A process takes the row by writing a random token into it, and storing needs that token. So a former owner cannot
+  store any more.
+- If a connection breaks, its statement may still be executed, even after later ones. So each statement of an owner has
+  a rising number, and does nothing unless the row has a lower one.
+
+The column ``witness`` holds `Bookmark.witness`, which is stored and returned together with the offset.
 """
 
 from __future__ import annotations
@@ -38,11 +43,13 @@ _CONNECT_TIMEOUT_SECONDS: Final = 10.0
 _CLOSE_TIMEOUT_SECONDS: Final = 2.0
 _MIGRATE_TIMEOUT_SECONDS: Final = 30.0
 
+# In all three statements, $1 to $4 are the vhost, the stream, the group and the token.
 _TAKE_OWNERSHIP_SQL: Final = """
 insert into {schema}.stream_offset as o (vhost, stream, grp, token) values ($1, $2, $3, $4)
 on conflict (vhost, stream, grp) do update set token = excluded.token, number = 0, updated_at = now()
 returning o.next_offset, o.witness
 """
+# $5 is the statement's number, $6 the offset and $7 the witness. It returns a row only if it has stored them.
 _STORE_OFFSET_SQL: Final = """
 update {schema}.stream_offset set next_offset = $6, number = $5, witness = $7, updated_at = now()
 where vhost = $1 and stream = $2 and grp = $3 and token = $4 and number < $5 returning 1
@@ -90,7 +97,7 @@ class PostgresOffsets(OffsetStore):
         self.timeout = timeout
         self.migrates = migrate
         self._login = Login(dsn, Secret(password, password_file), _CONNECT_TIMEOUT_SECONDS)
-        self._admission = Admission(logging.getLogger("streamfw.postgres"))
+        self._admission = Admission(logging.getLogger("streamfw.postgres"))  # keeps track of refused logins
 
     def open(self, place: Place) -> Bookmark:
         """See `OffsetStore.open`."""
@@ -152,9 +159,12 @@ class PostgresOffsets(OffsetStore):
             timer.cancel()
 
     async def ensure_table(self, connection: asyncpg.Connection) -> bool:
-        """Create or update the table if necessary, and return whether it was. Each feature with tables has versions of
-        its own, so this never needs the tables of the queues."""
-        # A service may lack the rights that a migration needs, even if nothing is missing.
+        """Create or update the table if necessary, and return whether anything was changed.
+
+        Each feature with tables has its own series of migrations, so this never needs the tables of the queues.
+        """
+        # Check first, because a service may lack the rights that a migration needs, and would fail even if nothing is
+        # missing.
         return bool(
             await pending_migrations(connection, self.schema, OFFSETS) and await apply(connection, self.schema, OFFSETS)
         )
@@ -183,12 +193,13 @@ class _PostgresBookmark(Bookmark):
         self._offsets = offsets
         self._place = place
         self._token = 0  # written into the row by `take`; proves that this process owns it
-        self._statement_number = 0  # of the last `store` with this token
+        self._statement_number = 0  # the number of the last `store` with this token
         self._connection: asyncpg.Connection | None = None
         self._closed = False
 
     async def take(self) -> int | None:
-        token = secrets.randbits(62) + 1
+        """Become the row's owner, and return the stored offset, or None if there is none yet."""
+        token = secrets.randbits(62) + 1  # never 0, and fits a bigint
         rows = await self._fetch(_TAKE_OWNERSHIP_SQL, token)
         self._token = token
         self._statement_number = 0
@@ -196,6 +207,7 @@ class _PostgresBookmark(Bookmark):
         return None if offset is None else int(offset)
 
     async def store(self, offset: int) -> bool:
+        """Store the offset. Return False if another process has taken the row."""
         self._statement_number += 1
         return bool(await self._fetch(_STORE_OFFSET_SQL, self._token, self._statement_number, offset, self.witness))
 

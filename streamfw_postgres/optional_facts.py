@@ -1,9 +1,14 @@
-"""Reads the server's functions and views that only checks need. A managed server may refuse them, and a DBA may revoke
-them.
+"""Runs diagnostic queries even if the server refuses some of the system functions and views that they use.
 
-A statement that names one is sent through `fetch_facts`. If the statement fails, each such name in it is tried alone.
-Those that fail get a warning, and are replaced by a fallback, so the other facts of the statement are still read. A
-``case`` around the name would not do, because the server checks the right to a function even if it is not called.
+Such a function or view, like ``pg_control_system()``, is an *optional fact* here: only checks need it. A managed server
+may refuse it, and a DBA may revoke it.
+
+A statement that uses optional facts is sent through `fetch_facts`. If the statement fails, each fact in it is tried
+alone. A fact that fails gets a warning, and its text in the SQL is replaced by a fallback such as ``null``. So the
+other facts of the statement are still read. A ``case`` around the call would not do, because the server checks the
+right to a function even if it is not called.
+
+A *gap* in the warnings is a part of the write-ahead log that a replication slot has missed.
 """
 
 from __future__ import annotations
@@ -22,7 +27,8 @@ from .sessions.dedicated import DedicatedConnection
 
 log = logging.getLogger("streamfw.postgres")
 _RETRY_REFUSED_SECONDS: Final = 300.0  # until a refused name is tried again. Each try is an error in the server's log
-_warned: set[tuple[str, str]] = set()  # a database and a name; an app has several connections
+# The pairs of a database and a fact's name that were warned of. It is global, because an app has several connections.
+_warned: set[tuple[str, str]] = set()
 
 
 class _OptionalFact(NamedTuple):
@@ -55,7 +61,8 @@ _ON_PRIMARY: Final = "where not pg_is_in_recovery()"
 _FALSE_GAP: Final = "a crash of the server may be taken for a gap in the log"
 _NO_LINEAGE: Final = f"a failover or restore while the app is stopped is not noticed, and {_FALSE_GAP}"
 _SLOT_STATISTICS: Final = "pg_stat_get_replication_slot(r.slot_name)"
-# By the name for the warning. The order matters: a text comes before those that it or its fallback contains.
+# The facts, by their names in the warning. They are replaced in this order, so a fact must come before each fact that
+# its text or its fallback contains.
 _FACTS: Final = {
     "pg_walfile_name": _function_fact("pg_walfile_name(pg_current_wal_lsn())", "text", _NO_LINEAGE, _ON_PRIMARY),
     "pg_control_system": _function_fact(
@@ -130,6 +137,7 @@ async def fetch_facts(connection: DedicatedConnection, sql: str, *args: object) 
     Unless another fact can take its place, a function that the server refuses is null, and such a view is empty. Their
     names are then in the connection's `DedicatedConnection.refused`.
     """
+    # Try old refusals again, because the right may have been granted since.
     for name, refused_at in list(connection.refused.items()):
         if time.monotonic() - refused_at > _RETRY_REFUSED_SECONDS:
             del connection.refused[name]
@@ -153,6 +161,7 @@ def _pattern_of(fact: _OptionalFact) -> re.Pattern[str]:
 
 
 def _with_fallbacks(sql: str, connection: DedicatedConnection) -> str:
+    """Return the statement with each fact that this connection's server has refused replaced by its fallback."""
     for name, fact in _FACTS.items():
         if name in connection.refused:
             sql = _pattern_of(fact).sub(fact.fallback, sql)

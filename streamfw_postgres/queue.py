@@ -76,11 +76,17 @@ class Queue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
 
 
 class OutboxQueue(Queue, frozen=True):
-    """The queue of an outbox's relay. It is the only type of queue whose claims are spaced apart in time."""
+    """The queue from which a relay forwards an outbox's messages.
+
+    The type is a marker: only for such a queue does the source leave some time between two claims.
+    """
 
 
 def form_of(subscription: Subscription, default: Form) -> Form:
-    """Return how a subscription claims its rows: by lease, row lock or advisory lock."""
+    """Return how a subscription claims its rows: by lease, row lock or advisory lock.
+
+    `default` is the broker's form.
+    """
     source = subscription.source
     return source.form if isinstance(source, Queue | QueueTable) and source.form is not None else default
 

@@ -1,7 +1,8 @@
-"""Options of a Postgres broker, from its URL and its arguments.
+"""Parses and checks the options of a Postgres broker, from its URL and its keyword arguments.
 
-postgres://user:password@host:5432/shop?sslmode=verify-full&form=rowlock
-postgres+embedded://var/db?pool_size=5
+Examples of URLs are
+``postgres://user:password@host:5432/shop?sslmode=verify-full&form=rowlock`` and ``postgres+embedded://var/db?pool_size=5``.
+streamfw's own options are split off the query. The rest of the URL is the `dsn`, which goes to asyncpg.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ class Settings(BrokerOptions, frozen=True, kw_only=True):
     direct_url: str | None = None
     password: Password | None = None
     password_file: str | None = None
-    secret: Secret | None = None
+    secret: Secret | None = None  # reads the current password from `password` or `password_file`
 
     def database(self) -> Database:
         """Return a new `Database`, which opens sessions. Each caller gets its own, and starts and stops it."""
@@ -59,10 +60,11 @@ class Settings(BrokerOptions, frozen=True, kw_only=True):
         return self.dsn.startswith(EMBEDDED) if self.auto_migrate is None else self.auto_migrate
 
     def __rich_repr__(self) -> list[tuple[str, Any]]:
+        """Return the fields to display, without those that may contain a password."""
         return [(name, value) for name, value in super().__rich_repr__() if name not in ("dsn", "direct_url", "secret")]
 
     def __post_init__(self) -> None:
-        refuse(_mistakes(self))
+        refuse(_mistakes(self))  # raises `ValueError` if there are any
 
 
 # The lowest and the highest value of each numeric option.
@@ -79,6 +81,7 @@ _INTEGER_OPTIONS: Final = frozenset({"pool_size", "max_body"})
 
 
 def _mistakes(settings: Settings) -> Iterable[str]:
+    """Yield a sentence for each wrong option or combination of options."""
     try:
         validate_schema_name(settings.schema)
     except ValueError as error:
@@ -114,9 +117,10 @@ def parse_settings(url: str, **options: Any) -> Settings:
     if not isinstance(url_text(options.get("direct_url")), str | None):
         raise ValueError("direct_url: a URL as text is needed")
     dsn, own_query = split_url(url, _OPTIONS.names)
-    values = _OPTIONS.query(own_query) | _OPTIONS.given(options)
+    values = _OPTIONS.query(own_query) | _OPTIONS.given(options)  # the arguments win
     if "direct_url" in values:
         try:
+            # Remove our own options from `direct_url`, and let it inherit the TLS parameters of the main URL.
             values["direct_url"] = with_tls_of(split_url(values["direct_url"], _OPTIONS.names)[0], dsn)
         except ValueError as error:
             raise ValueError(f"direct_url: {str(error).removeprefix('url: ')}") from None

@@ -1,4 +1,9 @@
-"""Watches all replication slots of a server, including unused ones."""
+"""`SlotWatch`: a component that polls all replication slots of a server, including unused ones, for health and metrics.
+
+A slot makes the server keep its write-ahead log until the slot's reader has confirmed it. A slot is *lost* if the
+server has invalidated it. A *gap* is a part of the log that a slot's group has missed. A slot is *left* if it has
+stayed on the primary after reading has moved to a standby (``log_host=``).
+"""
 
 from __future__ import annotations
 
@@ -69,7 +74,9 @@ class SlotWatch(Component):
         previous = self._slots
         self._slots = listing.slots
         self._gaps = listing.gaps
-        if listing.standby.error is not None:  # what only the standby knows stays as it was
+        # Only the standby's answer shows its own slots, and which slots of the primary are left. Keep both from the
+        # previous poll.
+        if listing.standby.error is not None:
             left_on_primary = {slot.name for slot in previous if slot.left}
             self._slots = [slot for slot in previous if slot.server == "standby"]
             self._slots += [replace(slot, left=slot.name in left_on_primary) for slot in listing.slots]
@@ -100,7 +107,7 @@ class SlotWatch(Component):
 
         for slot in sorted(self._slots, key=lambda slot: -slot.retained):
             reader = "" if slot.active else ", which nobody reads"
-            if slot.reason:
+            if slot.reason:  # why the slot is lost
                 return Health(
                     False, f"slot {slot.name!r} is lost{reader}: {slot.reason}; see `streamfw postgres slots`"
                 )

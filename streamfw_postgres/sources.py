@@ -1,4 +1,13 @@
-"""Opens the sources that claim rows, from the standard table or from a table of the service."""
+"""`QueueSources`: opens the sources that claim rows, for a `PostgresConnection`, and keeps the list of the open ones.
+
+A *source* fetches and settles the messages of one subscription. It reads either streamfw's queue table (the *standard
+table*) or an *own table* of the user's service. Its class depends on the *form*: whether it claims rows by a lease, a
+row lock or an advisory lock.
+
+Opening a source registers its group, starts it, and lets notifications wake it. Processes with the same subscriptions
+elect a *leader*, and only the leader reacts to notifications, so that one message does not cause a claim in every
+process.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +55,7 @@ def _notification_names(subscription: Subscription) -> set[str]:
 class QueueSources:
     """Registers groups, opens their sources, and lets notifications wake those sources.
 
-    `host` is the connection, which each source gets. `subscriptions` has the sources that are not closed yet.
+    `host` is the `PostgresConnection`, which each source gets. `subscriptions` has the sources that are not closed yet.
     """
 
     def __init__(
@@ -58,11 +67,12 @@ class QueueSources:
         self._own_tables = own_tables
         self._logs = logs
         self._settings = access.settings
+        # Combine the claims of several queues into one statement.
         self.batchers = Batchers(access.quick_pool, access.settings.schema, wakeups.poller, access.tasks)
         self.subscriptions: list[QueueSource | RowSource] = []
         self._subscribe_locks = WeakValueDictionary[str, asyncio.Lock]()  # by queue
         self._burst_timer = BurstTimer(self._wake_own_table_sources, access.settings.poll)
-        wakeups.on_silent_commits(self._start_polling_own_tables)
+        wakeups.on_silent_commits(self._start_polling_own_tables)  # commits that have sent no notification
         for database in {access.database, access.database.direct}:
             database.watch.listeners.append(self._on_reconnect)
 
@@ -95,8 +105,10 @@ class QueueSources:
         access = self._access
         name = subscription.name
         group = subscription.group
-        # The groups of one name are registered in the order of the calls, because the first gets the kept messages.
+        # The groups of one name are registered in the order of the calls, because the first gets the messages that were
+        # published before any group existed.
         async with self._subscribe_locks.setdefault(name, asyncio.Lock()):
+            # If the group has read a log of this name, move its messages to the queue.
             await self._logs.leave_log(name, group)
             connection = access.new_shared("subscribing")
             consumer_id: int = await connection.value(
@@ -127,7 +139,8 @@ class QueueSources:
             raise
         for address in _notification_names(subscription):
             self._wakeups.wakes.add(address, source)
-        # With an order or a limit, a leader may be unable to take a message that this process could take.
+        # Take part in the election, unless there is an order or a limit. With those, a leader may be unable to take a
+        # message that this process could take.
         if subscription.ordered_by is None and subscription.permits is None:
             self._wakeups.candidate.add(source, scope)
         self._wakeups.listen()
@@ -173,6 +186,7 @@ class QueueSources:
             self._burst_timer.restart()
 
     def _wake_own_table_sources(self) -> None:
+        """Wake the sources of own tables, except those that leave their messages to the leader."""
         for source in self.subscriptions:
             if (
                 isinstance(source.subscription.source, QueueTable)

@@ -1,4 +1,9 @@
-"""The checks that a `PostgresConnection` runs when it starts, and before its subscribers open."""
+"""The checks that a `PostgresConnection` runs when it starts, and before its subscribers open.
+
+`open_schema` runs at the start, and `schema_health` at each health check. `connect_or_release` and `check_direct_url`
+run once the subscriptions are known. A *migration series* is the list of migrations of one feature, such as `QUEUES`. A
+schema's *identity* is a tuple that tells it from schemas of the same name in other databases.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +27,17 @@ from .unique.tables import UNIQUE
 
 
 async def open_schema(access: DatabaseAccess, has_routes: bool) -> tuple[object, ...]:
-    """Check the version of the queues' tables, after migrating them if the settings allow that. Return the identity of
-    the schema. `has_routes` says whether the broker publishes into tables of the service. Raises `BrokerError`."""
+    """Check the version of the queues' tables, after migrating them if the settings allow that.
+
+    Return the identity of the schema. `has_routes` says whether the broker publishes into tables of the user's service.
+    Raises `BrokerError`.
+    """
     schema = access.settings.schema
     if access.settings.migrates:
-        if await apply_migrations(access.database.connect, schema, QUEUES, tries=1):  # the app repeats a failed start
-            # Other migration series are installed at their first use. This one may first be used inside a transaction.
+        # True if it has applied any; one try, because the app repeats a failed start.
+        if await apply_migrations(access.database.connect, schema, QUEUES, tries=1):
+            # Other migration series are installed at their first use. But unique messages may first be published inside
+            # a transaction, so their series is installed now.
             await apply_migrations(access.database.connect, schema, UNIQUE, tries=1)
         if has_routes:
             await apply_migrations(access.database.connect, schema, TABLE_WAKES, tries=1)
@@ -57,7 +67,10 @@ async def schema_health(access: DatabaseAccess) -> Health:
 
 
 async def _read_schema_identity(schema: str, connection: asyncpg.Connection) -> tuple[object, ...]:
-    """Return values that distinguish this schema from schemas of the same name in other databases."""
+    """Return values that distinguish this schema from schemas of the same name in other databases.
+
+    They are the database's oid, the server's port, and the time of the schema's first migration.
+    """
     row = await connection.fetchrow(
         f"select d.oid, current_setting('port'), m.applied_at from pg_database d, {quoted(schema)}"
         ".migration m where d.datname = current_database() order by m.version limit 1"
@@ -107,7 +120,7 @@ async def check_direct_url(access: DatabaseAccess) -> list[str]:
     except BrokerRefused as error:
         if not isinstance(error.__cause__, asyncpg.UndefinedTableError):
             raise
-        is_same_database = False
+        is_same_database = False  # that database lacks our tables
     finally:
         await access.close_dedicated(direct_connection)
     if not is_same_database:

@@ -2,6 +2,9 @@
 
 A *mistake* is a sentence that the build of the app reports. A subscription is ``elsewhere`` if it reads from another
 broker, and uses this database only for its transactions.
+
+A *form* is how rows are claimed: by lease, row lock or advisory lock. An *own table* (`QueueTable`) belongs to the
+user's service. A `LogSource` reads the write-ahead log through replication slots, one for each of its *shards*.
 """
 
 from __future__ import annotations
@@ -30,9 +33,10 @@ SLOW_POOL_SIZE = 2  # the shared pool for slow work
 # Both pools, and one each for publishing, listening and renewing.
 BASE_CONNECTIONS: Final = QUICK_POOL_SIZE + SLOW_POOL_SIZE + 3
 BASE_CONNECTIONS_WITHOUT_HANDLERS: Final = 3  # replaces `BASE_CONNECTIONS` for an app without handlers
-# The limit that leaves the fewest connections: their number, the limit, its kind, and its role or database. Those of a
-# role and a database do not hold for superusers. `reserved_connections` is new in PostgreSQL 16. `backend_type` is null
-# for the sessions of other roles.
+# Finds the connection limit that leaves the fewest free connections: of the server, the role or the database. It
+# returns the free connections, the limit, its kind ("role", "database", or empty for the server) and the name of the
+# role or database. The limits of a role and a database do not hold for superusers. `reserved_connections` is new in
+# PostgreSQL 16. `backend_type` is null for the sessions of other roles.
 _FREE_CONNECTIONS_SQL = """
 with used as (select usesysid, datid from pg_stat_activity
   where coalesce(backend_type = 'client backend', datid is not null and usesysid is not null
@@ -61,12 +65,13 @@ def connections_needed(subscriptions: Sequence[Subscription], settings: Settings
         for subscription in local
         if not isinstance(subscription.source, LogSource | Shared)
     ]
+    # One session for each source with advisory locks, and the open claims of own tables with row locks.
     for_locks = forms.count("advisory") + sum(
         max_open_claims(subscription, settings.pool_size)
         for subscription in on_own_tables
         if form_of(subscription, settings.form) == "rowlock" and not subscription.transactional
     )
-    for_own_tables = SHARED_SESSIONS + 1 if on_own_tables else 0
+    for_own_tables = SHARED_SESSIONS + 1 if on_own_tables else 0  # their pool, and one to renew
     # Claims with row locks borrow from the handlers' pool, so its size caps their sum.
     return (
         BASE_CONNECTIONS
@@ -97,6 +102,7 @@ def _wal_connections(subscriptions: Sequence[Subscription]) -> int:
 def _rowlock_connections(subscription: Subscription, settings: Settings) -> int:
     """Return how many connections a subscription needs to claim rows of the standard table with row locks."""
     source = subscription.source
+    # Then the handler's own connection claims.
     claims_in_handlers = subscription.transactional and subscription.batch is None
     if (
         isinstance(source, LogSource | Shared | QueueTable)
@@ -114,6 +120,7 @@ async def connection_limit_warnings(
     has_no_handlers: bool = False,
 ) -> list[str]:
     """Return a warning if the server, the role or the database has too few free connections. Raises `BrokerError`."""
+    # An app without handlers shares its sessions, so it needs fewer.
     needed = connections_needed(subscriptions, settings) - (
         BASE_CONNECTIONS - BASE_CONNECTIONS_WITHOUT_HANDLERS if has_no_handlers else 0
     )

@@ -1,6 +1,11 @@
-"""Turns the URLs of providers, libpq and SQLAlchemy into the one form that `Login` reads.
+"""Normalizes the Postgres URLs of hosting providers, libpq and SQLAlchemy into the one form that `Login` gives to
+asyncpg.
 
-Every function raises `ValueError`, which never shows what may be a password.
+`split_url` is the entry. For example, ``postgresql+asyncpg://u:p@db/shop?ssl=true&lease=60`` becomes the URL
+``postgresql://u:p@db/shop?sslmode=require`` and the query ``lease=60`` with streamfw's own options.
+
+Every function raises `ValueError`. A password with an unescaped "/", "?" or "&" makes its pieces look like other parts
+of the URL. So the errors never show a text that may be such a piece.
 """
 
 from __future__ import annotations
@@ -45,6 +50,7 @@ _KNOWN_PARAMETERS: Final = (
 _IGNORED_PARAMETERS: Final = ("pgbouncer", "supa", "prepared_statement_cache_size", "statement_cache_size")
 # Libpq reads "true" like this.
 _SSLMODE_BY_SSL: Final = {"true": "require", "1": "require", "false": "disable", "0": "disable"}
+# An IPv6 address in brackets or a host name, and an optional port (group 1).
 _HOST_PATTERN: Final = re.compile(r"(?:\[[\w:.%-]+\]|[\w.%~+-]*)(?::([0-9]{0,5}))?")
 _MALFORMED_TEXT: Final = (
     "url: malformed; host:port is needed, and special characters in user, password and database are percent-encoded "
@@ -71,8 +77,10 @@ def split_url(url: str, own_options: Collection[str] = (), *, allow_server_setti
     address, query, is_sqlalchemy = _parse_url(url)
     parts = [part.partition("=") for part in query.split("&") if part]  # (name, "=", value)
     parts = _translate_parameters(parts, is_sqlalchemy, "pool_mode" in own_options)
+    # Without "=", or with "@" in its value, a parameter may be the piece of a password, and stays unknown.
     server_settings = [name for name, equals, value in parts if allow_server_settings and equals and "@" not in value]
     _refuse_unknown(parts, (*own_options, *_KNOWN_PARAMETERS, *server_settings))
+    # For the driver.
     parameters = {name: value for name, _, value in parts if name in _KNOWN_PARAMETERS or name not in own_options}
     driver_query = "&".join(f"{name}={value}" for name, value in _normalize_parameters(parameters).items())
     own_query = "&".join("".join(part) for part in parts if part[0] not in parameters)
@@ -109,13 +117,14 @@ def _translate_parameters(
 
     `has_pool_mode` says whether the caller has the option ``pool_mode``.
     """
-    kept = [part for part in parts if not (part[0] in _IGNORED_PARAMETERS and re.fullmatch(r"[\w.-]+", part[2]))]
+    translated = [part for part in parts if not (part[0] in _IGNORED_PARAMETERS and re.fullmatch(r"[\w.-]+", part[2]))]
+    # Prisma's ``pgbouncer=true`` means a pooler in transaction mode.
     if has_pool_mode and ("pgbouncer", "=", "true") in parts and all(name != "pool_mode" for name, _, _ in parts):
-        kept.insert(0, ("pool_mode", "=", "transaction"))
-    if is_sqlalchemy:  # it repeats the parameter for each server, and asyncpg would use only the last
+        translated.insert(0, ("pool_mode", "=", "transaction"))
+    if is_sqlalchemy:  # SQLAlchemy repeats the parameter for each server, and asyncpg would use only the last
         hosts = ",".join(value for name, _, value in parts if name == "host")
-        kept = [(name, equals, hosts if name == "host" else value) for name, equals, value in kept]
-    return kept
+        translated = [(name, equals, hosts if name == "host" else value) for name, equals, value in translated]
+    return translated
 
 
 def _normalize_location(text: str) -> str:
@@ -130,6 +139,9 @@ def _normalize_location(text: str) -> str:
         match = _HOST_PATTERN.fullmatch(host)
         if not host or match is None or not 0 < int(match[1] or 5432) < 65_536:
             raise ValueError(_MALFORMED_TEXT)
+    # An "@" after the "/" is either in the database's name, or it ends a login whose password has a "/". It counts as
+    # part of the name only if a login precedes it, and the host has a port or the rest does not look like
+    # ``host:port/database``.
     is_database_name = at_sign and (":" in servers or not re.search("[:/]", database))
     if "@" in database and ":" in authority and not is_database_name:  # the "/" may be in a password
         raise ValueError(_MALFORMED_TEXT)
@@ -143,6 +155,7 @@ def _refuse_unknown(parts: list[tuple[str, str, str]], known: Collection[str]) -
     unknown = [name for name, equals, _ in parts if name not in known and not (equals and "." in name)]
     if any("@" in name or (unknown and "@" in value) for name, _, value in parts):  # the "?" may be in a password
         raise ValueError(_MALFORMED_TEXT)
+    # The unknown name may be the rest of a password.
     if unknown and any(name.endswith("password") and name in known for name, _, _ in parts[:-1]):
         raise ValueError("url: has an unknown option, or an '&' in its password, which is written %26")
     refuse(
@@ -160,6 +173,7 @@ def _normalize_parameters(parameters: dict[str, str]) -> dict[str, str]:
     parameters = {name: value for name, value in parameters.items() if value}
     if ssl := parameters.pop("ssl", None):
         mode = _SSLMODE_BY_SSL.get(ssl, ssl)
+        # ``ssl=true`` does not contradict a stricter mode, such as ``verify-full``.
         if parameters.setdefault("sslmode", mode) != mode and not (
             mode == "require" and "verify" in parameters["sslmode"]
         ):

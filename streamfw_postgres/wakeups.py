@@ -1,4 +1,9 @@
-"""Wakes the subscribers of a queue when it has messages, in this process and in others."""
+"""`Wakeups`: wakes the subscribers of a queue when it has messages, in this process and in others.
+
+Subscribers in this process are woken directly, and those in other processes by ``NOTIFY`` and ``LISTEN``. A
+notification is only a hint, so a `Poller` also checks idle queues. In a burst of commits, most send no notification.
+The server announces such *silent commits*, and polls then follow each other closely.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +33,7 @@ class Wakeups:
     """Sends and receives the notifications of one connection.
 
     - `wakes` has the sources of this process, by the names that they wait for.
-    - `candidate` is this process in the election of the one that reacts to notifications.
+    - `candidate` is this process in the election of a leader, the one process that reacts to notifications.
     - `poller` finds the messages for which no notification arrives.
     - `channel` is the channel of the schema. `address` is the number in the name of a further channel, to which only
       this connection listens.
@@ -41,7 +46,7 @@ class Wakeups:
         self.candidate = Candidate()
         self.poller = Poller(access.new_shared("polling"), settings.schema, settings.poll, access.tasks)
         self.channel = channel_of(settings.schema)
-        self.address = secrets.randbits(30) | 1
+        self.address = secrets.randbits(30) | 1  # random, and never 0
         self.listener: Listener | None = None
         self._notifier = Notifier(access.publishing, settings.schema, access.tasks)
         self._silent_commit_callbacks: list[Callable[[], None]] = [self.poller.start_burst]
@@ -91,6 +96,7 @@ class Wakeups:
                 access.new_dedicated(
                     "listening", max(settings.command_timeout, LISTENER_CHECK_TIMEOUT), IDLE_SESSION_SETTINGS
                 ),
+                # The channels of the election, the schema and this connection.
                 (f"{self.channel}_line", self.channel, f"{self.channel}_{self.address}"),
                 min(settings.poll, LISTENER_CHECK_INTERVAL),
                 self.wakes,

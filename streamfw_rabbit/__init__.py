@@ -42,4 +42,5 @@ MessageProperties: TypeAlias = Annotated[Properties, DeliveryField("properties")
 Offset: TypeAlias = Annotated[int, DeliveryField("offset")]
 """Marks a parameter that receives the message's offset in its stream: ``offset: Offset``."""
 
+# Keeps deprecated imports from this module working, through a module-level `__getattr__`.
 keep_names(__name__)

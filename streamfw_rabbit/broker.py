@@ -1,4 +1,13 @@
-"""`RabbitBroker`: the options of a RabbitMQ server, and connecting to it."""
+"""`RabbitBroker`: the public class with the options of a RabbitMQ server.
+
+An app asks the broker three things. While the app is built, `capabilities_of` and `exemptions_of` say what RabbitMQ can
+do for a subscription, and `mistakes` lists the errors in its configuration. When the app starts, `new_connection`
+creates the `RabbitConnection`, which does the I/O.
+
+A subscription's `source` is a `RabbitQueue`, a `Stream`, or None for a *plain name* such as ``@subscriber("orders")``.
+A plain name is an exchange with one queue per group. *Retry queues* are queues with a TTL, in which the server holds a
+message until its retry or delay is due.
+"""
 
 from __future__ import annotations
 
@@ -78,22 +87,24 @@ class RabbitBroker(Broker):
     Raises `ValueError`, which names the option, for a wrong value.
     """
 
+    # A name such as ``orders.*`` is no pattern here. The app warns of such a name, and proposes `pattern_example`.
     literal_names = True
     pattern_example = 'RabbitQueue("all-orders", exchange=Exchange("events", "topic"), bind="orders.*")'
     connection_type = RabbitConnection
     capabilities = Capabilities(
-        settlement="sent",
+        settlement="sent",  # AMQP does not confirm an acknowledgement
         retry=True,
-        retry_after=_SHORTEST_DELAY_SECONDS,
+        retry_after=_SHORTEST_DELAY_SECONDS,  # shorter pauses wait in the process
         delay=_SHORTEST_DELAY_SECONDS,
         ordered_by=frozenset({"key", "partition"}),
         priorities_option="priorities",
         attempts="durable",
         replies=True,
         routing_keys=True,
-        kept=False,
+        kept=False,  # a publish fails while no group has subscribed
         max_body=16 * 1024 * 1024,
     )
+    # The addresses that handlers may reply to: those of RabbitMQ's direct reply-to.
     reply_patterns: ClassVar[tuple[str, ...]] = (f"{REPLY_TO}.*",)
 
     def __init__(
@@ -125,11 +136,13 @@ class RabbitBroker(Broker):
         consumer_timeout: float | None = None,
         json_content_type: bool | None = None,
     ) -> None:
+        # Collect the keyword arguments that are fields of `Settings`. None means that the argument was not given.
         options = {name: value for name, value in locals().items() if name in Settings.__struct_fields__}
         super().__init__(url)
         self._exchanges: list[Exchange] = []  # the exchanges that publishers name, declared at the start
         settings = parse_settings(url, **options)
         self._settings = settings
+        # Delays and durable attempts need retry queues, which only ``declare="declare"`` may create.
         self.capabilities = msgspec.structs.replace(
             RabbitBroker.capabilities,
             max_body=settings.max_body,
@@ -150,7 +163,8 @@ class RabbitBroker(Broker):
             return capabilities_of_stream(self.capabilities, has_attempt_log(subscription, source, self._settings))
         if source is not None and not isinstance(source, RabbitQueue):
             return self.capabilities  # refused in `mistakes`
-        # An unsupported order is refused with its reason in `mistakes`.
+        # If the subscription asks for an order that its queue cannot give, the capability is claimed anyway. `mistakes`
+        # then refuses the subscription, and gives the exact reason.
         can_order = subscription.ordered_by is not None or supports_ordering(source, self._settings)
         has_retry_queues = can_use_retry_queues(subscription, self._settings)
         return msgspec.structs.replace(
@@ -161,7 +175,7 @@ class RabbitBroker(Broker):
             limits=frozenset({"group", "key"} if subscription.ordered_by is not None else ()),
             ordered_by=self.capabilities.ordered_by if can_order else frozenset(),
             priorities=source is not None and source.priorities is not None,
-            longest_pause=self._settings.consumer_timeout / 2,
+            longest_pause=self._settings.consumer_timeout / 2,  # leaves the other half to the handler
         )
 
     def queue_of(self, subscription: Subscription) -> Hashable:
@@ -190,7 +204,7 @@ class RabbitBroker(Broker):
         return "; ".join(binding_mistakes(Binding(target))) or None
 
     def address(self) -> str:
-        """See `Broker.address`. The usual ports with and without TLS lead to one server."""
+        """See `Broker.address`. The TLS port 5671 is given as 5672, because both lead to the same server."""
         servers = [(host, 5672 if port == 5671 else port) for host, port in self._settings.hosts]
         return address("amqp", servers, quote(self._settings.vhost, safe=""))
 

@@ -1,8 +1,13 @@
-"""An open connection to RabbitMQ, which opens sources, publishes and administers queues. Also the checks of a
-subscription, which `RabbitBroker` shares.
+"""`RabbitConnection`: the open connection of a `RabbitBroker`. It opens sources, publishes and administers queues.
 
-A *plan* lists what must be declared for a subscription; see `topology.TopologyPlan`. An *attempt log* is a queue that
-stores the attempts of messages that are retried in the process; see `AttemptLog`.
+The app calls its methods, which mostly delegate to the subpackages `consume`, `stream`, `publish` and `admin`. The
+functions at the end check the configuration of a subscription. `RabbitBroker` also uses them while the app is built.
+
+- A *source* delivers the messages of one subscription. `Subscription.source` is something else: the user's
+  `RabbitQueue` or `Stream`, or None for a plain name such as ``"orders"``.
+- A *plan* lists the queues, exchanges and bindings that a subscription needs; see `topology.TopologyPlan`.
+- A *supervisor* (`ConnectionSupervisor`) keeps one AMQP connection up, and reconnects it.
+- An *attempt log* is a queue that stores the attempts of messages that are retried in the process; see `AttemptLog`.
 """
 
 from __future__ import annotations
@@ -47,25 +52,30 @@ _HEALTH_TIMEOUT_SECONDS: Final = 5.0  # for the server's reply to a health check
 
 
 class RabbitConnection(Administration, Retrying, Discarding, Connection):
-    """Created by `RabbitBroker.connect`. Has two AMQP connections, because an alarm blocks the one that publishes, and
-    consumers must not be blocked. Subscribers beyond the server's limit of channels get further ones."""
+    """The connection of one `RabbitBroker`, created by `RabbitBroker.connect`.
 
-    peek_delivers = True
+    It has two AMQP connections, `consuming` and `publishing`. A resource alarm of the server blocks a connection that
+    publishes, and consumers must not be blocked. If the subscribers need more channels than the server allows per
+    connection, further connections are opened for them.
+    """
+
+    peek_delivers = True  # `peek` may count as a delivery of the messages that it shows
 
     def __init__(self, settings: Settings, exchanges: Sequence[Exchange] = ()) -> None:
-        self._exchanges = exchanges
+        self._exchanges = exchanges  # those that publishers name; `expect` declares them
         self.settings = settings
         self.consuming = ConnectionSupervisor(connection_options(settings, "consuming"), owner=supervisor_of(self))
         self.publishing = ConnectionSupervisor(connection_options(settings, "publishing"), owner=supervisor_of(self))
         self.publisher = RabbitPublisher(self.publishing, self.consuming, settings)
+        # Chooses a connection with free channels for each source.
         self._channel_allocator = ChannelAllocator(self.consuming)
-        self._route_monitor = RouteMonitor(self.consuming)
+        self._route_monitor = RouteMonitor(self.consuming)  # restores deleted exchanges and bindings
         self._sources: list[RabbitSource | StreamSource | ReplySource] = []
         self.closed = False
 
     async def begin(self) -> None:
         """Connect. Raises a `BrokerError` after the first failure, because the caller retries."""
-        AIORMQ.require()
+        AIORMQ.require()  # checks that aiormq has the private names that we use
         self.consuming.start()
         self.publishing.start()
         for supervisor in (self.consuming, self.publishing):
@@ -81,6 +91,7 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
     async def open(self, subscription: Subscription) -> Source:
         """See `Connection.open`."""
         self._check_open()
+        # The inbox for the replies to this process's requests has no queue. It uses RabbitMQ's direct reply-to.
         if subscription.name.startswith(REPLY_PREFIX) and subscription.source is None:
             reply_source = ReplySource(
                 subscription.name, self.publishing, self.settings, self.publisher, lambda: self.closed
@@ -100,6 +111,8 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
             self._sources.remove(source)
             await source.close()
             raise
+        # Keep an ``expires`` policy from deleting the queue of a stream's dead letters. The source of a queue does that
+        # by itself.
         source_object = subscription.source
         dead_letter_queue = subscription.listed_at
         if (
@@ -111,8 +124,11 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
         return source
 
     async def expect(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
-        """See `Connection.expect`. Declares the exchanges of publishers, and warns of exchanges and queues with the
-        same name."""
+        """See `Connection.expect`.
+
+        Declares the exchanges of publishers, and returns a warning for each subscription whose name is both an exchange
+        and a queue.
+        """
         self._check_open()
         for exchange in self._exchanges:
             server_version = (await self.consuming.connected(self.settings.connect_timeout)).server_version
@@ -142,9 +158,15 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
         return source
 
     async def create_group(self, subscription: Subscription, among: Sequence[Subscription]) -> str | None:
-        """See `Connection.create_group`. A queue is declared without a consumer, which would get messages."""
+        """See `Connection.create_group`. Declares the group's queue without a consumer, because a consumer would get
+        messages.
+
+        Returns None if the group exists now, and otherwise the reason why it was not created.
+        """
         self._check_open()
-        if isinstance(subscription.source, Stream):  # reading it takes nothing away, and stores the first offset
+        # The base class opens a source. That is harmless for a stream: reading removes no message, and stores the first
+        # offset.
+        if isinstance(subscription.source, Stream):
             return await super().create_group(subscription, among)
         if mistakes := list(subscription_mistakes(subscription, self.settings)):
             raise BrokerRefused(f"{subscription!r}: {'; '.join(mistakes)}")
@@ -159,7 +181,8 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
 
     def _new_source(self, subscription: Subscription, channel_max: int) -> RabbitSource | StreamSource:
         """Create the source of a subscription, on a connection that has enough free channels for it."""
-        channel_count = 2 if isinstance(subscription.source, Stream) else 1  # the second finds the stream's end
+        # A stream needs a second channel, to query where the stream ends.
+        channel_count = 2 if isinstance(subscription.source, Stream) else 1
         consuming = self._channel_allocator.find_connection(channel_count, channel_max)
         source: RabbitSource | StreamSource
         if isinstance(subscription.source, Stream):
@@ -177,7 +200,7 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
 
     def publish(self, messages: Sequence[Outgoing]) -> Coroutine[Any, Any, Sequence[PublishError | None]]:
         """See `Connection.publish`."""
-        if self.closed:
+        if self.closed:  # tested here to save a call per publish
             self._check_open()
         return self.publisher.publish(messages)
 
@@ -188,7 +211,8 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
             if supervisor.current is None or supervisor.blocked_since is not None:
                 return Health(False, supervisor.describe())
             probe = supervisor.tasks.call("checking the server", _probe_server(supervisor))
-            await asyncio.wait({probe}, timeout=_HEALTH_TIMEOUT_SECONDS)  # cancelling it would cost a channel
+            # Not `wait_for`, because cancelling the probe would cost a channel.
+            await asyncio.wait({probe}, timeout=_HEALTH_TIMEOUT_SECONDS)
             problem = probe.result() if probe.done() else f"no answer in {_HEALTH_TIMEOUT_SECONDS:g} s"
             if problem is not None:
                 return Health(False, problem)
@@ -199,9 +223,12 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
         return self.publishing.locked_out or self.consuming.locked_out
 
     async def withdraw(self, name: str, group: str) -> int:
-        """See `Administration.withdraw`."""
+        """See `Administration.withdraw`.
+
+        Deletes the group's queue and retry queues, and returns how many messages they had.
+        """
         self._check_open()
-        if name.startswith(REPLY_PREFIX):
+        if name.startswith(REPLY_PREFIX):  # a reply inbox has no queue
             return 0
         return await topology.delete_group_queue(self.consuming, topology.group_queue(name, group))
 
@@ -234,10 +261,11 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
         group runs."""
         queue = queue_name(subscription, self.settings)
         try:
-            return await (await self.dead_letters(queue)).list(limit)
+            return await (await self.dead_letters(queue)).list(limit)  # `RabbitDeadLetters` can list any queue.
         except ChannelGone as error:
             if not is_get_refused(error):
                 raise
+        # A quorum queue with a single active consumer refuses Basic.Get, so read it as a consumer.
         return await peek_ordered(self.consuming, queue, limit)
 
     async def retries(self, subscription: Subscription, limit: int = 100) -> Sequence[RetryingMessage]:
@@ -249,12 +277,14 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
         self._check_open()
         source = subscription.source
         ordered = subscription.ordered_by is not None
+        # Find the queue after which the attempt log is named.
         if isinstance(source, Stream) and has_attempt_log(subscription, source, self.settings):
             queue = topology.group_queue(source.name, subscription.group)
         elif not isinstance(source, Stream) and ordered and topology.can_use_retry_queues(subscription, self.settings):
             queue = queue_name(subscription, self.settings)
         else:
             return ()
+        # `queue_ladder` describes the retry queues of `queue`. Only the names that it derives are needed here.
         attempt_log = AttemptLog(topology.queue_ladder(queue), self.consuming, self.publisher, read_only=True)
         try:
             records = await attempt_log.read()
@@ -273,6 +303,8 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
                 holds_key=retries_hold_key and (record.key is not None or subscription.ordered_by == "partition"),
             )
             for record in records.values()
+            # Only retries that still wait. A record with an infinite delay is no retry: it holds a fact about the
+            # queue, such as its prefetch.
             if 0 < record.remaining_delay() < math.inf  # records about the queue itself never become due
         ]
         return sorted(waiting, key=lambda retry: retry.due)[:limit]
@@ -299,7 +331,8 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
     async def dead_letters(self, name: str) -> DeadLetters:
         """See `Administration.dead_letters`.
 
-        These are only dead letters without a subscriber. If a group has subscribed to them, it has received them.
+        The queue `name` stores dead letters only while no group subscribes to that name. Once a group does, the dead
+        letters go to that group's queue, and are not listed here.
         """
         self._check_open()
         return RabbitDeadLetters(self.consuming, self.publisher, name, lambda: self.closed)
@@ -319,10 +352,10 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
 
 async def _wait_for_first_connection(supervisor: ConnectionSupervisor) -> None:
     """Wait for a connection. Raises a `BrokerError` after a refusal, or when all hosts have failed once."""
-    errors: list[BrokerError] = []
+    errors: list[BrokerError] = []  # one per failed attempt; the supervisor tries the hosts in turn
     while supervisor.current is None:
         if supervisor.final_refusal is not None:
-            await supervisor.connected(0)  # raises
+            await supervisor.connected(0)  # raises that refusal
         error = supervisor.last_error
         if error is not None and error not in errors:
             errors.append(error)
@@ -334,14 +367,17 @@ async def _wait_for_first_connection(supervisor: ConnectionSupervisor) -> None:
 async def _probe_server(supervisor: ConnectionSupervisor) -> str | None:
     """Make a round trip to the server. Return the error's text, or None if it worked."""
     try:
-        async with supervisor.declarations("asking whether it is there"):
+        async with supervisor.declarations("asking whether it is there"):  # opens a channel, which is a round trip
             return None
     except BrokerError as error:
         return str(error)
 
 
 def supports_ordering(source: RabbitQueue | None, settings: Settings) -> bool:
-    """Return whether the queue has a single active consumer, which ordering needs, as far as we know."""
+    """Return whether the queue is known to have a single active consumer, which ordering needs.
+
+    That is so if we declare the queue ourselves, or if the user states it with ``single_active=True``.
+    """
     return _declare_mode(source, settings) == "declare" or (source is not None and source.single_active)
 
 
@@ -351,7 +387,7 @@ def _declare_mode(source: RabbitQueue | None, settings: Settings) -> Declare:
 
 
 def subscription_mistakes(subscription: Subscription, settings: Settings) -> list[str]:
-    """Return what RabbitMQ cannot do for a subscription, as sentences."""
+    """Return the errors in a subscription's configuration, as sentences for the user."""
     source = subscription.source
     if source is not None and not isinstance(source, RabbitQueue | Stream):
         return [f"{type(source).__name__} is not a source of RabbitBroker"]
@@ -363,6 +399,8 @@ def subscription_mistakes(subscription: Subscription, settings: Settings) -> lis
             mistakes.append(
                 f"dead_letter={source.name!r}: this is the queue itself; dead letters would come back for ever"
             )
+        # The two names differ only with ``on_dead_letter=``, whose handler gets the dead letters through a queue of its
+        # own.
         if subscription.dead_letter != subscription.listed_at and (source.exclusive or source.auto_delete):
             mistakes.append(
                 "on_dead_letter: its letters would outlive this temporary queue unread: use a lasting queue"

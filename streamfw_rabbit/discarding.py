@@ -1,12 +1,18 @@
-"""Removes messages from the queue of one group, and from its retry queues, for `Discarding.remove`.
+"""Removes messages from the queue of one group and from its retry queues, when an operator purges a queue or discards
+one message.
 
-The server can purge a queue by itself. But a purge reports no ids, and AMQP cannot address a single message. If ids are
-needed, the messages are therefore taken in order, and those that stay return to their positions. A queue with a single
-active consumer gives messages only to that consumer, so its group must be stopped. Messages that a consumer has fetched
-are invisible.
+`RabbitConnection.remove` runs a `QueueRemoval`. There are three cases:
 
-A *ladder* is a chain of retry queues; see `RetryLadder`. The *attempt log* stores the attempts of messages; see
-`AttemptLog`.
+- All messages, without their ids: the server purges each queue by itself.
+- All messages, with their ids: a purge reports no ids, so the messages are taken and acknowledged one by one.
+- One message by its id: AMQP cannot address a single message. So messages are taken in order until it is found, and the
+  others return to their positions.
+
+A queue with a single active consumer gives messages only to that consumer. So in the last two cases its group must be
+stopped. Messages that a consumer has already fetched are invisible here, and stay.
+
+A *ladder* is a chain of retry queues, in which messages wait for a delay; see `RetryLadder`. The *attempt log* is a
+queue that stores the attempts of messages; see `AttemptLog`.
 """
 
 from __future__ import annotations
@@ -47,7 +53,11 @@ class _DiscardedMessage(Message, gc=False, kw_only=True):
 
 
 class QueueRemoval:
-    """One removal; see `Discarding.remove`."""
+    """One removal of messages from a subscription's queues. Iterate over `portions` to run it.
+
+    `removal` says which messages to remove, and whether they become dead letters. `Removal.step` names the action in
+    error texts, such as "purge a queue".
+    """
 
     def __init__(
         self,
@@ -63,19 +73,23 @@ class QueueRemoval:
         self._removal = removal
         self._plan = plan_of(subscription, settings)
         self._queue = queue_name(subscription, settings)
-        self._consumer_count = 0
+        self._consumer_count = 0  # of the group's queue, when the removal began
 
     async def portions(self) -> AsyncIterator[Portion]:
-        """Remove the messages, and yield a report after each step."""
-        group = self._subscription.group
+        """Remove the messages, and yield a `Portion` after each step: the removed ids, or a note about messages that
+        stay.
+        """
+        group = self._subscription.group  # empty for a queue of dead letters, which has no retry queues
         ladders = list(ladders_of(self._plan)) if group else []
-        # The last ladder of a name with an exchange has the delayed messages of all groups, so it is not purged.
+        # For a plain name, the last ladder holds the messages published with ``delay=``. It serves all groups of the
+        # name, so it is not purged.
         delay_ladder = ladders.pop() if ladders and self._plan.exchange is not None else None
+        # The longest wait comes first, because messages move from longer waits to shorter ones.
         retry_queues = [
             queue for ladder in ladders for queue in reversed(await ladder.existing_queues(self._supervisor))
         ]
         status = await status_of(self._supervisor, self._subscription.name, group, self._queue, is_kept_alive=not group)
-        if status is None:
+        if status is None:  # the queue does not exist
             return
         self._consumer_count = status.consumers or 0
         must_read = self._removal.needs_ids or self._removal.message_id is not None
@@ -97,6 +111,7 @@ class QueueRemoval:
             yield Portion(note="Messages that running workers have fetched stay. RabbitMQ does not count them.")
 
     def _browse(self, queue: str) -> AbstractAsyncContextManager[QueueBrowser | None]:
+        """Open a browser, which takes messages from `queue`. The context yields None if the queue does not exist."""
         return reading(self._supervisor, queue, self._removal.step)
 
     async def _count_waiting(self, queues: list[str]) -> int:
@@ -123,10 +138,11 @@ class QueueRemoval:
                 yield Portion([message.properties.message_id or "" for message in taken])
 
     async def _discard_by_id(self, retry_queues: list[str]) -> Portion:
-        """Remove the first message with the id, or explain why it may have been missed.
+        """Remove the first message with the wanted id. If none is found, return a note that says why it may have been
+        missed.
 
-        The search ends there, because taking a further message would count as a delivery of it. `retry_queues` are only
-        counted.
+        The search ends at the first match, because taking a further message would count as a delivery of that message.
+        `retry_queues` are not searched. Their messages are only counted, for the note.
         """
         async with self._browse(self._queue) as browser:
             waiting = 0 if browser is None else await browser.count_waiting()
@@ -148,8 +164,7 @@ class QueueRemoval:
         if delayed_count := await self._count_waiting(retry_queues):
             explanations.append(
                 f"RabbitMQ cannot {self._removal.step} while it is delayed or in a retry queue, as {delayed_count:,} "
-                "are: "
-                "try again when it is due."
+                "are: try again when it is due."
             )
         return Portion(note=" ".join(explanations))
 
@@ -159,17 +174,20 @@ class QueueRemoval:
         if self._removal.letter is not None:
             await self._publish_dead_letter(message, taken)
         await browser.ack(taken)
-        await browser.count_waiting()  # as in `_purge`
+        await browser.count_waiting()  # its reply shows that the server has the acknowledgement
         await self._remove_attempt_records(message.message_id)
         return Portion([message.message_id])
 
     async def _publish_dead_letter(self, message: Message, taken: TakenMessage) -> None:
         """Publish the dead letter of a message, with the attempts and the last error from the attempt log."""
         async with self._open_attempt_log() as (_, records):
+            # Without a record, the message has not run yet, so its next attempt is the first.
             record = next(
                 (stored for stored in records.values() if stored.message_id == message.message_id), AttemptRecord(1)
             )
+        # `record.count` is the number of the next attempt, so one less have been made.
         dead_letter = self._removal.letter_of(self._subscription, message, record.count - 1, record.error)
+        # A message that came through a retry queue has its original exchange and routing key in a header.
         exchange, routing_key = stored_route(taken.properties.headers) or taken.route
         dead_letter.original = _DiscardedMessage(
             **msgspec.structs.asdict(message),
@@ -179,16 +197,22 @@ class QueueRemoval:
             last_route=taken.route,
             dead_letter_key=self._plan.dead_letter_key,
         )
+        # None means that the publish was confirmed.
         for refusal in filter(None, await self._publisher.publish([dead_letter])):
             raise refusal
 
     async def _remove_attempt_records(self, message_id: str | None) -> None:
-        """Remove the attempt records of a removed message (None: of all), or its retry would still be listed."""
-        # The messages that wait for a retry are in the consumers' processes, and so were not removed.
+        """Remove the attempt records of a removed message, or of all messages for None.
+
+        Otherwise the removed message would still be listed as a waiting retry.
+        """
+        # While the queue has consumers, the messages that wait for a retry are in their processes. These messages were
+        # not removed, so their records must stay.
         if self._consumer_count:
             return
         async with self._open_attempt_log() as (attempt_log, records):
             for name, record in records.items():
+                # A record without an id is not that of a retry.
                 if record.message_id and message_id in (None, record.message_id):
                     attempt_log.remove(name)
 

@@ -8,11 +8,11 @@
     └── PreconditionFailed   406, or 541 for a deprecated feature: the server refuses the request as it is
         └── TopologyMismatch   it exists with other arguments
 
-403, 404, 406 and 530 as the reply to a call or a handshake are permanent, because only a person can change the reason.
-All others may go away: 320 (the server stops, or an operator closes the connection), 405 (the previous owner of an
-exclusive queue is still there), and a lost socket. The end of an open channel is always transient, and opening the next
-one shows whether the reason is permanent. 541 is transient too, unless it names a feature that is not permitted any
-more.
+403, 404, 406 and 530 (AMQP's reply codes) as the reply to a call or a handshake are permanent, because only a person
+can change the reason. All others may go away: 320 (the server stops, or an operator closes the connection), 405 (the
+previous owner of an exclusive queue is still there), and a lost socket. If the server closes a channel outside of a
+call, that always counts as transient. Opening the next channel then shows whether the reason is permanent. 541 is
+transient too, unless it names a feature that is not permitted any more.
 """
 
 from __future__ import annotations
@@ -67,6 +67,7 @@ DRIVER_ERRORS: Final = (
 )
 """Everything that calls of aiormq raise, including errors of the socket."""
 
+# aiormq shows a reply code only by the class of its exception. This table gives the code back.
 _REPLY_CODES: Final[dict[type[BaseException], int]] = {
     driver.ConnectionFrameError: 501,
     driver.ConnectionSyntaxError: 502,
@@ -94,12 +95,14 @@ _TRANSIENT_TEXT: Final = re.compile(
 # A feature that is not permitted any more closes the whole connection (seen on 4.0 and 4.3).
 _DEPRECATED_FEATURE_TEXT: Final = re.compile(r"INTERNAL_ERROR - Feature `\w+` is deprecated")
 _QUOTED_NAME: Final = re.compile("'[^']*'")
+# The server's text if a queue or exchange is declared with another value of an argument than it has.
 _INEQUIVALENT_ARGUMENT_TEXT: Final = re.compile(
     r"inequivalent arg '(?P<argument>[^']*)' for (?P<kind>queue|exchange) '(?P<name>.*)' in vhost '.*': "
     r"received (?P<declared>.*) but current is (?P<actual>.*)"
 )
 
 
+# The advice in the text of a `TopologyMismatch`, by the argument that differs.
 _ADVICE_BY_ARGUMENT: Final = {
     "x-queue-type": "Say RabbitQueue(.., type=) as it is, or delete the queue when it is empty",
     "x-dead-letter-exchange": "It is what dead_letter= of the subscriber says",
@@ -108,7 +111,10 @@ _ADVICE_BY_ARGUMENT: Final = {
 
 
 class ChannelGone(BrokerUnavailable):
-    """The channel or its connection ended; `closed` says why. A new channel is needed to continue."""
+    """The channel or its connection ended; `closed` says why. A new channel is needed to continue.
+
+    `doing` names the call that failed, for the error's text.
+    """
 
     def __init__(self, closed: CloseReason, doing: str = "") -> None:
         super().__init__(f"{doing}: {closed}" if doing else str(closed))
@@ -118,7 +124,7 @@ class ChannelGone(BrokerUnavailable):
 class AccessRefused(BrokerRefused):
     """Wrong credentials, a missing vhost, or a missing permission."""
 
-    of_rights = True
+    of_rights = True  # the login lacks a right, so no message is at fault
 
 
 class NotFound(BrokerRefused):
@@ -141,8 +147,7 @@ class TopologyMismatch(PreconditionFailed):
         super().__init__(
             f"{kind} {queue!r} exists with other properties: {argument} is {actual}, declared was {declared}. "
             f"That {kind} was not changed. {_ADVICE_BY_ARGUMENT.get(argument, 'Declare what it has')}; or declare "
-            "nothing of "
-            f"what is there already: declare='passive' (or 'off')"
+            "nothing of what is there already: declare='passive' (or 'off')"
         )
         self.queue = queue
         self.kind = kind
@@ -153,7 +158,8 @@ class TopologyMismatch(PreconditionFailed):
 
 def is_permanent(closed: CloseReason) -> bool:
     """Return whether the reply to a call or a handshake stays the same until a person acts."""
-    # A queue may be named "timeout", and an argument "x-delivery-limit".
+    # Quoted names are removed first, because they could match `_TRANSIENT_TEXT`: a queue may be named "timeout", and an
+    # argument "x-delivery-limit".
     text_without_names = _QUOTED_NAME.sub("", closed.text)
     return _is_deprecated_feature(closed) or (
         closed.code in (403, 404, 406, 530) and not _TRANSIENT_TEXT.search(text_without_names)
@@ -195,11 +201,12 @@ def close_reason_of(error: BaseException | None) -> CloseReason:
         return CloseReason("local")
     code = next((code for error_type, code in _REPLY_CODES.items() if isinstance(error, error_type)), 0)
     text = str(error.args[0]) if error.args else ""
+    # aiormq's general exceptions for a close have the code and the text as their two arguments.
     if not code and isinstance(error, (driver.ConnectionClosed, driver.ChannelClosed)) and len(error.args) == 2:
         code = error.args[0] or 0
         text = str(error.args[1] or "")
     if isinstance(error, (driver.ChannelClosed, driver.AMQPChannelError)):
-        return CloseReason("channel" if code else "local", code, text)
+        return CloseReason("channel" if code else "local", code, text)  # without a code, the server did not close it
     if code:
         return CloseReason("connection", code, text)
     return CloseReason("lost", 0, f"{type(error).__name__}: {error}" if str(error) else type(error).__name__)

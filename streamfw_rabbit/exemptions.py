@@ -1,7 +1,10 @@
-"""The promises of `streamfw.contracts.promises` that RabbitMQ does not keep, and its other differences from the usual
-broker.
+"""Lists where RabbitMQ behaves differently from what streamfw promises for every broker. ``streamfw check`` prints
+these texts.
 
-Each `Exemption` names the promises, and gives the reason. `RabbitBroker` returns those that apply to a subscription.
+`streamfw.contracts.promises.PROMISES` defines the promises, under short keys. For example, "no repeats" promises that
+an orderly stop repeats no finished message. Each `Exemption` below has the keys of the promises that do not hold, and a
+text that says what happens instead. `exemptions` selects the ones that apply to a subscription, and `differences` adds
+peculiarities that break no promise. `RabbitBroker` calls both.
 """
 
 from __future__ import annotations
@@ -13,19 +16,24 @@ from streamfw.broker import Capabilities, Exemption, Subscription
 from streamfw_rabbit.stream.stream import Stream
 from streamfw_rabbit.topology.queue import RabbitQueue
 
+# For a stream, where a group stores only the offset of its oldest unfinished message.
 _ONE_POSITION: Final = Exemption(
     ("no repeats",),
     "the group stores one position, so a stop repeats the finished messages that follow an unfinished one",
 )
+# For a subscription without an attempt log, the queue that stores the attempts and pauses of its messages.
 _NO_ATTEMPT_LOG: Final = Exemption(
     ("pause lasts", "count lasts", "last error", "crash counts", "poison message"),
     "no queue stores the attempts, so after a stop a retry comes at once, as attempt 1. On a quorum queue, a retry "
     "that waits through more than delivery_limit= (20) restarts becomes a dead letter. Only that limit ends a message "
     "that kills its process, and the other messages of that process become dead letters with it",
 )
+# For a subscription with an attempt log. A message gets its first crash record only when it is redelivered.
 _FIRST_CRASH: Final = Exemption(
     ("crash counts",), "the first crash is not counted, because that would cost a write per message"
 )
+# This exemption and the next are for an ordered quorum queue. Its messages must keep their positions, so they cannot be
+# published again to reset the server's delivery count.
 _RESTARTS_COUNT: Final = Exemption(
     ("many restarts",),
     "the queue counts each restart as a delivery, so a retry that waits through more than delivery_limit= (20) "
@@ -37,21 +45,26 @@ _CRASHES_COUNT: Final = Exemption(
     "About 15 messages that kill their process reach that limit, and the fetched messages behind them become dead "
     "letters too",
 )
+# For a queue without an order, whose retries wait in retry queues on the server.
 _RETRIES_NOT_LISTED: Final = Exemption(
     ("last error",), "retries in a retry queue cannot be listed, because reading the queue would change their pauses"
 )
+# For ``ordered_by="key"``.
 _ONE_SEQUENCE: Final = Exemption(
     ("any backlog",),
     "the server delivers in one sequence, so other keys stop once held= messages wait; then health fails and names the "
     "waiting key",
 )
+# For a stream, and for a queue with a single active consumer.
 _ONE_READER: Final = Exemption(
     ("processes share", "free process"),
     "one process reads at a time and the others stand by, because the server cannot divide the keys",
 )
+# For a `RabbitQueue`, which is one queue for all groups.
 _NO_GROUPS: Final = Exemption(
     ("groups",), "all subscribers of a queue share its messages, so give each group its own queue on one exchange"
 )
+# For a stream with ``offset="first"``, the default.
 _WHOLE_HISTORY: Final = Exemption(
     ("new group",),
     "a new group reads the whole history that the log still has, unless start= or offset= of its source says otherwise",
@@ -77,6 +90,7 @@ def _stream_exemptions(stream: Stream) -> Iterator[Exemption]:
 
 
 def _queue_exemptions(subscription: Subscription) -> Iterator[Exemption]:
+    # None: a plain name, which gets a quorum queue.
     queue = subscription.source if isinstance(subscription.source, RabbitQueue) else None
     ordered = subscription.ordered_by is not None
     if not ordered:

@@ -1,4 +1,9 @@
-"""The private and undocumented names of aiormq and rstream that this package uses. They are checked at the start."""
+"""The private and undocumented names of aiormq and rstream that this package uses.
+
+Any release of these libraries may drop such a name. `PrivateParts.require` checks the names before they are used, so
+that the user gets a clear error. The arguments of `PrivateParts` are the library, a version that has all the names,
+what fails without them, and the names per ``module:Class``, separated by spaces.
+"""
 
 from streamfw.brokerkit.private import PrivateParts
 

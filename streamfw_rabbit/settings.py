@@ -1,7 +1,11 @@
-"""Options of a RabbitMQ broker, from its URL and its arguments.
+"""Parses and validates the options of a `RabbitBroker`, from its URL and its arguments.
 
-amqp://user:password@h1:5672,h2:5672/vhost?heartbeat=30
-amqps://h1,h2/?ca=/etc/rabbitmq/ca.pem
+Examples of URLs:
+
+- ``amqp://user:password@h1:5672,h2:5672/vhost?heartbeat=30``
+- ``amqps://h1,h2/?ca=/etc/rabbitmq/ca.pem``
+
+A *mistake* is a sentence that describes an invalid option. All mistakes are raised together, as one `ValueError`.
 """
 
 from __future__ import annotations
@@ -18,6 +22,8 @@ from streamfw_rabbit.amqp.connecting import ConnectionOptions
 
 Declare: TypeAlias = Literal["declare", "passive", "off"]
 
+# The lowest delivery limit allowed, and the default. RabbitMQ also counts a lost connection as a delivery, even for
+# messages that only waited in the process.
 MIN_DELIVERY_LIMIT: Final = 20
 
 Auth: TypeAlias = Literal["plain", "external"]
@@ -27,8 +33,11 @@ _TLS_SCHEME: Final = "amqps://"
 
 
 class Settings(BrokerOptions, frozen=True, kw_only=True):
-    """The checked options; see `RabbitBroker`. `hosts`: names and ports of the servers, tried in turn. Raises
-    `ValueError`, which names the option."""
+    """The validated options, which `RabbitBroker` describes.
+
+    `hosts` has the names and ports of the servers, which are tried in turn. The constructor raises a `ValueError` that
+    names each invalid option.
+    """
 
     hosts: tuple[tuple[str, int], ...]
     vhost: str = "/"
@@ -62,9 +71,10 @@ class Settings(BrokerOptions, frozen=True, kw_only=True):
             (*_choice_mistakes(self), *range_mistakes(self, _RANGES, _INTEGER_OPTIONS), *_combination_mistakes(self))
         )
         if self.tls:
-            tls_context(self.ca, self.cert, self.key)
+            tls_context(self.ca, self.cert, self.key)  # only to fail early if a file is unusable
 
 
+# The lowest and the highest value of each numeric option.
 _RANGES: Final[Mapping[str, tuple[float, float]]] = {
     "heartbeat": (0, 3600),
     "password_refresh": (0.1, 86_400),
@@ -110,15 +120,19 @@ _URL_READER: Final = UrlReader(
 def parse_settings(url: str, **options: Any) -> Settings:
     """Return the settings of a URL and options; see `UrlReader.read`. Raises `ValueError`, which names the option."""
     values = _URL_READER.read(url, options)
+    # An IPv6 address is in brackets in a URL.
     hosts = tuple((unquote(host.strip("[]")), port) for host, port in values.pop("hosts"))
     secret = Secret(values.get("password"), values.get("password_file"))
-    if secret.changes:
+    if secret.changes:  # a function or a file, which is read for each connection
         values["password"] = secret
     return Settings(hosts=hosts, **values)
 
 
 def connection_options(settings: Settings, purpose: str) -> ConnectionOptions:
-    """Return the options of a connection. Its purpose becomes part of its name."""
+    """Return the options of one AMQP connection.
+
+    `purpose`, such as "consuming", is appended to the connection's name.
+    """
     return ConnectionOptions(
         hosts=settings.hosts,
         user=settings.username,

@@ -1,4 +1,9 @@
-"""`RedisBroker`: the options of a Redis server, and what it can do."""
+"""`RedisBroker`: the public class with the options of a Redis server.
+
+While an app is built, it asks the broker what Redis can do for each subscription (`capabilities_of`, `exemptions_of`),
+and for the errors in its configuration (`mistakes`). When the app starts, `new_connection` creates the
+`RedisConnection`, which does the I/O.
+"""
 
 from __future__ import annotations
 
@@ -57,11 +62,11 @@ class RedisBroker(Broker):
     Raises `ValueError`, which names the option, for a wrong value.
     """
 
-    literal_names = True
+    literal_names = True  # A name such as ``orders.*`` is no pattern here, and the app warns of it.
     connection_type = RedisConnection
     capabilities = Capabilities(
         retry=True,
-        delay=1.0,
+        delay=1.0,  # a delayed message may come up to one `poll` late
         release=True,
         attempts="durable",
         dead_letter=True,
@@ -99,6 +104,7 @@ class RedisBroker(Broker):
         trim: bool | None = None,
         max_body: int | None = None,
     ) -> None:
+        # Collect the keyword arguments that are fields of `Settings`. None means that the argument was not given.
         options = {name: value for name, value in locals().items() if name in Settings.__struct_fields__}
         super().__init__(url)
         settings = parse_settings(url, options)
@@ -127,7 +133,10 @@ class RedisBroker(Broker):
         return subscription_mistakes(subscription)
 
     def mistakes_of_all(self, subscriptions: Sequence[Subscription]) -> Iterable[str]:
-        """See `Broker.mistakes_of_all`."""
+        """See `Broker.mistakes_of_all`.
+
+        A name cannot be both a channel and a stream, because a publisher knows only the name.
+        """
         channels = {subscription.name for subscription in subscriptions if isinstance(subscription.source, Channel)}
         streams = {subscription.name for subscription in subscriptions if subscription.source is None} | {
             subscription.dead_letter for subscription in subscriptions
@@ -142,8 +151,12 @@ class RedisBroker(Broker):
         return f"{super().describe()}?hash_tag={quote(tag, safe=':')}"
 
     def address(self) -> str:
-        """See `Broker.address`."""
+        """See `Broker.address`.
+
+        It has the hosts, and the cluster's hash tag, or else the database and any name at the sentinels.
+        """
         settings = self._settings
+        # Port 0: the path of a Unix socket.
         hosts = [(host if port else quote(host, safe=""), port) for host, port in settings.hosts]
         if settings.hash_tag is not None:
             return address("redis+cluster", hosts, quote(settings.hash_tag, safe=""))

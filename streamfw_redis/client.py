@@ -1,10 +1,14 @@
-"""Commands and scripts on a few connections, which all sources and the publisher share.
+"""`RedisClient`: runs commands and Lua scripts on a few connections, which all sources and the publisher share.
 
 A command takes an idle connection, or opens one. When all `_SHARED_SOCKETS` are busy, it is pipelined behind the
-commands of the least busy one, so no caller waits for another caller's round trip. A command is never repeated: a
-publisher and a settlement must know whether a failed one was sent. So a connection that was idle for
-``health_check_interval`` has to answer a harmless command first. Only a command that a node of a cluster has refused to
-start is sent again; see `cluster`.
+commands of the least busy one, so no caller waits for another caller's round trip. A command with a very large argument
+gets a further connection, because the server may close it.
+
+A command is never repeated after a broken connection. The caller gets `Cut`, and so knows that the command may have
+taken effect. To make that rare, a connection that was idle for ``health_check_interval`` has to answer a harmless
+command first. Only a command that a node of a cluster has refused to start is sent again; see `cluster`.
+
+A connection (`Socket`) is *dropped* to close it at once, and *retired* to close it after its last reply.
 """
 
 from __future__ import annotations
@@ -38,22 +42,23 @@ from .wire import Argument, Socket, pack_command
 
 __all__ = ["Argument", "RedisClient", "Script"]
 
-_SHARED_SOCKETS: Final = 4  # they have the indexes below this number; the one at this index is for large arguments
+# The shared connections have the indexes 0 to 3. The connection at index 4 is for large arguments.
+_SHARED_SOCKETS: Final = 4
 _EXTRA_SOCKET_WAIT_SECONDS: Final = 0.1  # how long a command waits for a further connection
 _LARGE_BYTES: Final = 1_000_000  # proto-max-bulk-len and client-query-buffer-limit are at least 1 MiB
 _HEALTH_CHECK_SECONDS: Final = 1.0  # for the test of an idle connection. A needless new connection costs little
 # The first and the longest delay, in seconds, before a redirected command is sent again.
 _FIRST_REDIRECT_DELAY = 0.005
 _MAX_REDIRECT_DELAY = 0.2
-_HELLO: Final = pack_command(("HELLO", 2))  # a user may lack the right to PING
+_HELLO: Final = pack_command(("HELLO", 2))  # for that test, because a user may lack the right to PING
 _BULK_LENGTH_ERROR: Final = "ERR Protocol error: invalid bulk length"
 
 
 class Script:
     """A Lua script, which begins with `layout.PRELUDE_LUA`.
 
-    The server refuses it as a whole if it takes no writes, unless its `flags` are ``no-writes``. With ``allow-oom``, it
-    runs at ``maxmemory``, so that queues can drain.
+    `flags` go into its ``#!lua`` line. A server that takes no writes refuses the script as a whole, unless its `flags`
+    are ``no-writes``. With ``allow-oom``, it runs at ``maxmemory``, so that queues can drain.
     """
 
     def __init__(self, text: str, *, flags: str = "allow-oom") -> None:
@@ -64,7 +69,7 @@ class Script:
 
     @cached_property
     def with_unfolding(self) -> Script:
-        """The same script for `fold_arguments` arguments."""
+        """The variant of this script for arguments that `fold_arguments` has joined into a few long ones."""
         return Script(UNFOLD_LUA + self._body, flags=self._flags)
 
 
@@ -73,10 +78,12 @@ class _NoScript(NotWriting):
 
 
 class RedisClient:
-    """The connections to one server, or to the primary of one slot in a `cluster`."""
+    """The connections to one server: the one in the URL, the primary that the sentinels name, or the primary of our
+    slot in a cluster.
+    """
 
     def __init__(self, settings: Settings, owner: Supervisor) -> None:
-        self._tasks = owner.child()  # open connections, and send them new passwords
+        self._tasks = owner.child()  # the tasks that open connections and send them new passwords
         self._settings = settings
         self._hash_slot: HashSlot | None = None  # in a cluster
         self.cluster: ClusterDiscovery | None = None  # the same object as `_discovery`, in a cluster
@@ -93,15 +100,20 @@ class RedisClient:
         self._sockets: dict[int, Socket] = {}  # by index; see `_SHARED_SOCKETS`
         self._opening: dict[int, asyncio.Task[Socket | BrokerError]] = {}  # the attempts that are under way, by index
         self._large_lock = asyncio.Lock()  # for the connection of large arguments
-        self._safe_size = math.inf  # bytes above which the server is probed before it gets an argument
-        # After which a connection is tested before its use.
+        # The largest argument that is sent without testing the server's limit first, in bytes. Infinite until the
+        # server has refused one.
+        self._safe_size = math.inf
+        # A connection that was idle for longer is tested before its use.
         self._max_idle_seconds = settings.health_check_interval or math.inf
         self.closed = False  # by `close`
-        # Keeps track of refused logins.
+        # Tracks whether the server refuses our logins, for health. While it does, `_try_login` is repeated.
         self.admission = Admission(logging.getLogger("streamfw.redis"), self._try_login)
 
     def key(self, key: bytes) -> bytes:
-        """Return what a key of `layout` is called on the server. `call` and `call_on` need that, and `run` does not."""
+        """Return a key as the server has it: in a cluster, with the prefix of our hash slot.
+
+        Callers of `call` and `call_on` must apply this themselves. `run` does it for them.
+        """
         return key if self._hash_slot is None else self._hash_slot.key(key)
 
     def layout_key(self, key: bytes) -> bytes:
@@ -111,9 +123,16 @@ class RedisClient:
     def build_eval(
         self, script: Script, keys: Sequence[bytes], arguments: Sequence[Argument]
     ) -> tuple[Script, tuple[Argument, ...]]:
-        """Return the script for ``EVAL``, and the arguments that follow it; see `argument_limit`."""
+        """Return the script to run, and the arguments that follow it in ``EVAL``: the number of keys, the keys, and the
+        others.
+
+        Too many arguments are folded into a few long ones, which need another variant of the script; see
+        `argument_limit`.
+        """
         all_keys = (*keys, *SHARED_KEYS)
         if self._hash_slot is not None:
+            # The prefix itself is the last key. It tells the script how keys are named, and never exists; see
+            # `cluster`.
             all_keys = (*map(self._hash_slot.key, all_keys), self._hash_slot.prefix)
         if len(keys) + len(arguments) > MAX_ARGUMENTS:
             return script.with_unfolding, (len(all_keys), *all_keys, *fold_arguments(arguments))
@@ -133,15 +152,15 @@ class RedisClient:
         Raises `BrokerError`, and `Cut` if it may have taken effect.
         """
         packed = pack_command(command)
-        size = 0
+        largest_argument = 0
         if len(packed) > _LARGE_BYTES:
-            size = max((len(argument) for argument in command if isinstance(argument, bytes)), default=0)
+            largest_argument = max((len(argument) for argument in command if isinstance(argument, bytes)), default=0)
         delay = _FIRST_REDIRECT_DELAY
-        deadline = math.inf
+        deadline = math.inf  # set by the first redirection
         while True:
             try:
-                if size > _LARGE_BYTES:
-                    return await self._call_large(packed, size)
+                if largest_argument > _LARGE_BYTES:
+                    return await self._call_large(packed, largest_argument)
                 return await self.call_on(await self.socket(), packed)
             except Redirected:
                 now = time.monotonic()
@@ -157,12 +176,15 @@ class RedisClient:
         `wait`: seconds that the command blocks.
         """
         try:
+            # The server's own wait does not count towards the timeout.
             return await socket.execute(packed, self._settings.command_timeout + wait)
         except ReplyError as error:
             if str(error).startswith("NOSCRIPT"):
                 raise _NoScript(f"{self.server} has dropped a script") from None
             redirected = self.cluster.redirect_error(socket, error, self.server) if self.cluster else None
             failure = redirected or translate_error(error, self.server)
+            # This server is no longer our primary, so replace all connections. After other doubtful errors, replace
+            # only this one.
             if str(error).startswith(("READONLY", "MASTERDOWN")) or (redirected and redirected.needs_map):
                 for open_socket in (socket, *self._sockets.values()):
                     open_socket.retire()  # after a failover, a new connection may lead to the new primary
@@ -196,8 +218,9 @@ class RedisClient:
     async def _refuses_size(self, size: int) -> bool:
         """Return whether the server refuses an argument of this size.
 
-        It may give no reason, and ``CONFIG`` may be forbidden. So it must close the connection for a harmless command
-        of that size, twice, and still accept connections afterwards.
+        The server may close the connection without a reason, and ``CONFIG`` may be forbidden. So this sends a harmless
+        command of that size. The size counts as refused if the server says so, or if it closes the connection twice and
+        still accepts connections afterwards.
         """
         probe = pack_command(("HELLO", bytes(size)))
         try:
@@ -213,7 +236,7 @@ class RedisClient:
                     continue
                 except TimeoutError:
                     return False
-                self._safe_size = max(self._safe_size, size)
+                self._safe_size = max(self._safe_size, size)  # any other reply shows that it has read the argument
                 return False
             await self._ensure_socket(_SHARED_SOCKETS)
         except BrokerUnavailable:
@@ -225,7 +248,10 @@ class RedisClient:
         return [socket for socket in self._sockets.values() if not (socket.pending or socket.broken)]
 
     async def socket(self) -> Socket:
-        """Return the shared connection for the next command. Raises `BrokerError`."""
+        """Return the shared connection for the next command. Raises `BrokerError`.
+
+        That is an idle one, or else a new one, or else the one with the fewest pending commands.
+        """
         self.check_open()
         busy = []
         unused = []
@@ -239,7 +265,9 @@ class RedisClient:
                 unused.append(index)
         if not busy:
             return await self._ensure_socket(unused[0] if unused else 0)
-        if unused:  # the server or its sentinels may admit no further connection, while the open ones work
+        # Wait only briefly for a further connection. The server or its sentinels may admit no more, while the open ones
+        # work.
+        if unused:
             await asyncio.wait([self._start_opening(unused[0])], timeout=_EXTRA_SOCKET_WAIT_SECONDS)
             self.check_open()
             busy = [socket for index in range(_SHARED_SOCKETS) if (socket := self._usable_socket(index))]
@@ -295,7 +323,7 @@ class RedisClient:
             del self._opening[index]
 
     async def _is_alive(self, socket: Socket | None) -> bool:
-        """Return whether an idle connection replies. Otherwise it is closed."""
+        """Return whether an idle connection replies. If it does not, the timeout of the test has closed it."""
         if socket is None or socket.is_retired:
             return False
         with suppress(ReplyError, OSError):  # an error of the server is a reply too

@@ -1,16 +1,19 @@
-"""Follows one slot of a Redis Cluster through failovers and migrations.
+"""`ClusterDiscovery`: follows one hash slot of a Redis Cluster through failovers and migrations.
 
-Theory of operation
-    All connections lead to the primary of the slot. A node that no longer has the slot answers ``MOVED`` without
-    running the command. That node is then asked for the map of slots, and the command is sent again.
+All keys of a broker share a hash tag, and so lie in one slot (see `slots`). So all connections lead to the primary of
+that slot. This module finds it in the *map*, the reply to ``CLUSTER SLOTS``, which is read again every second.
 
-    While the slot migrates, its keys are divided between two nodes, and no script can be atomic. So commands wait for
-    the end of the migration, and ``ASK`` is not followed. A node would still start a script whose keys it all has, and
-    stop it half done at a key that the script has just deleted. So each script names one key that never exists.
+A node that no longer has the slot answers ``MOVED`` without running the command. That node is then asked for the map,
+and `RedisClient` sends the command again.
 
-    A primary that is frozen or cut off answers nothing. The map leaves it out after the failover, and its connections
-    are closed then. Connections to a node that is still in the map stay open: their commands get a definite reply, and
-    a channel misses nothing, because the cluster sends ``PUBLISH`` to all nodes.
+While the slot migrates, its keys are divided between two nodes, and no script can be atomic. So commands wait for the
+end of the migration, and ``ASK`` is not followed. A node would still start a script whose keys it all has, and stop it
+half done at a key that the script has just deleted. So each script also names one key that never exists, which makes a
+migrating node refuse it from the start.
+
+A primary that is frozen or cut off answers nothing. The map leaves it out after the failover, and its connections are
+closed then. Connections to a node that is still in the map stay open: their commands get a definite reply, and a
+Pub/Sub channel misses nothing, because the cluster sends ``PUBLISH`` to all nodes.
 """
 
 from __future__ import annotations
@@ -60,14 +63,16 @@ class ClusterDiscovery(PrimaryDiscovery):
         self._slot = slot
         self._slot_map: list[tuple[range, list[Address]]] = []  # slots, with their primary and then its replicas
         self._node_of_socket: dict[Socket, Address] = {}  # the connections that were opened to a primary
-        self._unlisted_since: dict[Address, float] = {}  # the nodes of `_node_of_socket` that the map lacks
+        self._unlisted_since: dict[Address, float] = {}  # since when each connected node is missing from the map
 
     @property
     def _timeout(self) -> float:
+        """The time limit for querying one node, so that several can be tried within ``connect_timeout``."""
         return self._settings.connect_timeout / min(len(self._query_order), _NODES_PER_TIMEOUT)
 
     @property
     def _nodes(self) -> list[Address]:
+        """All nodes of the last map, without duplicates."""
         return list(dict.fromkeys(node for _, nodes in self._slot_map for node in nodes))
 
     def _primary_of(self, slot: int) -> Address | None:
@@ -89,13 +94,15 @@ class ClusterDiscovery(PrimaryDiscovery):
         return socket
 
     def _move_to_front(self, node: Address) -> None:
-        self._query_order.sort(key=lambda address: address != node)
+        self._query_order.sort(key=lambda address: address != node)  # a stable sort, in which False comes first
 
     async def _query_node(self, node: Address) -> Address:
+        """Read the map from a node, and return the primary of our slot. Raises `BrokerError`."""
         socket = await self._socket_to(node, self._timeout)
         if socket.hello.get(b"mode") != b"cluster":
             scheme = "rediss" if self._settings.tls else "redis"
             raise BrokerRefused(f"{format_address(node)} does not run in cluster mode; write {scheme}:// in the URL")
+        # Each: first slot, last slot, primary, replicas.
         ranges = await self._call_on(socket, node, ("CLUSTER", "SLOTS"))
         if not any(first <= self._slot.number <= last for first, last, *_ in ranges):
             raise BrokerUnavailable(
@@ -111,6 +118,7 @@ class ClusterDiscovery(PrimaryDiscovery):
         primary = self._primary_of(self._slot.number)
         nodes = self._nodes
         assert primary is not None
+        # Keep the order of the nodes that are still known, and append the new ones.
         known = dict.fromkeys((*self._settings.hosts, *nodes))
         self._query_order = list(
             dict.fromkeys((*(address for address in self._query_order if address in known), *known))
@@ -152,7 +160,10 @@ class ClusterDiscovery(PrimaryDiscovery):
         return Redirected(text, needs_map=code in ("MOVED", "CLUSTERDOWN"))
 
     async def call_primary_of(self, key: bytes, *command: Argument) -> Any:
-        """Return the reply of the primary that has a key of any slot, or None if it gives none."""
+        """Send a command to the primary of `key`'s slot, which need not be ours.
+
+        Return its reply, or None if it gives none.
+        """
         address = self._primary_of(slot_of(key))
         return None if address is None else await self._call_node(address, command)
 
@@ -190,5 +201,6 @@ def _parse_node(node: Sequence[Any], queried: Address) -> Address:
     """
     endpoint, port = node[:2]
     if endpoint == b"?":
+        # The entry's fourth part is a flat list of names and values.
         endpoint = dict(zip(node[3][::2], node[3][1::2], strict=True)).get(b"ip")
     return endpoint.decode(errors="replace") if endpoint else queried[0], port

@@ -1,4 +1,10 @@
-"""`RedisConnection`: publishes, opens sources, and answers the commands for operators."""
+"""`RedisConnection`: the open connection of a `RedisBroker`. It publishes, opens sources, and answers the commands for
+operators.
+
+A plain name is a Redis stream, and each group of subscribers is a consumer group of it. A `Channel` is Pub/Sub. A
+*source* delivers the messages of one subscription. The methods mostly delegate to the subpackages `publish`, `consume`
+and `admin`, which share one `RedisClient`.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +53,7 @@ def subscription_mistakes(subscription: Subscription) -> Iterable[str]:
     if source is not None and not isinstance(source, Channel):
         yield f"{type(source).__name__} is not a source of RedisBroker"
     yield from filter(None, map(name_mistake, (subscription.name, subscription.dead_letter or "")))
-    if subscription.group.encode(errors="replace").decode() != subscription.group:
+    if subscription.group.encode(errors="replace").decode() != subscription.group:  # text that UTF-8 cannot encode
         yield f"group {subscription.group!r} has lone surrogates"
 
 
@@ -63,6 +69,7 @@ class RedisConnection(Administration, Retrying, Discarding, Connection):
         self._watcher = StreamWatcher(self._client, self._background_tasks)  # wakes idle sources when entries arrive
         # Wakes the sources that leave new entries to other processes.
         self._standby = StandbySources(self._client, self._background_tasks)
+        # In a cluster, warns of another client's stream that has one of our names but lies in another slot.
         self._outside_streams = OutsideStreams(self._client, self._background_tasks) if self._client.cluster else None
         self._sources: list[StreamSource | ChannelSource] = []  # the open ones
         self.closed = False
@@ -82,8 +89,11 @@ class RedisConnection(Administration, Retrying, Discarding, Connection):
             await self._client.close()
 
     async def expect(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
-        """Create the groups of a new name together, so that each gets the earlier messages. Warn of settings that lose
-        messages, unless the app only listens to channels."""
+        """See `Connection.expect`. Create the groups of each new stream together, and return warnings.
+
+        Only a stream's first groups get its earlier messages, so they must not be created one by one. The warnings name
+        server settings that lose messages, unless the app only listens to channels.
+        """
         await self._create_first_groups(subscriptions)
         if subscriptions and all(isinstance(subscription.source, Channel) for subscription in subscriptions):
             return self._warnings
@@ -93,10 +103,11 @@ class RedisConnection(Administration, Retrying, Discarding, Connection):
         """Create together the groups of each stream that has several subscriptions, unless it has groups already."""
         groups: dict[str, set[bytes]] = {}
         for subscription in subscriptions:
-            if subscription.source is None and not subscription.elsewhere:
+            if subscription.source is None and not subscription.elsewhere:  # `elsewhere`: it reads from another broker
                 groups.setdefault(subscription.name, set()).add(to_bytes(subscription.group))
         for name, group_names in groups.items():
             if len(group_names) > 1:
+                # The 0 says that the groups are new, and not ones that the server has lost.
                 await self._client.run(
                     FIRST_GROUPS, (to_bytes(name), UNTRIMMED_PREFIX + to_bytes(name)), 0, *group_names
                 )
@@ -111,6 +122,7 @@ class RedisConnection(Administration, Retrying, Discarding, Connection):
         name = subscription.name
         group = subscription.group
         await self._create_first_groups([other for other in among if other.name == name])
+        # The script returns a value only for a channel.
         if await self._client.run(CREATE_GROUP, script_keys(name, group), to_bytes(group), ""):
             raise BrokerRefused(
                 f"{name!r} is a channel at {self._client.server}, so it has no groups: subscribe to Channel({name!r}), "
@@ -137,7 +149,7 @@ class RedisConnection(Administration, Retrying, Discarding, Connection):
         if self._outside_streams is not None and isinstance(source, StreamSource):
             self._outside_streams.check_names([subscription.name])
         if isinstance(source, StreamSource) and subscription.ordered_by is not None:
-            watch_discards(self._client, source)
+            watch_discards(self._client, source)  # so that it drops held entries that an operator removes
         return source
 
     async def open_broadcast(self, subscription: Subscription) -> Source:
@@ -161,11 +173,12 @@ class RedisConnection(Administration, Retrying, Discarding, Connection):
         results = await self._publisher.publish(messages)
         if self._outside_streams is not None:
             self._outside_streams.check_names({message.name for message in messages})
-        # A handler may publish at maxmemory, so that its queue can drain.
+        # A handler may publish even at ``maxmemory``. Otherwise it could never finish its message, which is what frees
+        # memory.
         if any(results) and any(source.subscription.pump.in_handler() for source in self._sources):
             results = await self._publisher.retry_beyond_maxmemory(messages, results)
         for name in {message.name for message in messages if message.delay}:
-            self.notify_available(name)  # they learn when it is due
+            self.notify_available(name)  # so that the sources learn when the delayed message is due
         return results
 
     async def check(self) -> Health:
@@ -190,7 +203,7 @@ class RedisConnection(Administration, Retrying, Discarding, Connection):
         return await queues.peek(self._client, subscription.name, subscription.group, limit)
 
     async def claimed(self, subscription: Subscription, limit: int) -> Sequence[Message]:
-        """See `streamfw.observe.unstarted.ListsClaims`."""
+        """Return messages that the group's consumers have claimed; see `streamfw.observe.unstarted.ListsClaims`."""
         return await claimed.claimed(self._client, subscription.name, subscription.group, limit)
 
     async def retries(self, subscription: Subscription, limit: int = 100) -> Sequence[RetryingMessage]:
@@ -198,7 +211,10 @@ class RedisConnection(Administration, Retrying, Discarding, Connection):
         return await retries.retries(self._client, subscription.name, subscription.group, limit)
 
     async def retry_now(self, subscription: Subscription, message_ids: Sequence[str]) -> int:
-        """See `Retrying.retry_now`. The retries of an ordered subscriber wait in its process."""
+        """See `Retrying.retry_now`.
+
+        The retries of an ordered subscriber wait in its process, so they are not affected.
+        """
         return await retries.retry_now(self._client, subscription.name, subscription.group, message_ids)
 
     def removal_refusal(self, subscription: Subscription, removal: Removal) -> str | None:
@@ -221,4 +237,5 @@ class RedisConnection(Administration, Retrying, Discarding, Connection):
 
     async def withdraw(self, name: str, group: str) -> int:
         """See `Administration.withdraw`."""
+        # The last argument allows deleting entries. The stream of a reply inbox is always ours to delete.
         return await queues.withdraw(self._client, name, group, self._settings.trim or name.startswith(REPLY_PREFIX))

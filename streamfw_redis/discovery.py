@@ -1,7 +1,10 @@
-"""Finds the primary by querying other servers: sentinels, or the nodes of a cluster. Both are called nodes here.
+"""`PrimaryDiscovery`: the base class that finds the current primary by querying other servers.
 
-Each new connection queries the primary's address. That is not enough, because a former primary that is frozen or cut
-off closes no connection. So a task keeps polling.
+These are sentinels (`SentinelDiscovery`) or the nodes of a cluster (`ClusterDiscovery`). Both are called *nodes* here.
+A *round* asks the nodes in turn until one names the primary.
+
+Each new connection begins with a round. That is not enough, because a former primary that is frozen or cut off closes
+no connection. So a task keeps polling, and the subclass closes the old connections when the primary changes.
 """
 
 from __future__ import annotations
@@ -49,10 +52,14 @@ class PrimaryDiscovery(ABC):
         """Return a new connection to the primary at this address. Raises `BrokerError`."""
 
     async def connect(self) -> Socket:
-        """Return a new connection to the primary. Raises `BrokerError`."""
+        """Return a new connection to the primary. Raises `BrokerError`.
+
+        If the named primary cannot be reached, the next node is asked, because the first may have missed a failover.
+        """
         failures: dict[Address, BrokerError] = {}
         for _ in self._settings.hosts:
             node, address = await self._find_primary()
+            # Starts the polling, unless it runs already.
             self._tasks.repeat("watching for a failover", self._poll, retry=1.0, trouble=self._trouble)
             if address not in failures:
                 try:
@@ -71,7 +78,8 @@ class PrimaryDiscovery(ABC):
         """Return the first node that knows the primary, and the primary. Raises `BrokerError`."""
         failed_before = self._failed_rounds
         async with self._query_lock:
-            # Callers share a failure, which may take long.
+            # If a round has failed while this caller waited for the lock, share that failure, because a round may take
+            # long.
             if self._outage is not None and self._failed_rounds != failed_before:
                 raise self._outage
             self._outage = None
@@ -99,7 +107,7 @@ class PrimaryDiscovery(ABC):
         return socket
 
     def _move_to_back(self, node: Address) -> None:
-        self._query_order.sort(key=lambda address: address == node)
+        self._query_order.sort(key=lambda address: address == node)  # a stable sort, in which True comes last
 
     async def close(self) -> None:
         """Stop polling, and close the connection to the node."""

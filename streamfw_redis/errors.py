@@ -1,4 +1,9 @@
-"""Translates the errors of the server into those of the broker contract."""
+"""Translates Redis's error replies and failed logins into streamfw's errors, with advice for the user.
+
+`BrokerUnavailable` is transient, so the caller tries again. `BrokerRefused` is permanent, and needs a person.
+`UnknownRefusal` is for an error reply that we do not know. The subclasses here also tell the caller whether its command
+may have taken effect.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +42,10 @@ class Full(NotWriting):
 
 
 class Redirected(NotWriting):
-    """A node of a cluster does not serve the slot now. `needs_map`: another node may."""
+    """A node of a cluster does not serve the slot now.
+
+    `needs_map`: another node may serve it, so the map of slots must be read again.
+    """
 
     def __init__(self, text: str, *, needs_map: bool = False) -> None:
         super().__init__(text)
@@ -47,7 +55,7 @@ class Redirected(NotWriting):
 class Forbidden(BrokerRefused):
     """The user may not use the command or one of its keys. Nothing has changed."""
 
-    of_rights = True
+    of_rights = True  # the login lacks a right, so no message is at fault
 
 
 class Oversized(BrokerRefused):
@@ -84,12 +92,13 @@ _PERMANENT_ADVICE: Final = {
 
 def translate_error(error: object, server: str) -> BrokerError:
     """Return our error for an error reply of the server."""
+    # Cut off the script's hash and the command's arguments, which the server appends.
     text = re.split(r" script: \w{40}|, with args", str(error))[0]
     code = text.partition(" ")[0]
     if code in _TEMPORARY_REASONS:
         error_type = Full if code == "OOM" else NotWriting
         return error_type(f"{server} takes no writes now ({code}): {_TEMPORARY_REASONS[code]}")
-    if code in ("NOGROUP", "UNBLOCKED"):
+    if code in ("NOGROUP", "UNBLOCKED"):  # the group or the stream of a read was deleted
         return BrokerUnavailable(f"{server} has lost a stream or its group, which is created again: {text}")
     for pattern, advice in _PERMANENT_ADVICE.items():
         if re.search(pattern, text):
@@ -102,8 +111,11 @@ def translate_error(error: object, server: str) -> BrokerError:
 
 
 def login_failure(error: BaseException, server: str, password: str, prefix: str) -> BrokerError:
-    """Return the error for a failed connect. It is `BrokerRefused` if only a person can help. `prefix` is that of the
-    options `username` and `password`."""
+    """Return the error for a failed connect. It is `BrokerRefused` if only a person can help.
+
+    `password` is removed from the text. `prefix` is ``sentinel_`` or empty, and completes the names of the options in
+    the advice.
+    """
     text = str(error) or "no answer within connect_timeout"
     text = text.partition(", with args")[0].replace(password or "\0", "***")  # "unknown command" quotes the arguments
     if alert := certificate_alert(error):
@@ -113,6 +125,7 @@ def login_failure(error: BaseException, server: str, password: str, prefix: str)
         if error.verify_code in HOST_MISMATCH_CODES:
             advice = "use a name that it has, or set ssl_check_hostname=false"
         return BrokerRefused(f"{server}: its certificate is not trusted: {error.verify_message}; {advice}")
+    # Transient: a network error, a server that is busy for now, or one that has too many clients.
     if (
         not isinstance(error, hiredis.ReplyError)
         or text.partition(" ")[0] in _TEMPORARY_REASONS

@@ -1,4 +1,10 @@
-"""The promises that Redis does not keep, and its other differences from the usual broker."""
+"""Lists where Redis behaves differently from what streamfw promises for every broker. ``streamfw check`` prints these
+texts.
+
+`streamfw.contracts.promises.PROMISES` defines the promises, under short keys. For example, "processes share" promises
+that all processes of a group work at the same time. Each `Exemption` has the keys of the promises that do not hold, and
+a text that says what happens instead.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +25,10 @@ _SINGLE_READER: Final = Exemption(
 
 
 def exemptions(subscription: Subscription) -> Iterator[Exemption]:
-    """Yield the exemptions of a subscription. Those of a channel follow from its capabilities."""
+    """Yield the exemptions of a subscription.
+
+    A Pub/Sub channel needs none here, because the core derives them from its capabilities.
+    """
     if subscription.ordered_by == "key":
         yield _SINGLE_SEQUENCE
     if subscription.ordered_by is not None:

@@ -1,24 +1,32 @@
-"""The keys and fields that hold messages.
+"""Defines how messages are stored in Redis: the names of the keys, the fields of an entry, and the start of every Lua
+script.
 
-    NAME                        stream: the messages. Each group is a consumer group of it.
-    streamfw:own:N:NAME:GROUP   stream: retries and requeued dead letters of one group. N is the length of NAME.
-    streamfw:later:STREAM       sorted set: entries that are added to that stream when they are due
-    streamfw:members:N:..       hash: the lease and last sign of life of each consumer of a group
-    streamfw:recovered:N:..     hash: how often the lease of a pending entry has expired; by "e" and its id, the
-                                error of a pending retry
-    streamfw:due:N:..           sorted set: the due times of pending retries, by id and by "k" and the key they hold
-    streamfw:returned:N:..      stream, expires: gets an entry when entries are released, which wakes idle sources
-    streamfw:untrimmed:NAME     expires: the server has lost the groups of this name, and some may not be back yet
-    streamfw:names, :channels   sets: the names that `status` shows, and those that are channels
-    streamfw:large              hash: for each stream, the id of its last entry with a body above 64 KiB
-    streamfw:bell:ID            stream, expires: ends the blocking read of one process
-    streamfw:sequence           counter: orders delayed entries that are due together
+The messages of a name are the entries of the stream ``NAME``, and each group is a consumer group of it. These keys
+exist per group, where ``..`` stands for ``N:NAME:GROUP`` and N is the length of NAME:
 
-An entry has the fields ``body`` and ``id``, and perhaps ``key`` and the four below. Other clients may write any.
+- ``streamfw:own:..``, a stream: the group's *own stream*, with its retries and requeued dead letters.
+- ``streamfw:members:..``, a hash: the lease and the last sign of life of each consumer.
+- ``streamfw:recovered:..``, a hash: how often the lease of a pending entry has expired, by its id. Under "e" and the
+  id, the error of a pending retry.
+- ``streamfw:due:..``, a sorted set: the due times of pending retries, by id. Under "k" and a message key, the time
+  until which that key waits.
+- ``streamfw:returned:..``, a stream that expires: gets an entry when entries are released, which wakes idle sources.
 
-In a cluster, `RedisClient.key` gives these keys a prefix; see `slots`. Every script begins with `PRELUDE_LUA`. That
-sets ``now`` to the server's time in milliseconds, and defines ``groups_of``, ``group_of``, ``failed`` and ``add``,
-which appends an entry at once or after a delay.
+The other keys:
+
+- ``streamfw:later:STREAM``, a sorted set: delayed entries, which are added to that stream when they are due.
+- ``streamfw:untrimmed:NAME``, expires: stops trimming, because the server has lost the groups of this name and some may
+  not be back yet.
+- ``streamfw:names`` and ``streamfw:channels``, sets: the names that `status` shows, and those that are Pub/Sub
+  channels.
+- ``streamfw:large``, a hash: for each stream, the id of its last entry with a body above 64 KiB.
+- ``streamfw:bell:ID``, a stream that expires: an entry in it ends the blocking read of one process.
+- ``streamfw:sequence``, a counter: orders delayed entries that are due together.
+
+In a cluster, `RedisClient.key` gives all keys a prefix; see `slots`.
+
+An entry has the fields ``body`` and ``id``, and perhaps ``key`` and the four ``..._FIELD`` below. Other clients may
+write any fields.
 """
 
 from __future__ import annotations
@@ -32,11 +40,12 @@ import msgspec
 
 from streamfw.message import LAST_ERROR, NO_HEADERS, Headers, Message
 
-HEADERS_FIELD: Final = b"streamfw-headers"  # pairs in MessagePack
-ATTEMPTS_FIELD: Final = b"streamfw-attempts"  # of the entries that this one is a copy of
-TIME_FIELD: Final = b"streamfw-time"  # of the publish, in milliseconds, if the entry was added later
-ERROR_FIELD: Final = LAST_ERROR.encode()  # of a retry
-# Begins a message on a channel; three lengths, id, key, headers and body follow.
+HEADERS_FIELD: Final = b"streamfw-headers"  # the headers, as pairs in MessagePack
+ATTEMPTS_FIELD: Final = b"streamfw-attempts"  # in a copy for a retry: the attempts made so far
+TIME_FIELD: Final = b"streamfw-time"  # the time of the publish in milliseconds, if the entry was added later
+ERROR_FIELD: Final = LAST_ERROR.encode()  # in a copy for a retry: the last error
+# Begins our messages on a Pub/Sub channel. The lengths of id, key and headers follow, then these three, and then the
+# body.
 ENVELOPE_MAGIC: Final = b"\xffstreamfw\x01"
 _ENVELOPE_LENGTHS: Final = struct.Struct(">III")
 _HEADERS_DECODER: Final = msgspec.msgpack.Decoder(tuple[tuple[bytes, bytes | None], ...])
@@ -46,6 +55,17 @@ SHARED_KEYS: Final = (b"streamfw:names", b"streamfw:channels", b"streamfw:large"
 LATER_PREFIX: Final = b"streamfw:later:"
 UNTRIMMED_PREFIX: Final = b"streamfw:untrimmed:"
 
+# Every script begins with this Lua code. It defines:
+# - ``PREFIX``: the prefix of keys in a cluster, which is then removed from ``KEYS``. Otherwise empty. ``name_of(key)``
+#   strips it.
+# - ``NAMES``, ``CHANNELS``, ``LARGE``, ``SEQUENCE``: the `SHARED_KEYS`.
+# - ``LATER``: a table from a stream's key to the key of its delayed entries, which the script must fill.
+# - ``RELEASED``: the name of the consumer that holds the entries that no process has.
+# - ``now``: the server's time in milliseconds.
+# - ``groups_of(stream)``, ``group_of(stream, name)``: the reply to ``XINFO GROUPS``, as one table per group.
+# - ``failed(answer)``: the error in a reply of ``pcall``, if it is one.
+# - ``add(stream, fields, pause)``: appends an entry, or with a pause in milliseconds stores it as a delayed one. A
+#   delayed entry is 16 digits of a sequence number and then its fields in MessagePack, with its due time as the score.
 PRELUDE_LUA: Final = """
 local call, pcall = redis.call, redis.pcall
 local PREFIX = KEYS[#KEYS] == 'streamfw:sequence' and '' or table.remove(KEYS)
@@ -98,18 +118,20 @@ def name_mistake(name: str) -> str | None:
 
 
 def group_keys(name: str, group: str) -> tuple[bytes, ...]:
-    """Return the stream's key, followed by those of the group: its own stream, members, recoveries, due times and
-    returns.
+    """Return the six keys of a group, which callers pick by position.
+
+    They are: 0 the shared stream, 1 ``own``, 2 ``members``, 3 ``recovered``, 4 ``due`` and 5 ``returned``.
     """
     stream = to_bytes(name)
-    suffix = b"%d:%b:%b" % (len(stream), stream, to_bytes(group))
+    suffix = b"%d:%b:%b" % (len(stream), stream, to_bytes(group))  # the length keeps names and groups with colons apart
     kinds = b"own", b"members", b"recovered", b"due", b"returned"
     return stream, *[b"streamfw:%b:%b" % (kind, suffix) for kind in kinds]
 
 
 def script_keys(name: str, group: str) -> tuple[bytes, ...]:
-    """Return the keys that a group's scripts take: `group_keys`, the delayed entries of both streams, and the mark that
-    stops trimming.
+    """Return the nine keys that a group's scripts take.
+
+    They are the `group_keys`, the ``later`` keys of the shared stream and of the own stream, and the ``untrimmed`` key.
     """
     keys = group_keys(name, group)
     return *keys, LATER_PREFIX + keys[0], LATER_PREFIX + keys[1], UNTRIMMED_PREFIX + keys[0]
@@ -121,7 +143,10 @@ def pack_headers(headers: Headers) -> bytes:
 
 
 def unpack_headers(value: bytes) -> Headers:
-    """The inverse of `pack_headers`. A foreign value is kept as a header."""
+    """The inverse of `pack_headers`.
+
+    If another client has written something else into that field, it becomes one header.
+    """
     try:
         return (
             Headers.of(tuple([(to_text(name), header_value) for name, header_value in _HEADERS_DECODER.decode(value)]))
@@ -133,7 +158,9 @@ def unpack_headers(value: bytes) -> Headers:
 
 
 def fields_of(message: Message, body: bytes, headers: Headers, attempts: int = 0) -> list[bytes]:
-    """Return the fields of a copy of a message."""
+    """Return the fields for a new entry that copies a message, such as a retry or a dead letter, as a flat list of
+    names and values.
+    """
     fields = [b"body", body, b"id", to_bytes(message.message_id)]
     fields += (b"key", to_bytes(message.key)) if message.key is not None else ()
     fields += (HEADERS_FIELD, pack_headers(headers)) if headers.pairs else ()
@@ -153,9 +180,13 @@ class EntryContent(NamedTuple):
 
 
 def parse_entry(name: str, entry_id: bytes, fields: Sequence[bytes]) -> EntryContent:
-    """Read any entry. Without a ``body``, its fields become a JSON object. With one, unknown fields become headers."""
+    """Decode an entry of the stream `name`, whichever client has written it.
+
+    Without a ``body``, its fields become a JSON object, which is the body. With one, unknown fields become headers. An
+    entry without an ``id`` gets one from its position.
+    """
     values = dict(zip(fields[::2], fields[1::2], strict=True))
-    added_ms = entry_id.partition(b"-")[0]
+    added_ms = entry_id.partition(b"-")[0]  # an entry's id begins with its time
     if (body := values.pop(b"body", None)) is None:
         body = json.dumps({to_text(field): to_text(value) for field, value in values.items()}).encode()
         values = {}
@@ -200,7 +231,7 @@ def parse_channel_message(payload: bytes) -> EntryContent:
         parts.append(payload[start : start + length])
         start += length
     message_id, key, headers = parts
-    # The first byte only tells an empty key from none.
+    # A key has one extra byte in front, so that an empty key differs from none.
     return EntryContent(
         payload[start:], to_text(message_id), to_text(key[1:]) if key else None, unpack_headers(headers), 0.0
     )

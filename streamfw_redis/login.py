@@ -39,8 +39,12 @@ async def log_in(
     *,
     sentinel: bool = False,
 ) -> Socket:
-    """Return a new connection, with the current password and certificates. `on_open` gets it before the login. A task
-    of `owner` sends it each new password. Raises `BrokerError`."""
+    """Return a new connection to `address` that is logged in. Raises `BrokerError`.
+
+    The password and the certificates are read now, because they may change. `on_open` gets the connection before the
+    login, so that the caller can close it meanwhile. If the password can change, a task of `owner` sends each new one
+    on the connection. With `sentinel`, the options for sentinels apply.
+    """
     login = _Login(settings, address, sentinel)
     password = await login.secret.read(settings.connect_timeout) if login.secret else ""
     tls = None
@@ -57,7 +61,7 @@ async def log_in(
     failure: BrokerError
     try:
         async with asyncio.timeout(timeout):
-            if address[1]:
+            if address[1]:  # port 0 means a Unix socket
                 transport, socket = await _connect(address, tls, _certified_names(settings, address))
                 if settings.socket_keepalive:
                     keep_alive(transport)
@@ -76,14 +80,18 @@ async def log_in(
     except (hiredis.ReplyError, OSError, UnicodeError) as error:
         failure = login.translate_error(error, password)
     finally:
-        if socket is not None and not socket.hello:
+        if socket is not None and not socket.hello:  # the login has not finished
             socket.drop()
-    raise failure  # without a context, which may quote the password
+    # Raised outside of the `except`, so that the original error, which may quote the password, is not attached.
+    raise failure
 
 
 def _certified_names(settings: Settings, address: Address) -> list[str]:
-    """Return the names of which a server's certificate needs one. A cluster or a sentinel may announce an IP address
-    for a server whose certificate has only the name in the URL."""
+    """Return the host names that are acceptable in the server's certificate.
+
+    A cluster or a sentinel may announce an IP address for a server whose certificate has only the name in the URL. So
+    for an announced address, the URL's hosts count too.
+    """
     if address in settings.hosts:
         return [address[0]]
     return list(dict.fromkeys(host for host, _ in (address, *settings.hosts)))

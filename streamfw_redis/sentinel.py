@@ -27,12 +27,12 @@ class SentinelDiscovery(PrimaryDiscovery):
 
     def __init__(self, settings: Settings, owner: Supervisor) -> None:
         super().__init__(settings, _POLL_SECONDS, f"no sentinel names the primary {settings.master_name!r}", owner)
-        self._primary_sockets: list[Socket] = []
+        self._primary_sockets: list[Socket] = []  # all connections to the primary, to close them after a failover
 
     async def _log_in(self, address: Address) -> Socket:
         def on_open(socket: Socket) -> None:
             self._primary_sockets = [*(other for other in self._primary_sockets if other.broken is None), socket]
-            if address != self._primary:
+            if address != self._primary:  # a failover has happened while connecting
                 socket.drop("the sentinels name another primary")
 
         socket = await log_in(self._settings, address, self._settings.connect_timeout, self._tasks, on_open)
@@ -42,9 +42,10 @@ class SentinelDiscovery(PrimaryDiscovery):
         return socket
 
     async def _query_node(self, node: Address) -> Address:
+        """Ask one sentinel for the primary's address, and return it. Raises `BrokerError`."""
         settings = self._settings
         server = f"the sentinel at {format_address(node)}"
-        timeout = settings.connect_timeout / len(settings.hosts)
+        timeout = settings.connect_timeout / len(settings.hosts)  # so that all sentinels can be tried in time
         socket = await self._socket_to(node, timeout, sentinel=True)
         if socket.hello.get(b"mode") != b"sentinel":
             raise BrokerRefused(f"{format_address(node)} is no sentinel; sentinels usually have the port 26379")

@@ -1,11 +1,14 @@
-"""Options of a Redis broker, from its URL and its arguments.
+"""Parses and validates the options of a `RedisBroker`, from its URL and its arguments.
 
-redis://user:password@host:6379/0?lease=10
-rediss://host?ca=/etc/redis/ca.pem
-unix:///run/redis.sock?db=1
-redis+sentinel://:password@one:26379,two:26379/mymaster/0
-sentinel://:password@one:26379/0;sentinel://:password@two:26379/0?master_name=mymaster
-redis+cluster://:password@one:6379,two:6379?hash_tag=shop
+Users often share one URL with redis-py or Celery, so their forms and option names are accepted too. `_normalize_url`
+first rewrites such a URL into the form that the common `UrlReader` understands. Examples:
+
+- ``redis://user:password@host:6379/0?lease=10``
+- ``rediss://host?ca=/etc/redis/ca.pem``
+- ``unix:///run/redis.sock?db=1``
+- ``redis+sentinel://:password@one:26379,two:26379/mymaster/0``
+- ``sentinel://:password@one:26379/0;sentinel://:password@two:26379/0?master_name=mymaster`` (Celery)
+- ``redis+cluster://:password@one:6379,two:6379?hash_tag=shop``
 """
 
 from __future__ import annotations
@@ -31,6 +34,7 @@ _IGNORED_OPTIONS: Final = (
     *("decode_responses", "encoding", "encoding_errors", "protocol", "legacy_responses"),
     *("client_name", "lib_name", "lib_version"),
 )
+# Matches an ignored option, or one of the two that we read but whose values redis-py spells more freely.
 _REDIS_PY_OPTION: Final = re.compile(
     rf"({'|'.join(_IGNORED_OPTIONS)}|socket_keepalive|health_check_interval)=([\w.:,%-]*)"
 )
@@ -38,15 +42,18 @@ _FALSE_WORDS: Final = ("0", "f", "false", "n", "no", "off")
 
 
 def _split_ignored_options(options: Iterable[str]) -> tuple[list[str], list[str]]:
-    """Return the parts of a query that streamfw reads, and the names of those that it ignores. As in redis-py, the
-    first value of an option counts."""
-    kept = list[str]()
+    """Split the ``name=value`` parts of a query. Return the parts that streamfw reads, and the names of the ignored
+    options.
+
+    For an option of redis-py, the first value counts, as it does there.
+    """
+    used_options = list[str]()
     ignored = list[str]()
     seen = set[str]()
     for option in options:
         match = _REDIS_PY_OPTION.fullmatch(option)
         if match is None:
-            kept.append(option)
+            used_options.append(option)
             continue
         name = match[1]
         value = unquote(match[2]).lower()
@@ -54,12 +61,12 @@ def _split_ignored_options(options: Iterable[str]) -> tuple[list[str], list[str]
             continue
         seen.add(name)
         if name == "socket_keepalive":
-            kept.append(f"{name}={'false' if value in _FALSE_WORDS else 'true'}")
+            used_options.append(f"{name}={'false' if value in _FALSE_WORDS else 'true'}")
         elif name == "health_check_interval" and re.fullmatch(r"[0-9]{1,9}(\.[0-9]+)?", value):
-            kept.append(f"{name}={float(value)}")
+            used_options.append(f"{name}={float(value)}")
         else:
             ignored.append(name)
-    return kept, ignored
+    return used_options, ignored
 
 
 def _ignored_warning(names: Iterable[str]) -> str:
@@ -101,9 +108,10 @@ class Settings(BrokerOptions, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         refuse((*range_mistakes(self, _RANGES, ("db", "max_body")), *_combination_mistakes(self)))
         if self.tls or self.sentinel_tls:
-            tls_context(self.ca, self.cert, self.key)
+            tls_context(self.ca, self.cert, self.key)  # only to fail early if a file is unusable
 
 
+# The lowest and the highest value of each numeric option.
 _RANGES: Final[Mapping[str, tuple[float, float]]] = {
     "db": (0, 2**31 - 1),
     "password_refresh": (0.1, 86_400),
@@ -117,7 +125,8 @@ _RANGES: Final[Mapping[str, tuple[float, float]]] = {
 
 
 def _combination_mistakes(settings: Settings) -> Iterable[str]:
-    tls_scheme = "rediss+sentinel://" if settings.master_name else "rediss://"
+    """Yield a sentence for each option that is invalid or contradicts another one."""
+    tls_scheme = "rediss+sentinel://" if settings.master_name else "rediss://"  # for the advice in an error
     if settings.hash_tag is not None:
         tls_scheme = "rediss+cluster://"
         if not re.fullmatch(r"[^{}\ud800-\udfff]+", settings.hash_tag):
@@ -162,13 +171,14 @@ def parse_settings(url: str, options: Mapping[str, object]) -> Settings:
     url = clean_url(url)
     scheme = url.partition("://")[0]
     url, socket_path, _ = _normalize_url(url)
+    # redis-py's users pass `ssl.CERT_NONE` and the like.
     if isinstance(mode := options.get("ssl_cert_reqs"), ssl.VerifyMode):
         options = {**options, "ssl_cert_reqs": mode.name}
     values = _URL_READER.read(url, options)
     hosts = tuple((unquote(host.strip("[]")), port) for host, port in values.pop("hosts"))
     if socket_path:
         hosts = ((socket_path, 0),)
-    if isinstance(values.get("db"), str):
+    if isinstance(values.get("db"), str):  # from the URL's path
         values["db"] = _database_number(values["db"])
     for option in ("password", "sentinel_password"):
         values[option] = _secret(values.get(option), values.get(f"{option}_file"), option)
@@ -206,7 +216,8 @@ def _uses_tls(scheme: str, values: Mapping[str, object]) -> bool:
 def _apply_sentinel_options(scheme: str, values: dict[str, object]) -> None:
     """Complete and check the options for sentinels.
 
-    They need the primary's name, and use TLS if the primary does. Other schemes refuse their options.
+    A sentinel URL needs `master_name`, and its sentinels use TLS by default if the primary does. With any other scheme,
+    the options for sentinels are refused.
     """
     if scheme in _SENTINEL_PORTS:
         values.setdefault("sentinel_tls", values["tls"])
@@ -227,6 +238,9 @@ def _apply_cluster_options(scheme: str, values: dict[str, object]) -> None:
 
 
 def _refuse_checks_without_tls(values: Mapping[str, object]) -> None:
+    """Raise `ValueError` for an ``ssl_...`` option without TLS, because it would suggest a protection that
+    is missing.
+    """
     if values["tls"] or values.get("sentinel_tls"):
         return
     for name in _ssl_option_names(values):
@@ -250,17 +264,20 @@ def _normalize_url(url: str) -> tuple[str, str | None, list[str]]:
     if url.startswith("sentinel://"):
         url = _join_sentinel_urls(re.split(r"; *(?=sentinel://)", url.removesuffix(";")))
     match = _URL_PARTS.fullmatch(url)
-    if match is None or "@" in url[match.end(2) :] or "#" in url:  # the reader explains these
+    # A malformed URL, for which `UrlReader` has a better error.
+    if match is None or "@" in url[match.end(2) :] or "#" in url:
         return url, None, []
     scheme, authority, path, query = match.groups()
     options, ignored = _split_ignored_options(query.split("&"))
     socket_path = None
+    # ``unix:///run/redis.sock`` becomes ``unix://localhost``, and keeps any login. The path is returned separately.
     if scheme in _UNIX_PORTS:
         if authority.rpartition("@")[2] not in ("", "localhost") or len(path) < 2 or "%00" in path:
             raise ValueError(f"url: the absolute path of a socket is needed, as in {scheme}:///run/redis.sock?db=0")
         authority = "".join(authority.rpartition("@")[:2]) + "localhost"
         socket_path = unquote(path)
         path = ""
+    # In ``/mymaster/0``, a first segment that is not a number is the primary's name. It moves into the query.
     elif scheme in _SENTINEL_PORTS and (name_match := re.fullmatch(r"/(?!\d+/?$)([^/]+)(/.*)?", path)):
         options = [f"master_name={quote(unquote(name_match[1]))}", *options]
         path = name_match[2] or ""
@@ -268,18 +285,21 @@ def _normalize_url(url: str) -> tuple[str, str | None, list[str]]:
 
 
 def _join_sentinel_urls(urls: list[str]) -> str:
-    """Make one URL of Celery's list, in which any may have the login, the database and the options."""
+    """Join Celery's list of sentinel URLs into one URL with several hosts.
+
+    Any of the URLs may have the login, the database and the options. Raises `ValueError` if they contradict each other.
+    """
     hosts = []
     variants: tuple[set[str], ...] = set(), set(), set()  # of the login, the path and the query
     for url in urls:
         match = _URL_PARTS.fullmatch(url)
         if match is None or "@" in url[match.end(2) :]:
-            return url  # the reader explains it
+            return url  # malformed; `UrlReader` explains why
         login, at, host = match[2].rpartition("@")
         hosts.append(host)
         for values, value in zip(variants, (login + at, match[3].removesuffix("/"), match[4]), strict=True):
             values.add(value)
     if any(len(values - {""}) > 1 for values in variants):
         raise ValueError("url: its sentinels differ in their login, database or options, which are the primary's")
-    login, path, query = map(max, variants)  # each has at most one value that is not empty
+    login, path, query = map(max, variants)  # each set has at most one value that is not empty, and `max` picks it
     return f"sentinel://{login}{','.join(hosts)}{path}?{query}"

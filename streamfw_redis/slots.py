@@ -1,9 +1,12 @@
-"""The keys of one broker in a Redis Cluster, which all lie in one slot. See "Key distribution model" and "Hash tags" in
-the Redis cluster specification.
+"""Puts all keys of one broker into one hash slot of a Redis Cluster, because a Lua script may only use keys of one
+slot.
 
-A key of `layout` gets the prefix ``streamfw:{TAG}:``. Its braces are the first, so those of a name or a group do not
-count. A name that has the tag already keeps its key, so that other clients can share its stream. No two names get one
-key, because no name begins with ``streamfw:``.
+See "Key distribution model" and "Hash tags" in the Redis cluster specification. Each key gets the prefix
+``streamfw:{TAG}:``, so the stream ``orders`` becomes ``streamfw:{default}:orders``. Only the first braces of a key
+count, so braces in a name or a group do not matter.
+
+A name that has the tag already, such as ``{default}orders``, keeps its key, so that other clients can share its stream.
+No two names get the same key, because no name begins with ``streamfw:``.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ def hashed_part(key: bytes) -> bytes:
 
 def slot_of(key: bytes) -> int:
     """Return the number of a key's slot."""
-    return crc_hqx(hashed_part(key), 0) % _SLOT_COUNT
+    return crc_hqx(hashed_part(key), 0) % _SLOT_COUNT  # the CRC16 of the specification
 
 
 class HashSlot:

@@ -39,9 +39,9 @@ class Socket(asyncio.Protocol):
         # Gets data that is no reply to a command. By default, that is an error such as the one at ``maxclients``.
         self.on_push: Callable[[Any], object] = lambda reply: self.drop(str(reply))
         self.on_end: Callable[[], object] = lambda: None  # called when the connection ends
-        self.unblock: Callable[[], object] = lambda: None  # ends a blocking command soon
+        self.unblock: Callable[[], object] = lambda: None  # set by a blocking reader, to end its command soon
         self.renewal: asyncio.Task[None] | None = None  # the task that sends new passwords
-        self.subscribed = False  # to a channel, so that only AUTH gets ordinary replies
+        self.subscribed = False  # subscribed to a Pub/Sub channel, so that only AUTH gets an ordinary reply
 
     async def execute(self, command: bytes, timeout: float) -> Any:
         """Return the reply to a packed command.
@@ -58,12 +58,13 @@ class Socket(asyncio.Protocol):
         try:
             return await reply
         finally:
-            if self.is_retired:
+            if self.is_retired:  # closes it if this was the last reply
                 self.retire()
 
     async def log_in_again(self, auth: bytes, timeout: float) -> None:
         """Like `execute` for a packed ``AUTH``, also while the connection is blocked or subscribed."""
         self.unblock()
+        # No timeout while subscribed, because a slow subscriber stops reading from the socket.
         await self.execute(auth, math.inf if self.subscribed else timeout)  # a slow subscriber stops reading
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -73,7 +74,7 @@ class Socket(asyncio.Protocol):
         self.last_received_at = time.monotonic()
         self._reader.feed(data)
         try:
-            while self.broken is None and (reply := self._reader.gets()) is not False:
+            while self.broken is None and (reply := self._reader.gets()) is not False:  # False: no complete reply yet
                 self._dispatch(reply)
         except hiredis.ProtocolError:
             self.drop("it does not speak the protocol of Redis")

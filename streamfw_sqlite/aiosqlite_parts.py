@@ -1,4 +1,8 @@
-"""The private parts of aiosqlite that streamfw uses. This module does not import aiosqlite."""
+"""Gives access to the thread and the sqlite3 connection inside a connection of aiosqlite.
+
+streamfw needs that to run its own statements in a transaction of the user's aiosqlite connection. aiosqlite has no
+public way to do so. This module holds all uses of its private names, and does not import it, because it is optional.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +15,8 @@ from streamfw.brokerkit.private import PrivateParts
 
 T = TypeVar("T")
 
+# The private names, checked before their first use. The arguments are the library, a version that has the names, and
+# what fails without them.
 AIOSQLITE: Final = PrivateParts(
     "aiosqlite",
     "0.22.1",
@@ -25,7 +31,10 @@ def is_aiosqlite(driver: object) -> bool:
 
 
 class AiosqliteThread:
-    """The thread of a connection of aiosqlite. `plain`: the connection of sqlite3 inside."""
+    """The thread of one aiosqlite connection, `driver`.
+
+    `plain` is the sqlite3 connection inside, which only that thread may use.
+    """
 
     def __init__(self, driver: Any) -> None:
         AIOSQLITE.require()
@@ -43,13 +52,13 @@ class AiosqliteThread:
         return queued
 
     def call_directly(self, function: Callable[[], T]) -> Awaitable[T]:
-        """Like `call`, but past the function of `intercept`."""
+        """Like `call`, but bypasses the replacement that `intercept` has set."""
         queued: Awaitable[T] = type(self._driver)._execute(self._driver, function)
         return queued
 
     def intercept(self, replacement: Callable[..., Awaitable[object]]) -> None:
         """Pass all calls of the connection and its cursors to `replacement`, until `release`."""
-        self._driver._execute = replacement
+        self._driver._execute = replacement  # an instance attribute, which hides the method
 
     def release(self) -> None:
         """End `intercept`."""

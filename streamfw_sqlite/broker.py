@@ -1,4 +1,10 @@
-"""`SqliteBroker`: the options of an SQLite file."""
+"""`SqliteBroker`: the public class with the options of an SQLite file, and `migrate`, which creates its tables.
+
+Messages are rows. By default they are in streamfw's *standard table*. A subscriber can also read a table of the user's
+service as a queue, which a `QueueTable` describes. While an app is built, it asks the broker what SQLite can do for
+each subscription, and for the errors in its configuration (`mistakes`). When the app starts, `new_connection` creates
+the `SqliteConnection`, which does the I/O.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +42,7 @@ def _differences(subscription: Subscription) -> Iterator[tuple[str, str]]:
     """Yield how SQLite differs from the usual broker, beyond the promises, as pairs of a subject and a phrase."""
     yield "processes", "any number, on one machine"
     yield "new messages", "reach other processes within 50 ms"
-    if subscription.transactional and not subscription.elsewhere:
+    if subscription.transactional and not subscription.elsewhere:  # `elsewhere`: it reads from another broker
         yield (
             "the broker's transaction",
             "the handler writes to the broker's database, so the handler's tables must be there; handlers run one "
@@ -62,13 +68,13 @@ class SqliteBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
     Raises `ValueError`, which names the option, for a wrong value.
     """
 
-    needs_loop = False
-    literal_names = True
+    needs_loop = False  # its transactions work on a blocking connection without an event loop
+    literal_names = True  # A name such as ``orders.*`` is no pattern here, and the app warns of it.
     connection_type = SqliteConnection
     url_drivers = DRIVERS
     capabilities = Capabilities(
         retry=True,
-        delay=1.3 * POLL,
+        delay=1.3 * POLL,  # how late a delayed message may come
         release=True,
         release_keys=True,
         attempts="durable",
@@ -94,12 +100,14 @@ class SqliteBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
         super().__init__(url)
         options = {"lease": lease, "busy_timeout": busy_timeout, "synchronous": synchronous, "max_body": max_body}
         self._settings = parse_settings(url, options)
+        # For publishes in a caller's own transaction, which need no connection of the broker. So there are no sources
+        # to wake.
         self._queues = StandardTable(SqliteDialect(), self._settings.max_body, lambda names: None)
         self.routes = TableRoutes(routes)
-        self._inserts = OwnInserts(self.routes, read_layout)
+        self._inserts = OwnInserts(self.routes, read_layout)  # inserts messages into the user's tables, by `routes`
         self._queues.inserts = self._inserts
-        self._decoders: dict[tuple[str, str], RowBodyDecoder] = {}
-        self._has_warned = False
+        self._decoders: dict[tuple[str, str], RowBodyDecoder] = {}  # by name and group; see `decoder`
+        self._has_warned = False  # `location_warnings` were logged
         self.capabilities = msgspec.structs.replace(SqliteBroker.capabilities, max_body=self._settings.max_body)
 
     @property
@@ -108,13 +116,20 @@ class SqliteBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
         return self._settings.path
 
     def capabilities_of(self, subscription: Subscription) -> Capabilities:
-        """An ordered subscription retries in the process, because other rows of its key would overtake."""
+        """See `Broker.capabilities_of`.
+
+        An ordered subscription retries in the process, because other rows of its key would overtake a retry in the
+        table.
+        """
         if isinstance(subscription.source, QueueTable):
             return subscription.source.capabilities(self.capabilities, subscription)
         return msgspec.structs.replace(self.capabilities, retry=subscription.ordered_by is None)
 
     def exemptions_of(self, subscription: Subscription) -> Sequence[Exemption]:
-        """See `Broker.exemptions_of`. The core knows those of the capabilities, and those of a service's table."""
+        """See `Broker.exemptions_of`.
+
+        There are none beyond those that the core derives from the capabilities and from a `QueueTable`.
+        """
         return ()
 
     def differences_of(self, subscription: Subscription) -> Mapping[str, str]:
@@ -126,7 +141,7 @@ class SqliteBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
         yield from name_mistakes(self._queues, subscription)
         if not isinstance(table := subscription.source, QueueTable):
             yield from super().mistakes(subscription)
-        elif table.form in ("rowlock", "advisory"):
+        elif table.form in ("rowlock", "advisory"):  # `form` is how rows are claimed
             yield (
                 f"QueueTable({table.table!r}): SQLite cannot lock rows, so it has only form='lease': add a column (a "
                 "time that may be null), and name it with leased_until="
@@ -135,7 +150,10 @@ class SqliteBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
             yield from table.mistakes(subscription)
 
     def decoder(self, subscription: Subscription, annotation: object) -> Callable[[Any], Any] | None:
-        """See `Broker.decoder`. Without a payload, the row is the message."""
+        """See `Broker.decoder`.
+
+        For a `QueueTable` without a payload column, the whole row is decoded as the message.
+        """
         table = subscription.source
         if not isinstance(table, QueueTable) or table.payload is not None:
             return None
@@ -181,7 +199,7 @@ async def migrate(broker: SqliteBroker, plan: bool = False) -> Sequence[str]:
     """Create or update the tables, and return the statements. With `plan`, change nothing. Raises `BrokerError`."""
     steps = await in_thread(lambda: _missing_statements(broker))
     if not plan:
-        async with broker.connect():
+        async with broker.connect():  # connecting creates the tables
             pass
     return steps
 

@@ -1,6 +1,11 @@
-"""Publishes in the caller's own transaction: ``publish(.., using=connection)``.
+"""`CallerTransaction`: publishes in the caller's own transaction, for ``publish(.., using=connection)``.
 
-The connection may be one of sqlite3, aiosqlite, Django or SQLAlchemy.
+The message is inserted on the caller's connection, so it is committed or rolled back together with the caller's data.
+That connection may be one of sqlite3, aiosqlite, Django or SQLAlchemy. The base class `SqlCallerUnit` finds the
+*driver's* connection inside it. The app may never have run, so a write first creates any missing tables.
+
+*Work* is a coroutine function that runs statements on a `Session`. `perform` runs it on a sqlite3 connection, without
+an event loop.
 """
 
 from __future__ import annotations
@@ -29,7 +34,7 @@ from .session import is_connected_to, perform
 from .transaction import HandlerConnection
 
 T = TypeVar("T")
-_TAKE_LOCK: Final = "update streamfw_format set id = id where 0"
+_TAKE_LOCK: Final = "update streamfw_format set id = id where 0"  # changes no row, but takes the write lock
 
 
 def _is_locked_out(connection: sqlite3.Connection, sql: str) -> bool:
@@ -42,7 +47,10 @@ def _is_locked_out(connection: sqlite3.Connection, sql: str) -> bool:
 
 
 def _read_empty_tables(reading: Work[T]) -> T:
-    """Run a read on empty tables in memory, for the result that a file without streamfw's tables should give."""
+    """Run a read on freshly created tables in memory.
+
+    That gives the right result for a file without streamfw's tables.
+    """
     with closing(sqlite3.connect(":memory:")) as empty:
         perform(migrate, empty)
         return perform(reading, empty)
@@ -63,6 +71,7 @@ def _is_connection(driver: object) -> bool:
     return isinstance(driver, HandlerConnection | sqlite3.Connection) or is_aiosqlite(driver)
 
 
+# Tells the base class which connections to accept, and has the words for its error about other ones.
 _DRIVERS: Final = Drivers(
     dialects=("sqlite",),
     accepts=_is_connection,
@@ -84,7 +93,10 @@ class CallerTransaction(SqlCallerUnit):
         return f"SQLite {self._path}"
 
     async def _run_on(self, work: Work[T], writes: bool, driver: object) -> T | OtherDatabase:
-        """Run `work` in the thread that `driver` belongs to."""
+        """Run `work` on the connection `driver`, in the thread that it belongs to.
+
+        Returns `ELSEWHERE` if it is connected to another file. With `writes`, a transaction is begun if none is open.
+        """
 
         def run(plain: sqlite3.Connection) -> T | OtherDatabase:
             if not is_connected_to(plain, self._path):
@@ -110,6 +122,7 @@ class CallerTransaction(SqlCallerUnit):
 
         async def store(session: Session) -> Sequence[PublishError | None]:
             results = await self._queues.store(session, messages)
+            # If the message is a job, store the job's first record in the same transaction.
             if (record := self.record_with(messages)) is not None and results[0] is None:
                 run = partial(_run_or_migrate, session)
                 await SqlRecords(self._queues.dialect, run, run).add_first(record)
@@ -141,8 +154,8 @@ class CallerTransaction(SqlCallerUnit):
     async def _write(self, writing: Work[T], added_tables: bool = True) -> T:
         """Write, after creating the tables that are missing.
 
-        They can be missing because the app has never run. `added_tables`: the write also needs tables of later
-        migrations.
+        Tables can be missing because the app has never run. With `added_tables`, the write also needs tables of later
+        migrations, so these are applied too. Otherwise only the format's version is checked.
         """
 
         async def work(session: Session) -> T:
@@ -160,14 +173,19 @@ class CallerTransaction(SqlCallerUnit):
         return await self._in_our_database(partial(self._run_on, work, True))
 
     def blocks_others(self) -> bool:
-        """See `CallerUnit.blocks_others`. sqlite3 does not tell who holds the write lock. The caller holds it if the
-        caller's connection can write at once and another connection cannot."""
+        """Return whether the caller's transaction holds the write lock, so that the app's own connection would wait for
+        it.
+
+        sqlite3 does not tell who holds that lock. The caller holds it if another connection cannot write, and the
+        caller's connection can write at once.
+        """
         caller_connection = self._callers[0].driver_connection
         if not isinstance(caller_connection, sqlite3.Connection) or not is_connected_to(caller_connection, self._path):
             return False
         with closing(sqlite3.connect(self._path, timeout=0, isolation_level=None)) as other:
             if not _is_locked_out(other, "begin immediate"):
                 return False
+        # Test the caller's connection without waiting, and then restore its timeout.
         ((busy_timeout,),) = caller_connection.execute("pragma busy_timeout").fetchall()
         caller_connection.execute("pragma busy_timeout = 0")
         try:

@@ -1,4 +1,9 @@
-"""An open connection to an SQLite broker."""
+"""`SqliteConnection`: the open connection of an `SqliteBroker`, and the functions that create its tables.
+
+The base classes implement queues and stores for all SQL databases, on top of an `SqliteDatabase`. This class adds what
+is special to SQLite: it wakes subscribers after the commits of other processes, refuses a publish that would wait for
+its own handler's write lock, and keeps the status reports of processes in files.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +37,7 @@ from .transaction import HandlerConnection
 # Seconds between two polls for expired leases; commits and due times wake a subscriber earlier.
 POLL: Final = SOURCE_POLL_SECONDS
 MIGRATIONS: Final = Migrations(files("streamfw_sqlite") / "migrations")
+# Lists our tables and indexes, and as ``table.column`` the columns of the tables that later migrations extend.
 _EXISTING_OBJECTS: Final = "select name from sqlite_master where name glob 'streamfw_*'" + "".join(
     f"\nunion all select '{table}.' || name from pragma_table_info('{table}')" for table in MIGRATIONS.extended
 )
@@ -72,7 +78,7 @@ class SqliteConnection(SqlStore, SqlWindows, SqlBroadcasts):
         """Check for new messages, because another connection has committed."""
         self.poller.poll_soon()
         for source in self.sources:
-            if source not in self._standard_sources:  # a table of the service
+            if source not in self._standard_sources:  # a user's own table, which the poller does not cover
                 source.wake()
 
     async def begin(self) -> None:
@@ -82,42 +88,48 @@ class SqliteConnection(SqlStore, SqlWindows, SqlBroadcasts):
             await self.database.write(migrate)
 
     async def layout_of(self, subscription: Subscription) -> OwnLayout:
-        """See `SqlConnection.layout_of`."""
+        """Read and check the user's table that a subscription reads as a queue; see `SqlConnection.layout_of`."""
         decoder = self._decoders.get((subscription.name, subscription.group))
         return await self.database.read(lambda session: read_subscriber_layout(session, subscription, decoder))
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         """See `Connection.publish`."""
-        if reason := self.database.write_lock.waits_for_itself():
+        if reason := self.database.write_lock.waits_for_itself():  # the calling handler holds the only write lock
             return [Rejected(reason, name=message.name, message_id=message.message_id) for message in messages]
         return await super().publish(messages)
 
     async def processes(self) -> Sequence[StoredReport]:
-        """See `ProcessStore.processes`. A process of 0.8 has a row instead. While the database is locked, that process
-        overrides its row with a file, which is empty if the process has ended."""
+        """Return the latest status report of each process; see `ProcessStore.processes`.
+
+        Reports are files. A process of streamfw 0.8 has a row instead. While the database is locked, such a process
+        overrides its row with a file, which is empty if the process has ended.
+        """
         in_files = await self.database.call_in_reader(self._reports.read)
         latest = {stored.process: stored for stored in (*await super().processes(), *in_files)}
         return [stored for stored in latest.values() if stored.report]
 
     async def note_process(self, process: str, report: bytes | None) -> None:
-        """See `ProcessStore.note_process`."""
+        """Store the status report of a process in its file. None removes it."""
         if report is None:
             await self.database.call_in_reader(partial(self._reports.remove, process))
         else:
             await self.database.call_in_reader(partial(self._reports.write, process, report))
 
     def supplies(self, kind: type, pool: bool = False) -> bool:
-        """See `SqlStore.supplies`."""
+        """Return whether a handler's parameter of type `kind` can get the transaction's connection.
+
+        There is no pool.
+        """
         return not pool and issubclass(HandlerConnection, kind)
 
     def driver_mistakes(self, driver: str) -> Sequence[str]:
-        """See `SqlStore.driver_mistakes`."""
+        """Return why the installed version of an ORM's driver cannot share a transaction."""
         return [AIOSQLITE.problem] if driver == "aiosqlite" and AIOSQLITE.problem else []
 
     def engine_url(self, blocking: bool) -> Mapping[str, str]:
-        """See `SqlStore.engine_url`."""
+        """Return the parts of the URL for an SQLAlchemy engine on this file."""
         return {"drivername": "sqlite+pysqlite" if blocking else "sqlite+aiosqlite", "database": self._settings.path}
 
     def engine_setup(self) -> Sequence[str]:
-        """See `SqlStore.engine_setup`."""
+        """Return the statements that such an engine runs on each new connection."""
         return self._settings.pragmas

@@ -1,4 +1,11 @@
-"""A thread with one connection to the SQLite file. `SqliteDatabase` has one for reads, and one for writes."""
+"""`ConnectionThread`: a thread with one connection to the SQLite file, so that blocking calls stay out of the event
+loop.
+
+`SqliteDatabase` has two of them: the *reader* and the *writer*. Callers queue functions with `call`, and get futures.
+
+SQLite cannot notify us of new rows. So between calls, the writer also polls ``pragma data_version``, which changes when
+another connection has committed. The *log* in this module is SQLite's write-ahead log, the file ``-wal``.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +26,7 @@ from .errors import result_code, translated
 from .settings import Settings
 
 T = TypeVar("T")
+# A queued call: the function, the future for its result, and the event loop of that future.
 _Job: TypeAlias = tuple[Callable[[], object], asyncio.Future[Any], asyncio.AbstractEventLoop]
 WATCH_INTERVAL: Final = 0.05  # seconds between two checks for commits of other connections
 
@@ -33,7 +41,7 @@ class DatabaseFiles:
     def record_inodes(self) -> None:
         """Remember the files that the first connection has found.
 
-        The log lasts while a connection that has read is open.
+        The log's inode is stable too, because SQLite keeps that file while a connection that has read is open.
         """
         paths = self._path, f"{os.path.realpath(self._path)}-wal"
         self._inodes = self._inodes or {path: _inode(path) for path in paths}
@@ -46,9 +54,10 @@ class DatabaseFiles:
 
 
 class ConnectionThread:
-    """Calls functions one after another. Only they may use `connection` and the other blocking methods.
+    """Calls functions one after another in its thread. Only these functions may use `connection` and the other blocking
+    methods.
 
-    `on_other_commit` is called in the event loop after another connection has committed.
+    `on_other_commit` is called in the event loop after another connection has committed. Only the writer is given it.
     """
 
     def __init__(
@@ -64,7 +73,10 @@ class ConnectionThread:
         self._is_closed = False
 
     def call(self, function: Callable[[], T], translate: bool = True) -> asyncio.Future[T]:
-        """Queue a call. It also runs if the future is cancelled. `translate`: errors of sqlite3 become ours."""
+        """Queue a call, and return the future of its result. The call also runs if the future is cancelled.
+
+        With `translate`, errors of sqlite3 are raised as a `BrokerError`.
+        """
         self.require_open()
         loop = asyncio.get_running_loop()
         if self._thread_ended is None:
@@ -80,19 +92,21 @@ class ConnectionThread:
             raise BrokerClosed(f"the connection to SQLite {self._settings.path} was closed")
 
     def call_translating(self, function: Callable[[], T]) -> T:
-        """Call a function in this thread. Errors of sqlite3 become ours."""
+        """Call a function in the current thread, and raise the errors of sqlite3 as a `BrokerError`."""
         try:
             return function()
         except (sqlite3.Error, UnicodeError, OverflowError) as error:
             raise translated(error, self._settings.path) from error
 
     def _serve(self, ended: asyncio.Future[None]) -> None:
+        """Run the thread: serve calls until `close`, check for other commits in between, and then resolve `ended`."""
         call_in_loop = ended.get_loop().call_soon_threadsafe
         check_at = 0.0
         with suppress(RuntimeError):  # the event loop was closed
             try:
                 while self._serve_one():
                     if self._on_other_commit is not None and time.monotonic() >= check_at:
+                        # Half the interval, so that a check is due at each timeout of the queue.
                         check_at = time.monotonic() + WATCH_INTERVAL / 2
                         if self._has_changed():
                             call_in_loop(self._on_other_commit)
@@ -118,12 +132,14 @@ class ConnectionThread:
                 loop.call_soon_threadsafe(_resolve_future, future, None, error)
             else:
                 loop.call_soon_threadsafe(_resolve_future, future, result, None)
-        except RuntimeError:  # that loop was closed
+        # The caller's loop was closed. End the thread only if that is the loop that has started it.
+        except RuntimeError:
             if self._thread_ended is None or self._thread_ended.get_loop() is loop:
                 raise
         return True
 
     def _has_changed(self) -> bool:
+        """Return whether another connection has committed since the last check."""
         before = self._data_version
         if self._connection is not None:
             with suppress(sqlite3.Error):  # the next claim reports it
@@ -140,7 +156,7 @@ class ConnectionThread:
         return self._connection
 
     def _open(self) -> sqlite3.Connection:
-        # The writer uses `execute_when_free`.
+        # The writer does not use SQLite's own waiting. It retries in `execute_when_free`.
         busy_timeout = 0 if self._on_other_commit else self._settings.busy_timeout
         connection = sqlite3.connect(
             self._settings.path, timeout=busy_timeout, isolation_level=None, cached_statements=256
@@ -159,7 +175,8 @@ class ConnectionThread:
     def execute_when_free(self, connection: sqlite3.Connection, sql: str) -> list[Any]:
         """Execute a statement that needs the write lock, and retry every 0.5 to 2 ms until ``busy_timeout``.
 
-        SQLite's own delays grow to 100 ms, in which a busy process takes the lock again and again.
+        SQLite's own busy handler would wait up to 100 ms between tries. A busy process could take the lock again and
+        again in that time, and starve this one.
         """
         deadline = time.monotonic() + self._settings.busy_timeout
         while True:

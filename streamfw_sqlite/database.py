@@ -1,4 +1,9 @@
-"""The file as a `Database`: one thread writes, and another one reads."""
+"""`SqliteDatabase`: runs the statements of the shared SQL broker code on an SQLite file.
+
+That code passes *work*: a coroutine function that runs statements on a session. One thread runs the reads, and another
+one the writes. SQLite allows one writer at a time, so writes and the transactions of handlers take *turns* through a
+`WriteLock`. The module `transaction` explains that.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +27,7 @@ T = TypeVar("T")
 
 
 class SqliteDatabase(Database):
-    """Runs reads in one `ConnectionThread`, and writes in another; see `Database`. `transaction` explains the write
-    lock.
+    """The `Database` of one SQLite file, with a `ConnectionThread` for reads and another for writes.
 
     `on_other_commit` is called after another connection has committed.
     """
@@ -47,33 +51,44 @@ class SqliteDatabase(Database):
         return await self._reader.call(lambda: perform(work, self._reader.connection))
 
     async def call_in_reader(self, function: Callable[[], T]) -> T:
-        """Call a blocking function. A `SyncApp` stops in ``atexit``, when executors no longer accept work."""
+        """Call a blocking function in the reader's thread.
+
+        An executor would not do, because a `SyncApp` stops in ``atexit``, when executors no longer accept work.
+        """
         return await self._reader.call(function)
 
     async def write(self, work: Work[T]) -> T:
-        """See `Database.write`."""
+        """Run work in a transaction of its own, after any handler's transaction that is ahead of it; see
+        `Database.write`.
+        """
         await self.write_lock.take_turn()
-        self.write_lock.end_turn()  # the thread keeps the order
+        # The turn can end at once, because the write is queued without an await in between, and the thread keeps the
+        # order.
+        self.write_lock.end_turn()
         return await self.write_lock.write(work)
 
     async def renew(self, work: Work[T], read_instead: Work[T]) -> T:
         """Renew leases with `work`; see `Database.renew`.
 
-        If a handler's transaction has the write lock, it runs `work` before it ends, and only the read `read_instead`
-        runs now.
+        A renewal must not wait for a handler. So if a handler's transaction has the write lock, it is given `work` to
+        run before it ends (`owe`). No process can take the leases until then. The result comes from `read_instead`,
+        which only reads.
         """
         while (current := self.write_lock.current) is not None:
             if current.owe(work):
                 return await self.read(read_instead)
-            await current.state_changed.wait()
+            await current.state_changed.wait()  # it is just beginning or ending
         return await self.write_lock.write(work)
 
     async def write_or_join(self, work: Work[T]) -> T:
-        """See `Database.write_or_join`."""
+        """Like `write`, but in the calling handler's transaction if that has the write lock, because `write` would wait
+        for it.
+        """
         transaction = self.write_lock.transaction_of_caller()
         if transaction is None:
             return await self.write(work)
-        transaction.watch.uses += 1  # so that the rollback of a joined session does not undo it unnoticed
+        # Count the use, so that the rollback of an ORM session in this transaction does not undo the write unnoticed.
+        transaction.watch.uses += 1
         return await transaction.run(work)
 
     def transaction(self, terms: Terms) -> SqliteTransaction:

@@ -1,4 +1,7 @@
-"""Translates errors of sqlite3. Codes: https://www.sqlite.org/rescode.html"""
+"""Translates errors of sqlite3 into streamfw's errors, with advice. Codes: https://www.sqlite.org/rescode.html
+
+A transient error becomes `BrokerUnavailable`, a permanent one `BrokerRefused`, and any other `UnknownRefusal`.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +27,7 @@ _TRANSIENT_ADVICE: Final = {
     sqlite3.SQLITE_NOMEM: "free memory",
     sqlite3.SQLITE_INTERRUPT: "it was cancelled",
 }
+# The errors that the values of one row can cause.
 _ROW_ERROR_CODES: Final = (sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_TOOBIG, sqlite3.SQLITE_MISMATCH)
 _PERMANENT_ADVICE: Final = {
     **dict.fromkeys((0, sqlite3.SQLITE_ERROR, *_ROW_ERROR_CODES), ""),  # a value that Python cannot bind, or wrong SQL
@@ -32,18 +36,19 @@ _PERMANENT_ADVICE: Final = {
     sqlite3.SQLITE_READONLY: _NEEDS_RIGHTS,
     sqlite3.SQLITE_PERM: _NEEDS_RIGHTS,
 }
-# Later, the process may just have too many open files.
+# SQLITE_CANTOPEN is in neither table. It may be permanent, but the process may also just have too many open files.
 _CANNOT_OPEN: Final = f"its directory must exist, and {_NEEDS_RIGHTS}"
 
 
 def result_code(error: BaseException | None) -> int:
-    """Return the primary result code, or 0."""
+    """Return SQLite's primary result code, the low byte of the extended one. 0 if the error has none."""
     return int(getattr(error, "sqlite_errorcode", 0)) & 0xFF
 
 
 def translated(error: Exception, path: str) -> BrokerError:
     """Return the error of streamfw, with advice."""
     code = result_code(error)
+    # The text times False is empty.
     advice = (
         _TRANSIENT_ADVICE.get(code) or _PERMANENT_ADVICE.get(code) or _CANNOT_OPEN * (code == sqlite3.SQLITE_CANTOPEN)
     )
@@ -56,12 +61,17 @@ def translated(error: Exception, path: str) -> BrokerError:
         else UnknownRefusal
     )(text)
     broker_error.__cause__ = error
+    # A constraint has refused the write.
     broker_error.of_data = getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_CONSTRAINT_FOREIGNKEY
     return broker_error
 
 
 def classify_failure(error: BrokerError) -> FailureType | None:
-    """See `Database.failure`. A commit may be in the log although its disk has reported an error."""
+    """Return how a statement has failed; see `Database.classify_error`.
+
+    "refused": one of its rows is at fault. "cut": it may have taken effect, because a commit may be in the write-ahead
+    log although the disk has reported an error.
+    """
     code = result_code(error.__cause__)
     if code in _ROW_ERROR_CODES:
         return "refused"

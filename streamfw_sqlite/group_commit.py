@@ -1,4 +1,7 @@
-"""Writes that wait for the writer's thread share one commit, and so one wait for the disk.
+"""`GroupCommit`: lets the writes that wait for the writer's thread share one commit, and so one wait for the disk.
+
+Each `write` appends its work to a list, and queues one call in the thread. Suppose that A, B and C are waiting. The
+call of A runs all three in one transaction, and returns A's result. The calls of B and C then find their results ready.
 
 No write waits for others to arrive, and none returns before its commit. If a group fails, it is rolled back and each of
 its writes is repeated alone, so an error reaches only the write that has caused it.
@@ -19,7 +22,9 @@ from .connection_thread import ConnectionThread
 from .session import perform
 
 T = TypeVar("T")
-COMMIT: Final = "commit -- streamfw"  # a handler's "commit" must not find it prepared, which skips the authorizer
+# The comment makes this text differ from a handler's "commit". sqlite3 caches prepared statements by their text, and a
+# cached one skips the authorizer that forbids a handler to commit.
+COMMIT: Final = "commit -- streamfw"
 _MAX_GROUP_SIZE: Final = 8  # writes per commit, because the first one waits for the others
 
 
@@ -40,13 +45,19 @@ class GroupCommit:
         return cast("asyncio.Future[T]", self._writer.call(self._next_result))
 
     def _next_result(self) -> object:
-        """Return the result of the oldest write. The thread calls this once for each."""
+        """Return the result of the oldest write, after committing it if necessary.
+
+        The thread calls this once for each write.
+        """
         while not self._results:
             self._commit_next()
         return self._results.popleft()
 
     def _commit_next(self) -> None:
-        """Commit the next write and those that arrive meanwhile. Raises only the error of the first."""
+        """Commit the next write and those that arrive meanwhile, and append their results.
+
+        If a single write fails, its error is raised. If a group fails, all its writes go back to the list to run alone.
+        """
         max_size = 1 if self._to_run_alone else _MAX_GROUP_SIZE
         self._to_run_alone = max(0, self._to_run_alone - 1)
         group = [self._waiting.popleft()]
@@ -60,7 +71,9 @@ class GroupCommit:
                 results.append(perform(group[-1], connection))
             connection.execute(COMMIT)
         except BaseException as error:
-            if len(results) < len(group):  # work may report a problem only once
+            # The last write has failed, and not the commit. Keep its error instead of running it again, because work
+            # may report a problem only once.
+            if len(results) < len(group):
                 group[-1] = partial(_raise_again, error)
             self._waiting.extendleft(reversed(group[1:]))
             self._to_run_alone += len(group) - 1

@@ -1,9 +1,11 @@
-"""Finds places in which processes that open the same database do not share its log or its locks.
+"""Warns if the database lies in a place where processes would not share its write-ahead log or its locks.
 
 SQLite keeps the files ``-wal`` and ``-shm`` beside the database, after following symbolic links. All processes must
 open the same three files, and map ``-shm`` into the same memory: https://www.sqlite.org/wal.html, and sections 2.1 and
-2.6 of https://www.sqlite.org/howtocorrupt.html. The database is never opened here, because closing a file drops all
-locks that the process has on it.
+2.6 of https://www.sqlite.org/howtocorrupt.html. That fails with a hard link, a file that is mounted without its
+directory, a network file system, and a folder that a virtual machine shares.
+
+The database is never opened here, because closing a file drops all locks that the process has on it.
 """
 
 from __future__ import annotations
@@ -44,6 +46,8 @@ _ON_VM_SHARE: Final = (
 
 
 class _Mount(NamedTuple):
+    """One line of `MOUNTS`: the mount's id, the id of the mount that it lies on, its directory and its file system."""
+
     id: bytes
     parent: bytes
     point: Path
@@ -62,18 +66,22 @@ def location_warnings(path: str) -> list[str]:
             warnings.append(_MOUNTED_ALONE)
         if mount.fs_type in _NETWORK_FILE_SYSTEMS:
             warnings.append(_ON_NETWORK.format(mount.fs_type))
-        # Sandboxes serve a container's own files that way.
+        # Not for the root, because sandboxes serve a container's own files through such a file system.
         elif mount.fs_type in _VM_SHARE_FILE_SYSTEMS and mount.point != Path("/"):
             warnings.append(_ON_VM_SHARE.format(mount.fs_type))
     return [f"SQLite {path}: {text}" for text in warnings]
 
 
 def _mount_of(path: Path) -> _Mount | None:
-    """Return the mount that has `path`. The list also has mounts that others hide, and its order means nothing."""
+    """Return the mount that `path` really lies on.
+
+    The longest matching mount point is not enough, because the list also has mounts that others hide, and its order
+    means nothing. So this walks down the tree of mounts from its root.
+    """
     containing = [mount for mount in _read_mounts() if path.is_relative_to(mount.point)]
     ids = {mount.id for mount in containing}
     deepest = None
-    candidates = [mount for mount in containing if mount.parent not in ids or mount.parent == mount.id]
+    candidates = [mount for mount in containing if mount.parent not in ids or mount.parent == mount.id]  # the roots
     while candidates:
         deepest = min(candidates, key=lambda mount: len(mount.point.parts))  # it hides its siblings with longer paths
         candidates = [mount for mount in containing if mount.parent == deepest.id and mount.id != deepest.id]
@@ -87,7 +95,9 @@ def _read_mounts() -> list[_Mount]:
         return []
     mounts = []
     for line in lines:
+        # The groups: id, parent's id, mount point, and after the " - " the type of the file system.
         if fields := re.match(rb"(\d+) (\d+) [^ ]+ [^ ]+ ([^ ]+) .*? - (?:fuse\.)?([^ ]+)", line):
+            # Undoes octal escapes, as of a space.
             point = re.sub(rb"\\([0-3][0-7]{2})", lambda escape: bytes([int(escape[1], 8)]), fields[3])
             mounts.append(_Mount(fields[1], fields[2], Path(os.fsdecode(point)), os.fsdecode(fields[4])))
     return mounts

@@ -1,7 +1,9 @@
 """Reads the columns and indexes of an *own table*, and checks that a subscriber can read it as a queue.
 
-An own table is a table of the user's service, described by a `QueueTable`. The result is an `OwnLayout`, from which the
-statements for that table are built.
+An own table is a table of the user's service, described by a `QueueTable`. `read_layout` collects the *facts* about it
+from SQLite's catalog, and returns an `OwnLayout`, from which the statements for that table are built.
+`read_subscriber_layout` adds the checks for a subscriber. The rules in `validation` are shared by all databases, and
+return *mistakes*: sentences about what is wrong.
 """
 
 from __future__ import annotations
@@ -29,8 +31,11 @@ from .errors import result_code
 from .session import SqliteDialect
 
 log = logging.getLogger("streamfw.sqlite")
+# The statements that have created a table or view and its indexes.
 _DEFINITIONS: Final = "select type, name, sql from sqlite_master where tbl_name = ? collate nocase and sql is not null"
+# A table's columns, with the generated ones. ``hidden`` is 1 only for the hidden columns of a virtual table.
 _COLUMNS: Final = 'select name, type, "notnull", dflt_value, pk, hidden from pragma_table_xinfo(?) where hidden <> 1'
+# The tables with a foreign key to this one, and whether that key forbids deleting a row.
 _REFERENCES: Final = """select m.name, f.on_delete in ('NO ACTION', 'RESTRICT')
 from sqlite_master m, pragma_foreign_key_list(m.name) f where m.type = 'table' and f."table" = ? collate nocase"""
 
@@ -57,12 +62,13 @@ def _refusing_bad_sql(table: QueueTable, subject: str) -> Generator[None, None, 
     try:
         yield
     except (sqlite3.OperationalError, sqlite3.ProgrammingError) as error:
-        if result_code(error) > sqlite3.SQLITE_ERROR:  # of the file, not of the service's SQL
+        if result_code(error) > sqlite3.SQLITE_ERROR:  # an error of the file, not of the service's SQL
             raise
         raise BrokerRefused(f"QueueTable({table.table!r}): {subject} is refused: {error}") from error
 
 
 async def _read_indexes(session: Session, name: str) -> list[IndexFacts]:
+    """Return the indexes of a table, the primary key's first. A partial index does not count as unique."""
     sql = """select name, "unique" and not partial, partial from pragma_index_list(?) order by origin <> 'pk'"""
     indexes = []
     for index, unique, is_partial in await session.rows(sql, [name]):
@@ -117,24 +123,31 @@ async def read_subscriber_layout(
     ordered = subscription.ordered_by is not None
     assert isinstance(table, QueueTable)
     layout = await read_layout(session, table)
-    # A primary key may be null here unless it says otherwise, and no column can be altered. Claims report such a row.
+    # These rules only warn on SQLite. A primary key may be null unless it says otherwise, and no column can be altered.
+    # Claims report a row with a null id.
     tolerated = [validation.require_non_null_id, validation.require_key_index, validation.require_deletable_rows]
-    if not all(layout.facts.columns[name].type for name in table.ids):  # it may hold integers
+    # An id column without a declared type may hold integers.
+    if not all(layout.facts.columns[name].type for name in table.ids):
         tolerated.append(validation.require_growing_order)
-    reading = validation.TableSubscription(table, layout.facts, subscription, _create_index_sql(layout, by_key=True))
-    _refuse(table, validation.subscriber_mistakes(reading, log, tolerated))
+    checked_subscription = validation.TableSubscription(
+        table, layout.facts, subscription, _create_index_sql(layout, by_key=True)
+    )
+    _refuse(table, validation.subscriber_mistakes(checked_subscription, log, tolerated))
+    # Let SQLite compile the claim, the query for the body, and each statement of the service.
     with _refusing_bad_sql(table, "where=" if table.where else "its claim"):
         sql = (
             f"explain query plan select * from {layout.sql} where {layout.claimable} order by "
             f"{layout.order_for(ordered)}"
         )
-        plan = [step[3] for step in await session.rows(sql, layout.values)]
+        plan = [step[3] for step in await session.rows(sql, layout.values)]  # the text of each step
     with _refusing_bad_sql(table, "query="):
         _refuse(table, await layout.prepare_body(session, ordered, decoder))
     for option in ("on_done", "on_retry", "on_dead"):
         if (custom_sql := getattr(table, option)) is not None:
             with _refusing_bad_sql(table, f"{option}="):
                 await session.rows(f"explain {fill_placeholders(custom_sql, lambda _: 'null')}")
+    # Warn of a missing index if the claim has to sort, or if it would scan rows that are done or belong to other
+    # queues. It is narrowed if it searches by an equality, or uses a partial index.
     partial_indexes = [index.name for index in layout.facts.indexes if index.partial]
     is_narrowed = any(
         re.match(r"SEARCH .*=", step) or any(f"INDEX {name} " in f"{step} " for name in partial_indexes)
@@ -142,12 +155,17 @@ async def read_subscriber_layout(
     )
     if "USE TEMP B-TREE FOR ORDER BY" in plan or ((table.marks_done or table.queue) and not is_narrowed):
         validation.warn_of_missing_index(table, log, _create_index_sql(layout, by_key=False, ordered=ordered))
+    # For use after a migration of the table.
     layout.read_again = partial(read_subscriber_layout, subscription=subscription, decoder=decoder)
     return layout
 
 
 def _create_index_sql(layout: OwnLayout, by_key: bool, ordered: bool = True) -> str:
-    """Return the statement for an index. Claims read rows in their order, also with an order by key."""
+    """Return the ``create index`` statement that a warning proposes.
+
+    With `by_key`, it is the index for finding the rows of a key. Otherwise it is the index for claims. That leaves out
+    the key, because claims read rows in their order even for a subscriber that is ordered by key.
+    """
     table = layout.table
     roles = layout.roles
     names = validation.index_columns(table, ordered, () if by_key else [table.status])

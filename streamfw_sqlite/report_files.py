@@ -1,6 +1,7 @@
-"""Keeps the report of each process in a file beside the database.
+"""Keeps the status report of each process in a file beside the database, such as ``app.db-process-<id>``.
 
-A row would need the only write lock. Its commit would also fail every other transaction that has read and then writes.
+Each running process writes such a report at intervals, so that commands can list the processes. A row would need
+SQLite's only write lock. Its commit would also fail every other transaction that has read and then writes.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ class ReportFiles:
 
     def write(self, process: str, report: bytes) -> None:
         """Replace the file of a process. Like SQLite's own files, it gets the permissions of the database."""
-        draft = Path(f"{self._prefix}{process}.new")
+        draft = Path(f"{self._prefix}{process}.new")  # renamed when it is complete, so that no reader sees a part
         try:
             mode = os.stat(self._database).st_mode & 0o666
             draft.touch(mode)
@@ -51,6 +52,7 @@ class ReportFiles:
 
     def _read_all(self) -> Iterator[StoredReport]:
         """Yield all files, also those that are still being written."""
+        # A process's id begins with 16 hex digits.
         for path in glob.glob(f"{glob.escape(self._prefix)}{'[0-9a-f]' * 16}*"):
             with suppress(OSError):  # it was removed meanwhile
                 age = time.time() - os.stat(path).st_mtime

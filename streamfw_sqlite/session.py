@@ -1,6 +1,8 @@
-"""SQLite's dialect, and `perform`, which runs work on a connection of sqlite3 in the calling thread.
+"""Adapts the SQL broker code that SQLite shares with MySQL to sqlite3.
 
-*Work* is a coroutine function that takes a `Session`, so that MySQL can run the same code. Here it never suspends.
+That code is written as *work*: a coroutine function that runs statements on a `Session`. With MySQL, work awaits the
+network. Here the session's methods block and never suspend, so `perform` can run work to its end in the calling thread,
+without an event loop. `SqliteDialect` supplies the SQL that differs between the databases.
 """
 
 from __future__ import annotations
@@ -29,6 +31,8 @@ _LEASE_PADDING: Final = b" " * 16  # as long as the token and the time of a leas
 class SqliteDialect(Dialect):
     """The SQL in which SQLite differs from other databases; see `Dialect`."""
 
+    # Part of a claim's ``set`` clause. It removes the padding of `stored_headers`, so that the row keeps its size when
+    # the lease is added.
     unpadding = (
         f"headers = case when substr(headers, -{len(_LEASE_PADDING)}) = x'{_LEASE_PADDING.hex()}' "
         f"then substr(headers, 1, length(headers) - {len(_LEASE_PADDING)}) else headers end, "
@@ -44,7 +48,11 @@ class SqliteDialect(Dialect):
         return f"on conflict ({', '.join(key)}) do {f'update set {changes}' if changes else 'nothing'}"
 
     def not_in(self, column: str, values: Collection[object]) -> tuple[str, list[object]]:
-        """See `Dialect.not_in`. JSON has no bytes, and neither JSON nor a variable has text that is not UTF-8."""
+        """Return the condition that `column` is none of `values`, and its parameters; see `Dialect.not_in`.
+
+        A long list is passed as JSON, to need few variables. JSON has no bytes, and neither JSON nor a variable has
+        text that is not UTF-8. So such values go into a second list, which is compared in hex.
+        """
         invalid_texts = {value for value in values if isinstance(value, str) and text_mistake(value)}
         if len(values) <= _MAX_LIST_VARIABLES and not invalid_texts:
             return super().not_in(column, values)
@@ -67,7 +75,8 @@ class SqliteDialect(Dialect):
     ) -> Sequence[ResultRow]:
         """See `Dialect.read_blob_prefixes`.
 
-        ``substr`` would load each whole value, which ``typeof`` and a handle do not.
+        Returns the id and the first `size` bytes of each row's blob. ``substr`` would load each whole value, which
+        ``typeof`` and a blob handle do not.
         """
         assert isinstance(session, _SqliteSession)
         sql = f"select id, rowid from {table} where id in ({qmarks(ids)}) and typeof({column}) = 'blob'"
@@ -78,7 +87,7 @@ class SqliteDialect(Dialect):
             await session.run("release streamfw_blobs")
 
     def row_refusal(self, error: Exception) -> str | None:
-        """See `Dialect.row_refusal`."""
+        """Return the text of an error that the values of a row have caused, else None."""
         refuses = isinstance(error, sqlite3.IntegrityError | OverflowError | UnicodeEncodeError)
         return str(error) if refuses else None
 
@@ -103,7 +112,8 @@ class _SqliteSession:
         except sqlite3.OperationalError as error:
             if not str(error).startswith("Could not decode"):
                 raise
-        text_factory = self._connection.text_factory  # one row with text that is not UTF-8 must not stop the others
+        # Read again with a lenient decoder, because one row with text that is not UTF-8 must not stop the others.
+        text_factory = self._connection.text_factory
         self._connection.text_factory = lambda raw: raw.decode("utf-8", "surrogateescape")
         try:
             return self._cursor.execute(sql, values).fetchall()
@@ -116,6 +126,7 @@ class _SqliteSession:
         return [dict(zip(names, row, strict=True)) for row in rows]
 
     async def run(self, sql: str, values: Sequence[object] = ()) -> int:
+        """Execute a statement, and return the number of rows that it has changed."""
         if len(values) > LOWEST_VARIABLE_LIMIT:
             sql, values = fit_variable_limit(self._connection, sql, values)
         try:
@@ -123,7 +134,9 @@ class _SqliteSession:
         except sqlite3.IntegrityError as error:
             if self._connection.in_transaction:
                 raise
-            ended = sqlite3.DatabaseError(str(error))  # ON CONFLICT ROLLBACK: the work must not go on
+            # ON CONFLICT ROLLBACK has ended the transaction. Raise another type of error, so that the work does not
+            # take it for one refused row and go on.
+            ended = sqlite3.DatabaseError(str(error))
             ended.sqlite_errorcode = error.sqlite_errorcode
             raise ended from error
         return self._cursor.rowcount
@@ -133,6 +146,7 @@ class _SqliteSession:
             self._cursor.executemany(sql, rows)
 
     async def now(self) -> int:
+        """Return the time in microseconds since 1970. All processes share this machine's clock."""
         return time.time_ns() // 1000
 
     def blob_start(self, table: str, column: str, rowid: int, size: int) -> bytes:
@@ -144,7 +158,7 @@ def perform(work: Work[T], connection: sqlite3.Connection) -> T:
     """Run work to its end. Raises the errors of sqlite3."""
     coroutine = work(_SqliteSession(connection))
     try:
-        coroutine.send(None)
+        coroutine.send(None)  # never suspends, so one step runs all of it
     except StopIteration as stop:
         return cast(T, stop.value)
     coroutine.close()
@@ -153,5 +167,6 @@ def perform(work: Work[T], connection: sqlite3.Connection) -> T:
 
 def is_connected_to(connection: sqlite3.Connection, path: str) -> bool:
     """Return whether the main database of a connection is this file."""
+    # The file of the first database; empty in memory.
     main = perform(lambda session: session.rows("pragma database_list"), connection)[0][2]
     return bool(main) and (main == path or os.path.realpath(main) == os.path.realpath(path))

@@ -12,7 +12,7 @@ from streamfw.brokerkit.option_errors import refuse
 from streamfw.brokerkit.spelling import clean_url
 from streamfw.brokerkit.urls import BrokerOptions, OptionReader, range_mistakes
 
-DRIVERS: Final = ("pysqlite", "aiosqlite")
+DRIVERS: Final = ("pysqlite", "aiosqlite")  # accepted in the scheme, as in SQLAlchemy: sqlite+aiosqlite://
 Synchronous: TypeAlias = Literal["full", "normal"]
 _RANGES: Final = {
     "lease": (MIN_LEASE_SECONDS, MAX_LEASE_SECONDS),
@@ -52,7 +52,7 @@ def parse_settings(url: str, options: Mapping[str, object]) -> Settings:
     """Return the settings of a URL and options, which win over its query unless they are None. Raises `ValueError`."""
     scheme, colon, rest = clean_url(url).partition("://")
     location, _, query = rest.partition("?")
-    path = unquote(location[1:])
+    path = unquote(location[1:])  # without the slash that ends the empty host
     refuse(_url_mistakes(scheme if colon else "", location, path))
     return Settings(path=os.path.abspath(os.path.expanduser(path)), **_OPTIONS.query(query) | _OPTIONS.given(options))
 

@@ -1,20 +1,24 @@
-"""Transactions of handlers, in a file with one writer.
+"""Runs a transactional handler in an SQLite transaction, although the file allows only one writer at a time.
 
-Theory of operation
-    Handlers take *turns* with each other and with the other writes of their process, in the order of arrival. They wait
-    in the event loop, so no thread is blocked by its own process. A write that the handler itself would wait for is
-    refused at once.
+With ``transactional=True``, a handler's writes and the settlement of its message are one commit. `SqliteTransaction` is
+that transaction, and `HandlerConnection` is what the handler gets. The transaction runs on the connection of the
+*writer*, our thread for writes. If the handler uses an ORM, it runs on the ORM's connection instead, which is then a
+*loan*. *Work* is a function with streamfw's own statements.
 
-    While a handler has the write lock, no process can claim anything. So a renewal of leases only reads, and its write
-    is *owed*. The transaction makes that write before it gives up the lock: with its commit, or after a rollback to its
-    first savepoint.
+**Turns.** Handlers take *turns* with each other and with the other writes of their process, in the order of arrival
+(`WriteLock`). They wait in the event loop, so no thread is blocked by its own process. A write outside of the
+transaction that the handler itself would wait for is refused at once, because it would be a deadlock.
 
-    Other programs wait for the lock with SQLite's busy handler, which checks only every 100 ms. So while the lock is
-    hardly ever free, all processes leave it free for longer than that, after each full second of their common clock.
+**Leases.** While a handler has the write lock, leases cannot be renewed, but no process can claim anything either. So a
+renewal only reads, and its write is *owed*. The transaction makes that write before it gives up the lock: with its
+commit, or after a rollback to its first savepoint.
 
-    One thread at a time may touch a connection. A statement holds the connection's mutex, and its callbacks need the
-    GIL. Much of sqlite3 waits for that mutex while it holds the GIL, so a second thread would freeze the process.
-    aiosqlite has a thread of its own, in which our statements then run. All of its calls pass through the transaction.
+**Other programs** wait for the lock with SQLite's busy handler, which checks only every 100 ms. So while the lock is
+hardly ever free, all processes leave it free for longer than that, after each full second of their common clock.
+
+**Threads.** One thread at a time may touch a connection. A statement holds the connection's mutex, and its callbacks
+need the GIL. Much of sqlite3 waits for that mutex while it holds the GIL, so a second thread would freeze the process.
+aiosqlite has a thread of its own, in which our statements then run. All of its calls pass through the transaction.
 """
 
 from __future__ import annotations
@@ -53,7 +57,7 @@ _WAITS_FOR_ITSELF: Final = (
     "as a request, or a publish through another broker on this file: do that in after_commit, or in a handler without "
     "transactional="
 )
-_BRIEF_TRANSACTION: Final = 0.003  # seconds with the lock that leave enough gaps by themselves
+_BRIEF_TRANSACTION: Final = 0.003  # a shorter time with the lock leaves enough gaps, and is not counted as busy
 _GAP_SECONDS: Final = 0.11  # for which the lock is left free: longer than the 100 ms of SQLite's busy handler
 _COMMIT_FORBIDDEN: Final = (
     "streamfw ends the transaction of a message: a handler must not use commit(), rollback(), executescript() or "
@@ -62,7 +66,12 @@ _COMMIT_FORBIDDEN: Final = (
 
 
 class WriteLock:
-    """The write lock within one process. `current`: the transaction whose turn it is."""
+    """Orders the writers of one process, and takes SQLite's write lock for them.
+
+    `take_turn` and `end_turn` run in the event loop. `current` is the transaction whose turn it is. `lock_file` then
+    takes the real lock in the writer's thread. The class also has the *authorizer*, a callback of SQLite that keeps a
+    handler from committing by itself.
+    """
 
     def __init__(self, settings: Settings, writer: ConnectionThread) -> None:
         self.settings = settings
@@ -71,15 +80,16 @@ class WriteLock:
         self.current: SqliteTransaction | None = None
         self._turn_lock = asyncio.Lock()  # held during a turn
         self._commits = GroupCommit(writer, self.lock_file)
-        self._period_start = time.time()  # of the time over which `_busy_seconds` is counted
+        self._period_start = time.time()  # when the counting of `_busy_seconds` began
         self._busy_seconds = 0.0  # spent with the lock, or waiting for it
         self.guarded: sqlite3.Connection | None = None  # the connection that a handler has now, and that may not commit
         self._authorized: sqlite3.Connection | None = None  # our own connection, once it has the authorizer
 
     def guard(self, driver: sqlite3.Connection, is_own: bool) -> None:
-        """Refuse commits on a connection while it is `guarded`.
+        """Refuse commits on this connection until `guarded` is reset.
 
-        Setting an authorizer discards the prepared statements, so our own connection (`is_own`) keeps it.
+        Setting an authorizer discards the connection's prepared statements. So it is set only once on our own
+        connection (`is_own`), and stays there.
         """
         if driver is not self._authorized:
             driver.set_authorizer(self.authorize)
@@ -92,7 +102,8 @@ class WriteLock:
         return sqlite3.SQLITE_DENY if commits and self.guarded is not None else sqlite3.SQLITE_OK
 
     def lock_file(self, driver: sqlite3.Connection) -> None:
-        """Take SQLite's write lock, in the writer's thread. Django has begun its transaction, but without the lock.
+        """Take SQLite's write lock, in the writer's thread. If an ORM such as Django has begun its transaction without
+        the lock, an update that changes no row takes it.
 
         After each full second, leave a gap for other programs if the lock was in use for more than half of the time.
         """
@@ -101,7 +112,8 @@ class WriteLock:
             driver, "update streamfw_format set id = id where 0" if driver.in_transaction else "begin immediate"
         )
         self.record_busy(time.monotonic() - started_at)
-        if int(now := time.time()) != int(self._period_start):
+        if int(now := time.time()) != int(self._period_start):  # a new second has begun
+            # Busy for more than half of the period, and the period is long enough to tell.
             is_contended = self._busy_seconds > abs(now - self._period_start) / 2 > _GAP_SECONDS
             self._period_start = now
             self._busy_seconds = 0.0
@@ -116,16 +128,22 @@ class WriteLock:
 
     def transaction_of_caller(self) -> SqliteTransaction | None:
         """Return the current transaction if the calling task is its handler."""
+        # `current_unit()` is the calling handler's unit of work, and `open` its transaction.
         return self.current if self.current and getattr(current_unit(), "open", None) is self.current else None
 
     def waits_for_itself(self) -> str | None:
-        """Return why the calling task cannot get a turn, or None."""
+        """Return the reason for a refusal if the calling task's own handler holds the write lock, so that waiting would
+        be a deadlock. Else None.
+        """
         transaction = getattr(surrounding_unit(), "open", None)  # perhaps of another broker on this file
         has_lock = isinstance(transaction, SqliteTransaction) and transaction.holds_write_lock(self.file)
         return f"SQLite {self.settings.path}: {_WAITS_FOR_ITSELF}" if has_lock else None
 
     async def take_turn(self, has_timeout: bool = True) -> None:
-        """Wait for a turn. Raises `BrokerError`. `has_timeout`: at most for `busy_timeout`."""
+        """Wait for a turn. With `has_timeout`, wait at most ``busy_timeout`` behind a handler's transaction.
+
+        Raises a `BrokerError` after that time, or if the caller would wait for itself.
+        """
         if reason := self.waits_for_itself():
             raise BrokerRefused(reason)
         try:
@@ -145,7 +163,18 @@ class WriteLock:
 
 
 class SqliteTransaction:
-    """The transaction of one handler, on the writer's connection or on that of an ORM; see `OpenTransaction`."""
+    """The transaction of one handler; see `OpenTransaction`. It runs on the writer's connection, or on that of an ORM.
+
+    Its steps are:
+
+    1. `begin` waits for the turn, takes the lock, and sets a savepoint.
+    2. The handler's statements run through `call`. `owe` collects lease renewals meanwhile.
+    3. `commit` runs the owed writes and the settlement, and commits. It is skipped if the handler fails.
+    4. `close` rolls back unless it is committed, and ends the turn.
+
+    `_begin`, `_commit`, `_roll_back` and `_end_transaction` block, and run in a thread. A `driver` is a connection of
+    sqlite3.
+    """
 
     def __init__(self, write_lock: WriteLock, terms: Terms) -> None:
         self.write_lock = write_lock
@@ -153,15 +182,16 @@ class SqliteTransaction:
         self._lender = terms.lender  # the ORM, if it supplies the connection
         self.connection: object = HandlerConnection(self)  # what the handler gets
         self.loan: Loan | None = None  # the ORM's connection, while it is in use here
-        self.watch = StatementWatch()  # tracks the handler's statements
+        self.watch = StatementWatch()  # counts the handler's statements, and notices an early end
         self.state_changed = asyncio.Event()  # set when the transaction has begun or ended
         self._driver: sqlite3.Connection | None = None  # the connection that has the transaction
         self._aiosqlite: AiosqliteThread | None = None  # only if the ORM's driver is aiosqlite
         self._owed_writes: list[Work[object]] = []  # see `owe`
         self._is_active = False  # whether it has the lock, and accepts owed writes
         self._is_committed = False  # whether the handler's writes are committed
-        self._has_ended = False  # as the last call has left it; see `was_ended`
-        # A cancellation flag for each call that is queued or running, also after its cancellation.
+        self._has_ended = False  # whether the last call has left no transaction open; see `was_ended`
+        # One cancellation flag for each call that is queued or running. A cancelled call stays here until its thread
+        # has finished it.
         self._calls: set[threading.Event] = set()
         self._began_at = 0.0  # in monotonic time, or 0
 
@@ -177,14 +207,16 @@ class SqliteTransaction:
 
     def _notify_state_change(self) -> None:
         self.state_changed.set()
-        self.state_changed = asyncio.Event()
+        self.state_changed = asyncio.Event()  # a new event for the next change
 
     async def begin(self, first: Work[None] | None) -> None:
-        """See `OpenTransaction.begin`."""
+        """Wait for the turn, take the write lock, and run `first`."""
         await self.write_lock.take_turn(has_timeout=False)
         self.write_lock.current = self
         if self._lender is not None:
-            await self._writer.call(lambda: None)  # earlier writes come first, because an ORM may take the lock at once
+            # Wait for the writes that are queued already, because an ORM may take the lock as soon as it lends its
+            # connection.
+            await self._writer.call(lambda: None)
             self.loan = await self._lender.lend(None)
             self.watch = self.loan.watch
         self.watch.is_open = lambda: not self.was_ended()
@@ -214,14 +246,16 @@ class SqliteTransaction:
         self.write_lock.guard(driver, is_own=self.loan is None)
 
     def cause_of(self, error: Exception) -> BrokerError | None:
-        """See `OpenTransaction.cause_of`."""
+        """Return a clear error if the handler has failed because it tried to commit, else None."""
         denied = not isinstance(error, BrokerError) and result_code(error.__cause__ or error) == sqlite3.SQLITE_AUTH
         return BrokerRefused(_COMMIT_FORBIDDEN) if denied else None
 
     def was_ended(self) -> bool:
-        """See `OpenTransaction.was_ended`. SQLite also ends one by itself, for example on a full disk.
+        """Return whether the transaction has ended early, by the handler or by SQLite itself, as on a full disk.
 
-        The result is that of the last call. Only the connection of a blocking ORM is checked, while no thread uses it.
+        The connection may be in use by another thread, so the result is normally the state after the last call. A
+        blocking ORM does not pass its statements through us. So its connection is checked directly, but only while no
+        thread uses it.
         """
         driver = self._driver
         if driver is None:
@@ -236,7 +270,9 @@ class SqliteTransaction:
         return self._driver
 
     def _queue_call(self, function: Callable[[], T], translate: bool = True) -> Awaitable[T]:
-        """Queue a call behind the handler's statements. Those of aiosqlite run in a thread of its own."""
+        """Queue a call behind the handler's statements: in aiosqlite's thread if the handler uses that, and else in the
+        writer's.
+        """
         thread = self._aiosqlite
         if thread is None or not thread.is_running:
             return self._writer.call(function, translate)
@@ -245,8 +281,8 @@ class SqliteTransaction:
     async def _intercept_aiosqlite(self, function: Callable[..., T], *args: object, **kwargs: object) -> T:
         """Run a call of aiosqlite, and refuse a statement after the transaction's end.
 
-        SQLAlchemy does not report every call, such as the fetches of a stream. And a statement may be queued behind one
-        that ends the transaction.
+        The calls are intercepted because SQLAlchemy does not report all of them, such as the fetches of a streamed
+        result. The check runs in the thread, because a statement may be queued behind one that ends the transaction.
         """
 
         def run() -> T:
@@ -268,7 +304,7 @@ class SqliteTransaction:
             driver = self._driver
             try:
                 if driver is not None:
-                    # Checked after every 100,000 instructions of SQLite.
+                    # SQLite calls this after every 100,000 instructions, and aborts the statement if it returns True.
                     driver.set_progress_handler(cancelled.is_set, 100_000)
                 return function()
             finally:
@@ -283,11 +319,11 @@ class SqliteTransaction:
             raise
 
     async def run(self, work: Work[T]) -> T:
-        """See `OpenTransaction.run`."""
+        """Run work in this transaction, behind the handler's calls."""
         return await self.call(lambda driver: perform(work, driver), translate=True)
 
     async def commit(self, last: Work[None] | None) -> None:
-        """See `OpenTransaction.commit`."""
+        """Run the owed writes and `last`, and commit."""
         self._is_active = False
         self.watch.end()
         await self._queue_call(lambda: self._commit(last))
@@ -295,7 +331,8 @@ class SqliteTransaction:
     def _commit(self, last: Work[None] | None) -> None:
         driver = self._require_open()
         self.write_lock.guarded = None
-        if self.loan is not None:  # it is gone if the driver has begun another transaction
+        # Releasing our savepoint fails if the ORM has ended our transaction and begun another one.
+        if self.loan is not None:
             driver.execute("release streamfw")
         for work in (*self._owed_writes, *filter(None, [last])):
             perform(work, driver)
@@ -312,7 +349,7 @@ class SqliteTransaction:
             if driver is not None and self._owed_writes and driver.in_transaction:
                 driver.execute("rollback to streamfw")
                 self._commit(None)
-                driver = None
+                driver = None  # nothing is left to roll back
         finally:
             self._driver = None
             self._is_committed = False
@@ -322,7 +359,8 @@ class SqliteTransaction:
     def _end_transaction(self, driver: sqlite3.Connection, sql: str) -> None:
         """End the transaction with `sql`, and leave the connection as its owner expects it.
 
-        With ``autocommit=True`` the driver's methods do nothing, and with False they need an open transaction.
+        This uses SQL, because the driver's `commit` and `rollback` do nothing with ``autocommit=True``. With
+        ``autocommit=False``, the driver expects a transaction to be open at all times, so a new one is begun.
         """
         if driver.in_transaction:
             driver.execute(sql)
@@ -332,12 +370,16 @@ class SqliteTransaction:
             driver.execute("begin")
 
     async def close(self) -> None:
-        """See `OpenTransaction.close`."""
+        """Roll back unless it is committed, end the turn, and return an ORM's connection.
+
+        A cancellation waits for that.
+        """
         if self.write_lock.current is not self:
             return
         self._is_active = False
         self.watch.end()
         self.write_lock.record_busy(time.monotonic() - self._began_at if self._began_at else 0.0)
+        # The usual case, with nothing to wait for.
         if self._is_committed and self.loan is None and time.monotonic() - self._began_at < _LONG_TRANSACTION:
             self._end_turn()
         else:
@@ -348,7 +390,8 @@ class SqliteTransaction:
             if not self._is_committed:
                 with suppress(BrokerError):
                     await self._queue_call(self._roll_back)
-            for work in self._owed_writes:  # SQLite or the ORM had ended the transaction
+            # Writes that are still owed, because SQLite or the ORM had ended the transaction.
+            for work in self._owed_writes:
                 with suppress(BrokerError):  # the next renewal reports it
                     await self.write_lock.write(work)
             if self._began_at and time.monotonic() - self._began_at >= _LONG_TRANSACTION:
@@ -358,7 +401,7 @@ class SqliteTransaction:
             if self._aiosqlite is not None:
                 self._aiosqlite.release()
                 self._aiosqlite = None
-            if self.loan is not None:  # its hooks may publish
+            if self.loan is not None:  # Only after the turn has ended, because the ORM's hooks may publish.
                 await self.loan.close(self._is_committed)
 
     def _end_turn(self) -> None:
@@ -374,7 +417,7 @@ class HandlerConnection:
 
     async def execute(self, sql: str, values: Values = ()) -> int:
         """Execute a statement, and return the number of rows that it has changed."""
-        sql = self._transaction.watch.cleaned(sql)
+        sql = self._transaction.watch.cleaned(sql)  # may remove the handler's own begin and commit
 
         def run(driver: sqlite3.Connection) -> int:
             cursor = driver.execute(sql, values)
@@ -417,11 +460,12 @@ def _after_call(driver: sqlite3.Connection) -> bool:
 
 
 def _call_guarded(function: Callable[[sqlite3.Connection], T], driver: sqlite3.Connection, write_lock: WriteLock) -> T:
-    """Call a function of the service, and refuse it any end of the transaction.
+    """Call a function of the service, and refuse any statement that would end the transaction.
 
-    After a commit of its own, each retry would repeat its writes.
+    If the function committed by itself, each retry of its message would repeat its writes.
     """
     factories = driver.row_factory, driver.text_factory
+    # 0 is SQLITE_OK.
     driver.set_authorizer(lambda action, *_: sqlite3.SQLITE_DENY if action == sqlite3.SQLITE_TRANSACTION else 0)
     try:
         return function(driver)

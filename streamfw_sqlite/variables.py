@@ -1,4 +1,8 @@
-"""Keeps statements within a library's limit on variables, which is 999 before SQLite 3.32."""
+"""Keeps a statement within the SQLite library's limit on bound variables, which is 999 before SQLite 3.32.
+
+If a statement has more values than that, the surplus ones are written into its text as literals. For example, with a
+limit of 2, ``in (?, ?, ?)`` with 1, 20 and 30 becomes ``in ((1), ?, ?)`` with 20 and 30.
+"""
 
 from __future__ import annotations
 
@@ -9,18 +13,20 @@ from collections.abc import Sequence
 from typing import Final
 
 LOWEST_VARIABLE_LIMIT: Final = 999
-# A variable, or a part of a statement in which a question mark is none.
+# Matches a variable, or a string, a quoted name or a comment, in which a question mark is no variable.
 _TOKEN: Final = re.compile(r"""\?\d*|'[^']*'|"[^"]*"|`[^`]*`|\[[^\]]*\]|--[^\n]*|/\*.*?\*/""", re.DOTALL)
 
 
 def fit_variable_limit(
     connection: sqlite3.Connection, sql: str, values: Sequence[object]
 ) -> tuple[str, Sequence[object]]:
-    """Return a statement that means the same. The values that the connection cannot bind become literals."""
+    """Return an equivalent statement and its values, with as many values turned into literals as exceed the
+    connection's limit.
+    """
     if (excess := len(values) - connection.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)) <= 0:
         return sql, values
     variables = [token for token in _TOKEN.finditer(sql) if token[0] == "?"]
-    if len(variables) != len(values):  # the service's SQL numbers them
+    if len(variables) != len(values):  # the user's SQL has numbered or named variables, so leave it alone
         return sql, values
     literals = {index: text for index, value in enumerate(values) if (text := _literal(value)) is not None}
     # Short ones first, because statements have a limit on their length too. Floats last: SQLite may round their text.
@@ -47,6 +53,8 @@ def _literal(value: object) -> str | None:
         quoted = "'" + value.replace("'", "''") + "'"
         if "\0" not in value:
             return quoted
-        escaped = quoted.replace("~", "~1").replace("\0", "~0")  # a cast of bytes would depend on the file's encoding
+        # SQL text cannot hold a NUL. So it is escaped as "~0", and SQLite restores it. A cast of bytes would depend on
+        # the file's encoding.
+        escaped = quoted.replace("~", "~1").replace("\0", "~0")
         return f"replace(replace({escaped}, '~0', char(0)), '~1', '~')"
     return None

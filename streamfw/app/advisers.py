@@ -1,4 +1,8 @@
-"""A registry of functions that warn about a built app, for integrations such as Django's, which know more about it."""
+"""A registry of functions that warn about likely mistakes in a built app.
+
+An integration such as Django's can detect mistakes that the core does not know about. It adds a function here, and the
+app logs that function's warnings when it starts.
+"""
 
 from __future__ import annotations
 

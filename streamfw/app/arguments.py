@@ -1,4 +1,8 @@
-"""Checks the arguments of `App`, and lets them override the configuration."""
+"""Checks the arguments of `App`, and lets them override the configuration.
+
+`App.__init__` creates one `AppArguments`. The app later reads its settings through that object, and asks it at the
+start for environment variables that have no effect.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +24,14 @@ from streamfw.errors import ConfigError
 from streamfw.util.conversions import name_text, url_text
 
 T = TypeVar("T")
-_ARGUMENTS_OF_ALL_APPS: Final[WeakValueDictionary[int, AppArguments]] = WeakValueDictionary()  # by `id`
+# The arguments of every live app in this process, by `id`. An environment variable that one app ignores may be meant
+# for another app.
+_ARGUMENTS_OF_ALL_APPS: Final[WeakValueDictionary[int, AppArguments]] = WeakValueDictionary()
 
 
 class AppArguments:
-    """The arguments of an app that need a check. `overrides` has those that replace a setting, by the setting's name.
+    """The arguments of an app that need a check. `overrides` has the arguments that replace a setting, by the setting's
+    name.
 
     A wrong argument raises nothing here. It is listed in `mistakes`, as its name and a text, and the build reports it
     together with all other mistakes.
@@ -39,8 +46,9 @@ class AppArguments:
         components: Iterable[Component],
     ) -> None:
         self._overrides = overrides
+        # `offload_mistakes` checks the numeric arguments, such as `threads`, `processes` and `watchdog`.
         self.mistakes: list[tuple[str, str]] = list(offload_mistakes(overrides))
-        broker_urls: object = brokers or {}
+        broker_urls: object = brokers or {}  # typed as `object`, because a caller may pass anything
         if not isinstance(broker_urls, Mapping):
             self.mistakes.append(
                 ("brokers", f'names and their URLs, {{"default": ..}}, not {type(broker_urls).__name__}')
@@ -58,7 +66,10 @@ class AppArguments:
         _ARGUMENTS_OF_ALL_APPS[id(self)] = self
 
     def _as_list(self, option: str, values: Iterable[T]) -> list[T]:
-        """Return the values of an option as a list. If they are no collection, record a mistake and return none."""
+        """Return the values of an option as a list.
+
+        If they are not a collection, record a mistake and return an empty list.
+        """
         unchecked: object = values
         if isinstance(unchecked, Iterable) and not isinstance(unchecked, str):
             return list(values)
@@ -75,13 +86,14 @@ class AppArguments:
     def ignored_variables(self, settings: Settings, origins: Mapping[str, str]) -> Iterator[str]:
         """Yield a warning for each environment variable with a broker's URL that every app of this process overrides.
 
-        `origins` has the brokers of `App.use`. That method overrides on purpose, and so does a test, so neither gets a
-        warning.
+        `origins` has the brokers that were set with `App.use`. Such a broker gets no warning, because `App.use`
+        overrides the configuration on purpose. For the same reason, nothing is reported under pytest.
         """
         if _is_under_pytest():
             return
-        # A thread may add one meanwhile.
+        # `valuerefs` returns a copy, which is needed because another thread may create an app meanwhile.
         all_arguments = [arguments for reference in _ARGUMENTS_OF_ALL_APPS.valuerefs() if (arguments := reference())]
+        # `variable` says where the broker's URL is configured. For the environment, that is the variable's name.
         for name, variable in origins_of(settings, origins).items():
             url = settings.brokers.get(name, {}).get("url")
             if (
@@ -95,12 +107,19 @@ class AppArguments:
                 )
 
     def _uses_configured_url(self, name: str, url: str) -> bool:
-        """Return whether the app uses the configured `url` of a broker. Its code may pass it on, with more options."""
+        """Return whether this app uses `url`, which the configuration gives for the broker `name`.
+
+        It does if the code does not set that broker, or if the code passes the same URL itself, perhaps with more query
+        options.
+        """
         urls_in_code = [str(getattr(broker, "url", broker)) for broker in self.brokers.values()]
         is_passed_on = any(own_url == url or own_url.startswith((f"{url}?", f"{url}&")) for own_url in urls_in_code)
         return is_passed_on or name not in self.brokers
 
 
 def _is_under_pytest() -> bool:
-    """Return whether a test runs in this process. A program that a test starts inherits only the variable."""
+    """Return whether a pytest test runs in this process.
+
+    The environment variable alone is not enough, because a program that a test starts inherits it.
+    """
     return "pytest" in sys.modules and "PYTEST_CURRENT_TEST" in os.environ

@@ -1,4 +1,12 @@
-"""Collects the declarations of the handlers and routers that an app was given, and runs the builder on them."""
+"""Collects the declarations of the handlers and routers that an app was given, and runs the builder on them.
+
+`App.build` calls `build_app`. A *declaration* is what `@subscriber` has recorded on a function, and such a function is
+*marked*. A *mistake* is an error in the code or the configuration. The builder collects all mistakes and raises them
+together.
+
+Most of this module explains wrong positional arguments, such as ``App("postgres://..")`` or ``App(ship())``, and says
+what to write instead.
+"""
 
 from __future__ import annotations
 
@@ -54,8 +62,9 @@ def build_app(
     try:
         return build_with(builder)
     except ExceptionGroup:
-        # Some tables may be in the default broker's database or in the store. The first attempt has assumed the
-        # default broker. If the app builds without mistakes when those tables are in the store, that build is used.
+        # A table that a subscriber reads as a queue may be in the default broker's database or in the store (the app's
+        # database for transactions). The first attempt has assumed the default broker. If the app builds without
+        # mistakes when those tables are in the store, that build is used.
         if tables_in_doubt := builder.tables_in_doubt():
             app.tables_in_store |= tables_in_doubt
             with suppress(ExceptionGroup):
@@ -87,7 +96,7 @@ def _collect_declarations(handlers: Sequence[Callable[..., Any] | Router], build
         if not marked:
             location = location_of(handler) if callable(handler) else ""
             text = "is not marked with @subscriber, so nobody knows what it handles"
-            if any(handler is case for case in IN_SWITCHES):
+            if any(handler is case for case in IN_SWITCHES):  # a function that is one case of a `Switch`
                 text = "is a case: give the app its Switch instead"
             elif callable(handler) and "." in name.rpartition("<locals>.")[2]:  # It is defined in a class.
                 text += "; @subscriber must stand below @classmethod or @staticmethod"
@@ -99,10 +108,14 @@ def _collect_declarations(handlers: Sequence[Callable[..., Any] | Router], build
 
 
 def _misplaced_argument_remedy(argument: object) -> str | None:
-    """Return the remedy if one of the positional arguments of `App` is not meant as a function at all, or None."""
+    """Return advice if a positional argument of `App` is clearly not a handler, such as a URL or a module.
+
+    Otherwise None.
+    """
     if declarations(argument):
         return None
-    if isinstance(argument, Broker) or _is_address(argument):  # An address may contain a password.
+    # The text does not quote it, because it may contain a password.
+    if isinstance(argument, Broker) or _is_address(argument):
         return "a broker or its URL is given by keyword: write App(.., broker=..)"
     if isinstance(argument, str):
         return (

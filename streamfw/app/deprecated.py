@@ -1,4 +1,8 @@
-"""The members that `App` had in earlier releases."""
+"""The members that `App` had in earlier releases.
+
+They still work, with a deprecation warning. A class decorator adds them at run time, so that `App`'s own source lists
+only the current members.
+"""
 
 from __future__ import annotations
 
@@ -33,9 +37,15 @@ def with_deprecated_members(cls: C) -> C:
 
 
 def as_component(injector: Injector | Component) -> Component:
-    """Return the component that fills parameters with `injector`."""
+    """Return a component that fills the parameters of handlers with `injector`.
+
+    `Injector` is the deprecated interface for that job. Its `key` corresponds to `Component.claim`, and its `call` to
+    `Component.fill`.
+    """
     if isinstance(injector, Component):
         return injector
     methods = {"claim": staticmethod(injector.key), "fill": staticmethod(injector.call)}
+    # Create and instantiate a subclass of `Component`. It gets the name of the injector's class, because errors and
+    # health name a component by its class.
     component: Component = type(type(injector).__name__, (Component,), methods)()
     return component

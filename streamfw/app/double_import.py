@@ -14,10 +14,12 @@ def find_second_copy(app: object) -> tuple[str, object] | None:
     """If the main module was imported again under its name, return ``module:name`` and the copy of `app` there."""
     main = sys.modules["__main__"]
     file = os.path.realpath(getattr(main, "__file__", None) or os.devnull)
+    # The app's variable names in `__main__`.
     app_names = [name for name, value in vars(main).copy().items() if value is app]
     for module_name, module in sys.modules.copy().items() if app_names else ():
-        # Reading an attribute of a lazy module would load it.
+        # Inspect only plain modules, because reading an attribute of a lazy module would load it.
         namespace = vars(module) if type(module) is type(sys) else {}
+        # The copy is a module from the same file, in which the app's variable holds another object.
         if namespace.get(app_names[0], app) is not app and os.path.realpath(namespace.get("__file__") or "") == file:
             return f"{module_name}:{app_names[0]}", namespace[app_names[0]]
     return None
@@ -35,6 +37,5 @@ def explain_double_import(import_path: str) -> str:
     """Explain how the second copy at `import_path`, a ``module:name``, has come about, and how to avoid it."""
     return (
         f"The main module is imported again as {import_path.partition(':')[0]!r}, which creates a second copy of the "
-        "app: "
-        f"start it with `streamfw run {import_path}`, or call app.run() in another module that imports the app"
+        f"app: start it with `streamfw run {import_path}`, or call app.run() in another module that imports the app"
     )

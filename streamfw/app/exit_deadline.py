@@ -1,7 +1,14 @@
-"""Ends a process that does not exit by itself after its drain, and logs what has kept it alive.
+"""Ends a process that does not exit by itself after its drain (its graceful stop), and logs what has kept it alive.
 
-A thread does this, because the event loop may be blocked. `faulthandler` takes over if that thread cannot run either.
-`streamfw.app.process` reports each stage of the shutdown.
+`streamfw.app.process` reports each stage of the shutdown to an `ExitDeadline`. Once `drain_timeout` is over, each stage
+has its own reasons to end the process:
+1. After `start`, the app drains. The process is ended if the event loop is blocked, or if the app does not close.
+2. After `record_app_ended`, asyncio waits for leftover tasks and threads. The process is ended if they do not end.
+3. After `record_loop_closed`, the program may go on without a limit. Once the interpreter starts to exit, the process
+   is ended if leftover threads delay that.
+
+A thread watches these stages, because the event loop may be blocked. `faulthandler`, whose timer needs no GIL, takes
+over if that thread cannot run either.
 """
 
 from __future__ import annotations
@@ -20,7 +27,7 @@ logger = logging.getLogger("streamfw")
 
 CLOSE_GRACE_SECONDS = 30.0  # in addition to drain_timeout, for the last settlements and for closing the brokers
 STALL_GRACE_SECONDS = 5.0  # in addition to drain_timeout, for a blocked event loop and for leftover threads and tasks
-_WATCHER_BLOCKED_SECONDS = 10.0  # after which the watching thread itself counts as blocked
+_WATCHER_BLOCKED_SECONDS = 10.0  # how late the watching thread may be before `faulthandler` takes over
 
 
 class ExitDeadline:
@@ -29,7 +36,7 @@ class ExitDeadline:
     def __init__(self, drain_timeout: float) -> None:
         self._drain_timeout = drain_timeout
         self.loop: asyncio.AbstractEventLoop | None = None
-        self._leftover_tasks: list[asyncio.Task[object]] = []
+        self._leftover_tasks: list[asyncio.Task[object]] = []  # the tasks that outlive the app
         self._leftover_threads: list[threading.Thread] = []  # the threads that outlive the event loop
         self._start_once = threading.Lock()  # acquired by the first `start`, and never released
         self._faulthandler_lock = threading.Lock()
@@ -54,17 +61,18 @@ class ExitDeadline:
         with self._faulthandler_lock:
             faulthandler.cancel_dump_traceback_later()
             self._loop_closed.set()
-        # Unlike the functions of `atexit`, these run before Python waits for its threads.
+        # Unlike a function of `atexit`, a function that is registered here runs before Python waits for its threads.
         getattr(threading, "_register_atexit")(self._exiting.set)  # noqa: B009
 
     def _arm_faulthandler(self, seconds: float) -> None:
-        """Have `faulthandler` print all stacks and exit with 1, unless the watching thread calls again in time.
+        """Restart the `faulthandler` timer, which prints all stacks and exits with 1 when it expires.
 
-        That call is expected in `seconds`. C code that keeps the GIL would prevent it.
+        The watching thread is expected to restart the timer within `seconds`. C code that keeps the GIL would prevent
+        that.
         """
         with self._faulthandler_lock:
             if not self._loop_closed.is_set():
-                faulthandler.dump_traceback_later(seconds + _WATCHER_BLOCKED_SECONDS, file=2, exit=True)
+                faulthandler.dump_traceback_later(seconds + _WATCHER_BLOCKED_SECONDS, file=2, exit=True)  # 2: stderr
 
     def _watch(self) -> None:
         """Wait for the drain's timeout, and then end the process if the loop is blocked, or something does not close.
@@ -73,6 +81,8 @@ class ExitDeadline:
         """
         drain_ends_at = time.monotonic() + self._drain_timeout
         self._loop_closed.wait(self._drain_timeout)
+        # Stages 1 and 2: ping the event loop until it has closed. In stage 2, `self.loop` is None, so no ping is sent
+        # and the wait is only a grace period.
         while not self._loop_closed.is_set():
             self._arm_faulthandler(0.0)
             loop_responded = threading.Event()
@@ -85,11 +95,12 @@ class ExitDeadline:
                     self._log_and_exit(
                         "a handler blocks the event loop, or other code does; move that to a thread", stack_text
                     )
-                elif loop is None:
+                elif loop is None:  # the whole grace period was in stage 2
                     self._exit_for_leftovers()
             elif time.monotonic() > drain_ends_at + CLOSE_GRACE_SECONDS and self.loop is not None:
                 self._log_and_exit("the lifespan, a component or a broker has not closed; give its calls a timeout")
             self._loop_closed.wait(0.2)
+        # Stage 3.
         self._exiting.wait()
         time.sleep(max(0.0, drain_ends_at - time.monotonic()) + STALL_GRACE_SECONDS)
         if any(thread.is_alive() for thread in self._leftover_threads):
@@ -112,5 +123,5 @@ def _non_daemon_threads() -> list[threading.Thread]:
     threads = [
         thread for thread in threading.enumerate() if not thread.daemon and thread is not threading.main_thread()
     ]
-    # asyncio's, which waits for the others.
+    # Leave out asyncio's thread for shutting down the executor, because it only waits for the other threads.
     return [thread for thread in threads if not thread.name.endswith("(_do_shutdown)")]

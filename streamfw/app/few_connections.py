@@ -1,4 +1,9 @@
-"""Lets an app without handlers, such as that of a web process, open fewer sessions on its databases."""
+"""Lets an app without handlers, such as that of a web process, open fewer sessions on its databases.
+
+A service may have many such processes, and database sessions are costly. `AppRun` calls this module for each new
+connection. A *relay* is the internal subscriber that forwards the messages of an outbox, and it does not count as a
+handler.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +15,13 @@ from streamfw.outbox.relay import Relay
 
 
 def reduce_connections_if_no_handlers(built: Built, settings: Settings, name: str, connection: Connection) -> None:
-    """Tell a new connection to the broker `name` to use few sessions, if the app has no subscribers but relays."""
+    """Tell a new connection to the broker `name` to use few sessions, if the app has no subscribers other than relays.
+
+    The connection is also told its purpose:
+    - "relaying": a relay reads its outbox through this connection.
+    - "twin": this is the store under its second name, which is rarely used.
+    - "publishing": any other connection.
+    """
     if not isinstance(connection, FewConnections):
         return
     if not all(
@@ -20,4 +31,5 @@ def reduce_connections_if_no_handlers(built: Built, settings: Settings, name: st
     if any(subscriber.broker == name for subscriber in built.declared()):
         connection.use_few_connections("relaying")
     else:
+        # The settings name this broker as the store, but the build uses the store under another name: this is the twin.
         connection.use_few_connections("twin" if name == settings.store != built.store else "publishing")

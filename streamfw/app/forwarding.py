@@ -1,4 +1,9 @@
-"""Sends prepared messages to their broker, or to the store if their name is that of a table there."""
+"""Sends prepared (already encoded) messages to their broker, for `App.forward` and the outbox.
+
+Usually all messages go to the one broker that the caller names. The exception is a message whose name belongs to a
+user's table that is read as a queue and lives in the app's *store* (its database for transactions). That message goes
+to the store instead. `Built.tables.moved` has those names.
+"""
 
 from __future__ import annotations
 
@@ -21,18 +26,21 @@ async def forward_messages(
 ) -> list[PublishError | None]:
     """Publish prepared messages as `App.forward` describes, and return one result per message.
 
-    `is_own` gets the index of a message, and returns whether it is this app's. Only those go into its tables.
+    `is_own` gets the index of a message, and returns whether this app has published it. Only such messages are
+    redirected to the tables in this app's store.
     """
     path = path_of(broker)
     tables = build().tables
     if not tables.moved or not messages:
         return await path.forward(messages, ordered)
-    # A process that does not know a table, or where it is, has stored its rows for the default broker.
+    # A process that does not know a table, or where the table is, has addressed the table's messages to the default
+    # broker. So the destination is decided again here.
     destinations = [tables.broker_of(broker, message.name) for message in messages]
     destinations = [
         destination if destination == broker or is_own(index) else broker
         for index, destination in enumerate(destinations)
     ]
+    # Send one batch per destination, and then put the results back into the order of `messages`.
     results: dict[str, Iterator[PublishError | None]] = {}
     for destination in dict.fromkeys(destinations):
         batch = [

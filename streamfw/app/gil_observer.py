@@ -1,7 +1,10 @@
-"""Logs which of Django's tasks were running when C code keeps the GIL and so freezes the process.
+"""Logs which of Django's tasks (`django.tasks`) were running when C code keeps the GIL and so freezes the process.
 
-No thread of such a process can log. So it writes its running tasks and the time into shared memory, and a small
-process, the *observer*, reports when that text stops changing. The observer ends when its input is closed.
+No thread of a frozen process can log. So a heartbeat thread writes the time and the running tasks into shared memory
+twice per second. A small second process, the *observer*, reads that text, and logs the tasks when the text has not
+changed for 5 s.
+
+`StuckTaskMonitor` runs the observer for as long as the app runs.
 """
 
 from __future__ import annotations
@@ -24,6 +27,11 @@ from streamfw.observe.logs import logs_json
 logger = logging.getLogger("streamfw")
 _BUFFER_BYTES: Final = 1024
 _shared_buffers: Final[list[mmap.mmap]] = []  # has one entry while the observer runs, and otherwise none
+# The program of the observer.
+# - Its arguments are the process id of the app, and 1 if the log is in JSON.
+# - `board` is the shared memory, mapped from descriptor 1. It holds "<time> <task>, <task>, ..", padded with spaces.
+# - The loop runs once per second, until standard input is closed or the app's process has ended.
+# - `seconds` counts how long the board has not changed. The error is printed once per freeze.
 _OBSERVER_SCRIPT: Final = """\
 import json, mmap, os, select, sys, time
 worker, as_json = map(int, sys.argv[1:])
@@ -46,6 +54,7 @@ while not select.select([0], [], [], 1)[0] and os.getppid() == worker:
 def publish_running_tasks() -> None:
     """Write the time and the tasks that run in threads into the shared memory. Call it before a task starts."""
     for buffer in _shared_buffers:
+        # A task in a child process has its own GIL.
         paths = {call.path for call in list(TASK_CALLS.values()) if not call.in_child}
         buffer[:] = f"{time.monotonic_ns()} {', '.join(paths)}".encode()[:_BUFFER_BYTES].ljust(_BUFFER_BYTES)
 
@@ -66,13 +75,17 @@ def _start_observer(stack: ExitStack) -> None:
 
     The observer's standard output is the file that both processes map.
     """
+    # -I, -S: ignore the environment and site-packages.
     command = [sys.executable, "-I", "-S", "-c", _OBSERVER_SCRIPT, str(os.getpid()), str(int(logs_json()))]
     with tempfile.TemporaryFile(buffering=0) as file:
         file.write(b" " * _BUFFER_BYTES)
         _shared_buffers.append(mmap.mmap(file.fileno(), _BUFFER_BYTES))
         stack.callback(_shared_buffers.clear)
+        # In a process group of its own, the observer does not get the terminal's Ctrl-C.
         observer = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=file, process_group=0))
-    stack.callback(observer.kill)  # a fork of a task may keep its input open
+    # Closing the observer's standard input is not enough, because a process that a task has forked may keep the pipe
+    # open.
+    stack.callback(observer.kill)
     threading.Thread(target=_send_heartbeats, name="streamfw-alive", daemon=True).start()
 
 

@@ -1,4 +1,7 @@
-"""Creates the groups of an app on its brokers, without handling or claiming a message.
+"""Creates the consumer groups of an app on its brokers, without handling or claiming a message.
+
+Once a group exists, the broker collects messages for it, even though no process of the group runs yet.
+`App.create_groups` uses this module, and so does the app's start for subscribers that do not run in this process.
 
 Redis channels and temporary RabbitMQ queues store nothing, so they are left out. Kafka stores no first position for a
 group that has members, which matters only if ``start=`` is not ``"earliest"``.
@@ -37,6 +40,8 @@ async def create_groups(built: Built, connected: Mapping[str, Connection]) -> li
     groups: list[Group] = []
     async with AsyncExitStack() as stack:
         for subscriber in _all_subscribers(built):
+            # An `OmittedSubscriber` does not run in this process. Its `unusable` may have a reason why it cannot have a
+            # group.
             skip_reason = subscriber.unusable if isinstance(subscriber, OmittedSubscriber) else None
             if skip_reason is None:
                 if subscriber.broker not in connections:
@@ -47,6 +52,7 @@ async def create_groups(built: Built, connected: Mapping[str, Connection]) -> li
             groups.append(
                 Group(subscriber.broker, subscriber.subscription.name, subscriber.subscription.group, skip_reason)
             )
+    # A model is the placeholder subscriber of a `Template`, whose real names are known only at run time.
     for model in built.models():
         skip_reason = "each subscription of a template creates its group"
         groups.append(Group(model.broker, model.subscription.name, model.subscription.group, skip_reason))
@@ -68,6 +74,7 @@ def _all_subscribers(built: Built) -> list[BuiltSubscriber | OmittedSubscriber]:
 
 
 def _usable_subscriptions_at(broker: str, built: Built) -> list[Subscription]:
+    """Return all of the app's subscriptions at a broker, including the usable ones that this process does not run."""
     running = [subscriber.subscription for subscriber in built.subscribers if subscriber.broker == broker]
     return running + [
         subscriber.subscription

@@ -1,7 +1,8 @@
 """Warns after the start of an app about groups that are *left behind*: they still have messages, but no subscriber.
 
 That happens when a deploy renames an app or a group, or removes a subscriber. `streamfw.observe.left_behind` has the
-rules.
+rules that recognise such a group. This module only schedules the scans. `AppRun` calls `LeftBehindSearch.start` for
+each connected broker.
 """
 
 from __future__ import annotations
@@ -25,7 +26,12 @@ from streamfw.util.printable import one_line
 
 logger = logging.getLogger("streamfw")
 SCAN_DELAYS: Final = (0.0, TAKEN_WITHIN_SECONDS + 1, 60.0, CONSUMER_GONE_SECONDS + 60)
-"""Seconds before each scan. In a deploy, the processes with the old name stop after the new ones have started."""
+"""Seconds to wait before each scan.
+
+One scan is not enough, because in a deploy the processes with the old name stop after the new ones have started. Within
+`TAKEN_WITHIN_SECONDS`, a live consumer takes a waiting message. After `CONSUMER_GONE_SECONDS`, a silent consumer counts
+as gone.
+"""
 _SCAN_TIMEOUT_SECONDS: Final = 60.0
 
 
@@ -43,17 +49,19 @@ class LeftBehindSearch:
         subscriptions = [
             subscriber.subscription
             for subscriber in built.fixed()
-            if subscriber.broker == broker and not subscriber.internal
+            if subscriber.broker == broker and not subscriber.internal  # the outbox's relay is internal
         ]
+        # The subscribers that the app declares, but that this process does not run.
         left_out = [subscriber.subscription for subscriber in built.left_out if subscriber.broker == broker]
         if names_at_risk(built.brokers[broker], subscriptions) and built.brokers[broker].offers(Administration):
+            # A `Place` is one broker with the app's subscriptions at it.
             place = Place(built.brokers[broker], subscriptions, broker, left_out=left_out)
             self._tasks.repeat(f"looking for groups left behind at {broker!r}", partial(self._search, place))
 
     async def _search(self, place: Place) -> StepResult:
         """Scan after each of `SCAN_DELAYS`, and warn once of each group.
 
-        Stop early when every other group is reported.
+        Stop early if no other group at the app's names is left that could still turn out to be left behind.
         """
         reported: set[tuple[str, str]] = set()
         for delay in SCAN_DELAYS:
@@ -61,7 +69,7 @@ class LeftBehindSearch:
             try:
                 async with asyncio.timeout(_SCAN_TIMEOUT_SECONDS):
                     other_groups = await read_left_behind(self._connections[place.broker_name], place)
-            except (StreamError, OSError) as error:  # the app may lack a right, and health reports an outage
+            except (StreamError, OSError) as error:  # the app may lack a privilege; health already reports an outage
                 logger.debug("broker %r: the other groups cannot be read: %r", place.broker_name, error)
                 continue
             except Exception:  # the search only informs, so health must not depend on it

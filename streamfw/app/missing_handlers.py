@@ -1,10 +1,14 @@
-"""Finds handlers that are marked, but that the running app does not have.
+"""Finds handlers that would silently never run, because they have `@subscriber` but were not given to any `App`.
 
-Handlers are compared by a key of name, file and line, because a module that is imported twice has two copies of each.
+The decorator *marks* a function, and adds it to the global `MARKED`. At the start, `App.likely_mistakes` has this
+module compare `MARKED` with the handlers of all apps in the process. Handlers are compared by a *key* of name, file and
+line, because a module that is imported twice has two copies of each handler.
 
-A handler is logged only at level INFO if it may belong to another app: the app's module neither defines nor imports it,
-or a function there gives it to an `App`. `App.running` checks for missing handlers only if the app is created at module
-level or in a script.
+A missing handler normally gets a warning. It is logged only at level INFO if it may belong to another app. That is so
+if the app's module neither defines nor imports the handler, or if a factory function in that module gives the handler
+to an `App`.
+
+Nothing is checked if the app is created inside a function of an imported module, unless the app is the whole process.
 """
 
 from __future__ import annotations
@@ -30,7 +34,7 @@ class RegisteredHandlers:
     """The handlers and routers of one app. `frame` is the stack frame that creates the app."""
 
     def __init__(self, handlers: list[Handler | Router], frame: FrameType) -> None:
-        self._handlers = handlers
+        self._handlers = handlers  # the app's own list, so later additions are seen
         self._module = frame.f_globals.get("__name__", "")
         # A test creates its app in a function, and rightly gives it only some handlers.
         self._is_top_level = self._module == "__main__" or frame.f_code.co_name == "<module>"
@@ -43,7 +47,8 @@ class RegisteredHandlers:
         """
         if not (whole_process or self._is_top_level):
             return
-        # Only publishes: `SyncApp`.
+        # An app without handlers that runs outside the main thread is taken for a `SyncApp` that only publishes. It is
+        # not expected to have the handlers.
         if not self._handlers and threading.current_thread() is not threading.main_thread():
             return
         registered_keys = {
@@ -61,14 +66,16 @@ class RegisteredHandlers:
                 yield logging.INFO, f"{text} here: add it, or its router, to App(..), unless it belongs to another app"
 
     def _keys_visible_in_module(self) -> set[str]:
-        """Return the keys of the handlers that the app's module has, and that no factory of apps there uses.
+        """Return the keys of the handlers that the app's module defines or imports, and that no app factory in it uses.
 
-        Handlers of other modules may belong to an app that is not imported, and those of a factory to an app that is
-        not created yet.
+        These handlers are surely meant for this app. A handler of another module may belong to an app that is not
+        imported. A handler that a factory uses may belong to an app that is not created yet.
         """
         values = list(getattr(sys.modules.get(self._module), "__dict__", {}).values())
         names_in_factories: set[str] = set()
         for value in values:
+            # A function counts as a factory if its code mentions `App`. `co_names` has the global names that it
+            # mentions.
             if type(value) is FunctionType and "App" in value.__code__.co_names:
                 names_in_factories.update(value.__code__.co_names)
         handlers = _handlers_by_key(values, are_registered=False)
@@ -80,7 +87,10 @@ class RegisteredHandlers:
         return [handler for key, handler in sorted(_handlers_by_key(handlers).items()) if key not in registered]
 
     def describe_only_in(self, copy: RegisteredHandlers) -> list[str]:
-        """Return the names and locations of the handlers that only `copy` has."""
+        """Return the names and locations of the handlers that only `copy` has.
+
+        `copy` belongs to the second copy of the app, which a double import of the main module has created.
+        """
         registered = _handlers_by_key(self._handlers)
         return [
             _describe_handler(handler)

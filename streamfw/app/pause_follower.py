@@ -1,6 +1,16 @@
 """Closes and reopens the sources of a running app when ``streamfw pause`` or ``resume`` changes their groups.
 
-Such a pause is stored in a database (see `pausing`), where `PausePoller` polls for it.
+Such a pause is a row in a database (see `pausing`), and applies to all processes of a consumer group. `PausePoller`
+polls for the rows, and `PauseFollower` acts on each result.
+
+A *pump* is the loop that fetches a subscriber's messages from its *source* and runs its handler. A subscriber passes
+through these states:
+1. Running: its pump is in `run.pumps`.
+2. Pausing: `paused_everywhere` is set. The pump starts no new handler, but the running handlers go on.
+3. Paused: the last handler has ended, the source is closed, and the pump has left `run.pumps`.
+4. Resuming: the row is gone, and a task retries until a new pump and source are open.
+
+`paused_here` is a separate pause, by `App.pause`, that applies only to this process.
 """
 
 from __future__ import annotations
@@ -68,8 +78,10 @@ class PauseFollower:
 
     def _apply_stored_pause(self, subscriber: BuiltSubscriber) -> None:
         """Close or open the source of a subscriber, as the stored pause of its group demands."""
+        # Nothing to do if the subscriber's state already matches the stored pause.
         if self._run.draining or self.poller.is_paused(subscriber) == subscriber.paused_everywhere:
             return
+        # The group has been paused.
         if not subscriber.paused_everywhere:
             subscriber.paused_everywhere = True
             text = "%s: paused in all processes, until `streamfw resume %s`"
@@ -80,19 +92,23 @@ class PauseFollower:
                     "pausing", self._close_after_handlers(subscriber)
                 )
             return
+        # The group has been resumed.
         if (closing_task := self._closing_tasks.pop(id(subscriber), None)) is not None:
             closing_task.cancel()
-        if subscriber.pump in self._run.pumps:  # a handler has run during the whole pause
+        if subscriber.pump in self._run.pumps:  # still open, because a handler has run during the whole pause
             subscriber.paused_everywhere = False
             subscriber.pump.resume()
             logger.info("%s: resumed", subscriber.declaration.where)
         elif subscriber.paused_here or not self._run.started or subscriber.broker not in self._run.connections:
+            # The source must not open yet. `AppRun` opens it later: at `App.resume`, at the start, or when the broker
+            # is reached.
             subscriber.paused_everywhere = False  # `resume`, `_start` or `_join` opens it
         else:
             task_name = (
                 f"resuming {subscriber.declaration.where} in group {subscriber.subscription.group!r} at "
                 f"{subscriber.broker!r}"
             )
+            # A `Trouble` logs an outage and its end, instead of every failed try.
             trouble = Trouble(logger, f"{subscriber.declaration.where}: resuming")
             self._tasks.repeat(
                 task_name,
@@ -125,8 +141,10 @@ class PauseFollower:
             if isinstance(error, BrokerError) and error.transient:
                 raise
             if not self._run.draining:
+                # A permanent error is a failure of the subscriber, as it would be at the app's start.
                 (subscriber.on_failure or self._run.failed)(error)  # it would have ended the start
         finally:
-            # So health does not take a failure for a pause.
+            # Update the flag even after an error. Otherwise health would show a subscriber that cannot reopen as merely
+            # paused.
             subscriber.paused_everywhere = self.poller.is_paused(subscriber)
         return DONE

@@ -1,4 +1,12 @@
-"""Polls the databases of a running app for the pauses that ``streamfw pause`` has stored; see `pausing`."""
+"""Polls the databases of a running app for the pauses that ``streamfw pause`` has stored.
+
+A pause is a row that names a consumer group; see `pausing`. `PauseFollower` owns the poller, and closes or opens the
+subscribers' sources after each *reading*, which is one query for all pause rows of a database.
+
+A database is read every `PAUSE_POLL_SECONDS`. There is one saving: a source that polls a queue in the same database may
+notice a pause by itself. While all subscribers are idle and have such sources, the database is read only every
+`_SLOW_POLL_SECONDS`.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +32,8 @@ _SLOW_POLL_SECONDS: Final = 60.0  # between two readings while the sources thems
 class _PauseDatabase:
     """One database that stores pauses, and the state of its polling.
 
-    - `groups`: each subscriber whose pause it would store, with that pause, by the subscriber's `id`.
-    - `unread`: the ids of those that were added since the last reading began.
+    - `groups`: by the `id` of a subscriber, the subscriber and the `GroupPause` row that would pause its group.
+    - `unread`: the ids of the subscribers that were added since the last reading began.
     - `read_at`: the time of the last reading for all subscribers, by `time.monotonic`.
     """
 
@@ -34,7 +42,7 @@ class _PauseDatabase:
         self.groups: dict[int, tuple[BuiltSubscriber, GroupPause]] = {}
         self.unread: set[int] = set()
         self.read_at = 0.0
-        self.has_warned = False
+        self.has_warned = False  # a read error was logged since the last successful reading
         self.read_lock = asyncio.Lock()  # an older result must not replace a newer one
 
 
@@ -60,6 +68,7 @@ class PausePoller:
         self._database_by_broker: dict[str, _PauseDatabase] = {}  # by the broker of the subscribers
         self._paused_ids: set[int] = set()  # by `id`, because subscribers are not hashable
         self._brokers = built.brokers
+        # Find the database for each broker: the broker itself if it can store pauses, or else the app's store.
         for subscriber in built.declared():
             name = pausing.pause_database_of(subscriber.broker, built.brokers, built.store)
             if name is not None and built.brokers[name].offers(PauseStore):
@@ -98,7 +107,7 @@ class PausePoller:
     async def read_added(self, broker: str) -> None:
         """Like `read`, only for the subscribers that no reading has covered yet.
 
-        Those added together share one reading.
+        Subscribers that are added together share one reading.
         """
         if (database := self._database_by_broker.get(broker)) is not None:
             await self._read(database, only_added=True)
@@ -111,7 +120,7 @@ class PausePoller:
     async def _read(self, database: _PauseDatabase, only_added: bool = False) -> None:
         """Read a database's pauses, record which subscribers they stop, and call `_on_reading` for each subscriber."""
         async with database.read_lock:
-            added = set(database.unread)
+            added = set(database.unread)  # a copy, because more may be added during the query
             if only_added and not added:
                 return
             try:
@@ -149,16 +158,21 @@ class PausePoller:
             ):
                 await self._read(database)
         except BrokerError as error:
-            # Otherwise the open sources report it.
+            # Warn only if a subscriber is paused. Otherwise the open sources already report the outage.
             if any(self.is_paused(subscriber) for subscriber, _ in database.groups.values()):
                 self._warn_once(database, f"{error}. Paused subscribers stay paused meanwhile")
 
     def _sources_would_report_pause(self, database: _PauseDatabase) -> bool:
-        """Return whether each source sees a pause by its own poll, and has seen none."""
+        """Return whether a reading can be skipped, because every source would notice a pause by itself and has noticed
+        none.
+        """
         store = PauseStore.of(self._connection(database.name))
         for subscriber, pause in database.groups.values():
+            # `pause.broker` is set if the group is on another broker than this database. Its source cannot see the
+            # pause.
             if pause.broker or not store.pauses_queue(subscriber.subscription) or not self._is_idle(subscriber):
                 return False
+            # The source reports a special state, such as "paused".
             if subscriber.source().health().state is not None:
                 return False
         return True

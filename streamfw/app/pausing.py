@@ -1,11 +1,13 @@
 """Pauses and resumes a group in all its processes, for the command line and the dashboard.
 
 Theory of operation
-    A pause is a row in a database. A database stores the pauses of its own groups, and the app's store has those of
-    other brokers. Each process reads the rows, and closes or opens its sources; see `pause_follower`.
+    A pause is a row in a database. A broker that is a database stores the pauses of its own consumer groups. The pauses
+    of other brokers are in the app's store, the database that the app names with ``store=``. Each process reads the
+    rows, and closes or opens its sources; see `pause_follower`.
 
-    A broker with `Pausing` also stops the claims on the server. That works at once, before a migration, and for
-    processes of earlier releases.
+    That is the contract `PauseStore`. A broker with the contract `Pausing` can also pause a queue on the server, so
+    that no process can claim its messages. That second way works at once, before a migration, and for processes of
+    earlier releases.
 
 A paused process releases its unstarted messages only when its last handler has ended, if it uses Kafka, RabbitMQ, row
 locks, or an ordered subscriber on Postgres or Redis. For an ordered subscriber on any broker, a message goes back only
@@ -49,34 +51,37 @@ def pause_database_of(broker: str, brokers: Mapping[str, Broker], store: str | N
 
 
 async def pause_groups(database: Connection, groups: Mapping[GroupPause, Subscription]) -> None:
-    """Pause groups, in the `database` that `pause_database_of` names.
+    """Pause groups, in the `database` that `pause_database_of` names. `groups` maps each pause row to its subscription.
 
     Raises `BrokerError`, and `CommandError` if a broker that stores no pauses does not know a group.
     """
     for pause, subscription in groups.items():
+        # This broker has no pause rows, so the pause on the server is the only way.
         if not isinstance(database, PauseStore):
             if not await Pausing.of(database).pause(pause.name, pause.group):
                 raise CommandError(f"group {pause.group!r} of {pause.name!r} cannot be paused alone, or does not exist")
             continue
+        # Otherwise use both ways. `pause.broker` is empty if the group is on this database itself.
         is_own_queue = not pause.broker and database.pauses_queue(subscription)
         is_paused_on_server = is_own_queue and await Pausing.of(database).pause(pause.name, pause.group)
         try:
             await database.add_pause(pause)
-        except BrokerRefused:  # the table of pauses may be missing
+        except BrokerRefused:  # the table of pauses may be missing before a migration
             if not is_paused_on_server:
                 raise
 
 
 async def resume_groups(database: Connection, groups: Mapping[GroupPause, Subscription]) -> set[str]:
-    """End the pauses of groups at one name, also those of `Pausing`. Return the groups that were paused.
+    """End the pauses of groups that all read one queue or topic: both the stored rows and the pauses on the server.
 
-    Raises `BrokerError`, and `CommandError` if these groups can only be resumed together with others.
+    Return the groups that were paused. Raises `BrokerError`, and `CommandError` if these groups can only be resumed
+    together with others.
     """
     resumed = set[str]()
     refusal = None
     try:
         resumed = await remove_pauses(database, groups)
-    except BrokerRefused as error:  # as in `pause_groups`, the pause on the server does without the table
+    except BrokerRefused as error:  # as in `pause_groups`, a pause on the server needs no table
         refusal = error
     if isinstance(database, Pausing) and not any(pause.broker for pause in groups):
         resumed |= await _resume_on_server(database, list(groups.values()))
@@ -90,7 +95,7 @@ async def stored_pauses(database: Connection) -> Sequence[GroupPause]:
     try:
         return await database.pauses() if isinstance(database, PauseStore) else ()
     except BrokerRefused as error:
-        if error.of_rights:
+        if error.of_rights:  # a missing privilege, not a missing table
             raise
         return ()
 
@@ -118,6 +123,8 @@ async def _resume_on_server(database: Pausing, subscriptions: Sequence[Subscript
     for group in sorted(paused & requested):
         if await database.resume(name, group):
             continue
+        # The group cannot be resumed alone, because the whole name is paused. Resuming the whole name is allowed only
+        # if that affects no group that the caller has not asked for.
         if others := sorted(paused - requested):
             raise CommandError(
                 f"{name!r} was paused as a whole, so group {group!r} cannot be resumed without {', '.join(others)}: "
@@ -129,4 +136,4 @@ async def _resume_on_server(database: Pausing, subscriptions: Sequence[Subscript
 
 async def wait_until_noticed() -> None:
     """Wait as long as a healthy process needs to notice a change of the pauses."""
-    await asyncio.sleep(1.25 * PAUSE_POLL_SECONDS)
+    await asyncio.sleep(1.25 * PAUSE_POLL_SECONDS)  # one polling interval, plus a margin for the query

@@ -14,17 +14,27 @@ from streamfw.util.addresses import same_broker
 
 
 def set_store(places: Sequence[Place], built: Built) -> None:
-    """Set `Place.store` of all places of an app."""
+    """Point each place to the place of the app's store, the database that supplies what its other brokers lack.
+
+    `Place.store` is None for the store's own place, and in an app without a store.
+    """
     store = next((place for place in places if place.broker_name == built.store), None)
     for place in places:
         place.store = None if place is store else store
 
 
 def set_declarations(places: Sequence[Place], app_name: str, built: Built) -> None:
-    """Set `Place.groups`, `Place.declared` and `Place.limits` of all places of an app."""
+    """Fill in these attributes of each place of an app, and `Place.store`.
+
+    - `groups`: the names of all consumer groups of the app.
+    - `declared`: the subscriptions on the place's server. Several broker names may point to one server.
+    - `limits`: a text that describes the limits of each subscriber, by (name, group).
+    """
     set_store(places, built)
     groups = {app_name}
+    # Not the outbox's relay.
     groups.update(subscriber.subscription.group for subscriber in built.subscribers if not subscriber.internal)
+    # `left_out`: declared, but not run by this process.
     groups.update(subscriber.subscription.group for subscriber in built.left_out)
     for place in places:
         address = place.broker.address()

@@ -1,4 +1,4 @@
-"""Runs an app as a process: signals, exit codes, and the event loop.
+"""Runs an app as a process, for `App.run` and ``streamfw run``: signals, exit codes, and the event loop.
 
     SIGTERM, SIGINT    drain; a second one ends at once, with exit code 130
     SIGHUP             drain; repeated ones are ignored, because a closing terminal may send two
@@ -9,6 +9,10 @@ supervisor handles SIGHUP.
 
 The app also drains by itself: when a task is stuck (see `StuckTaskMonitor`), and if it is to end when its queues are
 empty.
+
+To *drain* is to stop gracefully: running handlers may finish, and no new ones start. The *supervisor* is the parent
+process of ``streamfw run --workers``. The class `Supervisor` is something else: it owns asyncio tasks. `ExitDeadline`
+ends the process by force if the drain hangs.
 """
 
 from __future__ import annotations
@@ -43,7 +47,7 @@ from .until_empty import QUEUES_EMPTY_EXIT_CODE, wait_until_empty
 __all__ = ["FirstSignal", "SupervisorLink", "refuse_in_child_process", "run", "run_as_main"]
 
 logger = logging.getLogger("streamfw")
-DUPLICATE_SIGNAL_SECONDS = 0.2  # within which a repeated signal is the same request
+DUPLICATE_SIGNAL_SECONDS = 0.2  # the same signal within this time counts as the same request
 
 
 class RunnableApp(ServedApp, Protocol):
@@ -135,15 +139,15 @@ def run(
     if http is not None:
         app.settings.http = http
     deadline = ExitDeadline(app.settings.drain_timeout)
-    stuck_watch = StuckTaskMonitor(built, supervised=link is not None)
+    stuck_monitor = StuckTaskMonitor(built, supervised=link is not None)
     try:
-        with stuck_watch.observe_gil():
-            code = _run_in_new_loop(_main(app, link, deadline, stuck_watch, until_empty), uvloop=app.settings.uvloop)
+        with stuck_monitor.observe_gil():
+            code = _run_in_new_loop(_main(app, link, deadline, stuck_monitor, until_empty), uvloop=app.settings.uvloop)
     finally:
         deadline.record_loop_closed()
     if code == 0:
         logger.info("drained")
-    stuck_watch.finish(code)
+    stuck_monitor.finish(code)  # does not return if a stuck thread makes the process exit or restart
     return code
 
 
@@ -209,7 +213,7 @@ async def _main(
     app: RunnableApp,
     link: SupervisorLink | None,
     deadline: ExitDeadline,
-    stuck_watch: StuckTaskMonitor,
+    stuck_monitor: StuckTaskMonitor,
     until_empty: bool,
 ) -> int:
     """Run the app until it is asked to stop or fails, and return the exit code."""
@@ -225,6 +229,7 @@ async def _main(
     stop_once = threading.Lock()  # taken by the first request to stop
 
     def drain() -> None:
+        """Begin the drain. Runs in the event loop."""
         deadline.start()
         stopped.set()
         if not has_started:  # still waiting for a server, so there is nothing to drain
@@ -234,8 +239,8 @@ async def _main(
         """Request a drain, or end the process at a second signal. Called in any thread."""
         if stop_once.acquire(blocking=False):
             first_signal.record(reason)
-            stuck_watch.restart.is_ruled_out = True
-            deadline.start()
+            stuck_monitor.restart.is_ruled_out = True  # a process that is asked to stop must not restart
+            deadline.start()  # here too, because a blocked event loop would never call `drain`
             logger.info("%s: draining%s", reason, "" if link is not None else " (a second signal ends at once)")
             loop.call_soon_threadsafe(drain)
         elif link is None and reason != "SIGHUP" and not first_signal.is_repeated_by(reason):
@@ -249,12 +254,12 @@ async def _main(
     signals = SignalReceiver(signal_numbers, stop)
     if link is not None:
         link.attach(loop, stop)
-    # Also during the drain.
-    stuck_watch_task = Supervisor().repeat("looking for stuck tasks", partial(stuck_watch.monitor, drain))
+    # This task keeps running during the drain, because a thread may get stuck then too.
+    stuck_monitor_task = Supervisor().repeat("looking for stuck tasks", partial(stuck_monitor.monitor, drain))
     try:
         async with _serve_http(app, link), app.running(ends_process=True):
             has_started = True
-            signals.redirect_to_thread()
+            signals.redirect_to_thread()  # again, because the lifespan may have added a signal handler to the loop
             if link is not None:
                 link.started()
             if until_empty and await _wait_until_empty_or_stopped(app, stopped):
@@ -262,7 +267,7 @@ async def _main(
                 drain()
             await stopped.wait()
     except asyncio.CancelledError:
-        if not stopped.is_set():
+        if not stopped.is_set():  # otherwise `drain` has cancelled the start, which is a normal end
             raise
     except (BrokerError, ConfigError) as error:
         logger.error("%s", error)
@@ -275,7 +280,7 @@ async def _main(
         logger.exception("the app failed: %r", error, extra={"error_type": type(error).__qualname__})
         return 1
     finally:
-        stuck_watch_task.cancel()
+        stuck_monitor_task.cancel()
         if link is not None:
             link.ended()
         signals.close()

@@ -1,7 +1,10 @@
 """Keeps a row with the report of this process in its database, for ``streamfw status`` and the dashboard.
 
-`streamfw.observe.stored_reports` reads the rows. The row only informs. So its task has a supervisor of its own, whose
-errors reach neither health nor a subscriber.
+The *report* has the process's health and the activity of its subscribers. `AppRun` starts a `ProcessReporter`, which
+rewrites the row every few seconds and removes it at the end. `streamfw.observe.stored_reports` reads the rows.
+
+The row only informs. So the writing task has a `Supervisor` (an owner of background tasks) of its own, whose errors
+reach neither health nor a subscriber.
 """
 
 from __future__ import annotations
@@ -36,7 +39,11 @@ _REMOVE_TIMEOUT_SECONDS: Final = 1.5  # how long a process that ends waits for i
 
 
 def report_database_of(built: Built) -> str | None:
-    """Return the broker that stores the row: the first database with a subscriber of the user, or else the store."""
+    """Return the name of the broker that stores the row, or None.
+
+    That is the first database that has a subscriber, or else the app's store. The user's subscribers count before the
+    internal relay of an outbox.
+    """
     if not built.declared():
         return None
     names = [subscriber.broker for subscriber in sorted(built.declared(), key=lambda subscriber: subscriber.internal)]
@@ -46,7 +53,8 @@ def report_database_of(built: Built) -> str | None:
 class ProcessReporter:
     """Writes the row into the broker `database` until `close`.
 
-    A program that ends within `CHECK_INTERVAL_SECONDS` writes nothing.
+    `phase` returns "starting", "draining" or an empty text. A program that ends within `CHECK_INTERVAL_SECONDS` writes
+    nothing.
     """
 
     def __init__(
@@ -125,15 +133,20 @@ class ProcessReporter:
 
         app = self._take_snapshot()
         store = ProcessStore.of(self._get_connection(self._database))
+        # Writing None removes this process's row and all expired rows. So it also serves as the first call, to clean up
+        # after killed processes.
         if self._is_closing or not self._may_have_row:  # the first call removes the rows of killed processes
             await store.note_process(app.run_id, None)
             self._may_have_row = True
         if self._is_closing:
             return
 
+        # Half a check interval early, so that timer jitter does not postpone the report to the check after the intended
+        # one.
         next_report_at = time.monotonic() + REPORT_INTERVAL_SECONDS - CHECK_INTERVAL_SECONDS / 2
         app = _without_foreign_text(app, self._local_brokers)
         activity = _with_rates(activity_of(app), self._previous_activity)
+        # True: the event loop responds; []: no metrics.
         report = Report(os.getpid(), True, health_of(app), [], activity)
         await store.note_process(app.run_id, ReportRow(app.name, self._local_brokers, report).encoded())
         self._previous_activity = activity
@@ -142,7 +155,10 @@ class ProcessReporter:
 
 
 def _with_rates(current: Activity, previous: Activity) -> Activity:
-    """Add the rates, so that one reading of the row shows them."""
+    """Return `current` with each subscriber's handled and failed messages per second since `previous`.
+
+    The rates are computed here, so that a single read of the row can show them.
+    """
     seconds = (current.uptime or 0.0) - (previous.uptime or 0.0)
     previous_counters = {
         (subscriber.handler, subscriber.broker, subscriber.name, subscriber.group): subscriber.counters
@@ -153,6 +169,7 @@ def _with_rates(current: Activity, previous: Activity) -> Activity:
         counters_before = previous_counters.get(
             (subscriber.handler, subscriber.broker, subscriber.name, subscriber.group), {}
         )
+        # A paused subscriber reports no counters. After its resume, its totals must not count as growth.
         if not counters_before and previous.subscribers:  # a paused subscriber reports no counters
             counters_before = subscriber.counters
         handled = _rate(counters_before, subscriber.counters, seconds, "acked")
@@ -168,7 +185,10 @@ def _rate(before: Mapping[str, int], after: Mapping[str, int], seconds: float, *
 
 
 def _without_foreign_text(app: AppSnapshot, local_brokers: Container[str]) -> AppSnapshot:
-    """Remove all text that may have the ids, keys or errors of another broker's messages."""
+    """Return the snapshot without any text that could quote the ids, keys or errors of another broker's messages.
+
+    Such text must not be copied into this database. `local_brokers` are the names of this database itself.
+    """
     return replace(
         app,
         failure=app.failure and WITHHELD_REASON,
@@ -189,6 +209,8 @@ def _without_message_details(subscriber: SubscriberSnapshot) -> SubscriberSnapsh
     """Return the snapshot without message ids, retries, and reasons that could quote a message."""
     original = subscriber.diagnosis
     reason = WITHHELD_REASON
+    # Only a healthy subscriber keeps a reason. With a suspect (a message that may have crashed a process) or a handler
+    # that always fails, the reason could quote a message.
     if original.ok and not (original.suspect or original.fails_all):
         if original.state in ("idle", "standby", "paused"):
             reason = original.reason

@@ -1,9 +1,11 @@
 """Ends a process that has a stuck thread, and starts its program again.
 
 Theory of operation
-    Only the end of a process stops a thread. A supervised worker exits with `REPLACE_EXIT_CODE`, and its parent starts
-    another. Any other process executes its own command line. That ends all its threads, and keeps its process id, its
-    terminal and its output. So a shell, a container or a service manager notices nothing, and signals work as before.
+    `StuckTaskMonitor` needs this when a handler's thread ignores its timeout, because only the end of a process stops a
+    thread. A worker process of ``streamfw run --workers`` (a *supervised* process) exits with `REPLACE_EXIT_CODE`, and
+    its parent starts another. Any other process calls `exec` with its own command line. That ends all its threads, and
+    keeps its process id, its terminal and its output. So a shell, a container or a service manager notices nothing, and
+    signals work as before.
 """
 
 from __future__ import annotations
@@ -33,11 +35,15 @@ class ProcessRestart:
         self._environ = dict(os.environ)
         self._inherited_descriptors = _inheritable_descriptors()
         self._directory = None
-        with suppress(OSError):  # it was removed
+        with suppress(OSError):  # the working directory may have been removed
             self._directory = os.getcwd()
 
     def restart_or_exit(self, code: int) -> NoReturn:
-        """Start again if that is wanted, or else exit with `code`. Takes no lock that a stuck thread could hold."""
+        """Restart the program if that is wanted and not ruled out. Otherwise exit with `code`.
+
+        If `exec` is not possible, exit with `REPLACE_EXIT_CODE`. This method takes no lock that a stuck thread could
+        hold.
+        """
         _kill_programs_of_threads()
         if not self.is_wanted or self.is_ruled_out:
             os._exit(code)
@@ -49,7 +55,8 @@ class ProcessRestart:
         os._exit(REPLACE_EXIT_CODE)
 
     def _exec_again(self) -> None:
-        # A driver in C may open its socket without FD_CLOEXEC. Its transaction would then last for ever.
+        # Let `exec` close the descriptors that the app has opened. A database driver in C may open its socket without
+        # FD_CLOEXEC. The socket would then survive, and its transaction would last for ever.
         for descriptor in _inheritable_descriptors() - self._inherited_descriptors:
             with suppress(OSError):
                 os.set_inheritable(descriptor, False)
@@ -60,23 +67,27 @@ class ProcessRestart:
 
 def _inheritable_descriptors() -> set[int]:
     descriptors: set[int] = set()
-    with suppress(OSError):  # Windows
+    with suppress(OSError):  # Windows has no /dev/fd
         for descriptor in map(int, os.listdir("/dev/fd")):
-            with suppress(OSError):  # that of the listing itself
+            with suppress(OSError):  # the listing's own descriptor is closed by now
                 if os.get_inheritable(descriptor):
                     descriptors.add(descriptor)
     return descriptors
 
 
 def _kill_programs_of_threads() -> None:
-    """Kill the programs that handlers have started, because they would run beside the next attempt. Only Linux lists
-    the children of a thread. Those of the main thread may be older than the app."""
-    for child in _child_pids(os.getpid(), except_thread=os.getpid()):
+    """Kill the programs that handlers have started in threads, because they would run beside the message's next
+    attempt.
+
+    The children of the main thread are spared, because they may be older than the app. This works only on Linux, which
+    lists the children of each thread.
+    """
+    for child in _child_pids(os.getpid(), except_thread=os.getpid()):  # the main thread's id is the process id
         _kill_with_children(child)
 
 
 def _kill_with_children(pid: int) -> None:
-    children = _child_pids(pid)
+    children = _child_pids(pid)  # read first, because the kill orphans them
     with suppress(OSError):
         os.kill(pid, signal.SIGKILL)
     for child in children:

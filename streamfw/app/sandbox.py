@@ -1,12 +1,17 @@
 """The hook through which tests keep apps away from real data. `streamfw.testing` implements `Sandbox`.
 
+Code under test may publish through any `App` object, for example one that a Django view has imported. Such a publish
+must not reach a real broker. So an `App` calls `current_sandbox` when it is built, when it starts and when it
+publishes, and lets the sandbox redirect it. A *test app* (`TestApp`, `SyncTestApp`) is the copy of an app that a test
+runs, with replacements for its brokers.
+
 While a test app runs under Django's tests, the publishes of every app go to the test app's brokers. A message goes to
 the broker that replaces the same database or server, or else to the broker with the same name. A test app replaces only
 the servers that its own app names. A `SyncTestApp` also replaces another app's server if both apps give their brokers
 the same name. The records of jobs stay readable after the test app has ended, except with ``live=True``.
 
 Outside Django's tests, a `TestApp` takes only the publishes of its *namesakes*: the apps with the same name that have
-no handlers and do not run, such as that of a service's web process.
+no handlers and do not run, such as the app of a service's web process.
 """
 
 from __future__ import annotations
@@ -49,7 +54,7 @@ class SandboxState:
     - `host_count`: the number of test apps that take the publishes of other apps.
     - `under_django_tests`: the last result of `under_django_tests`.
     - `override_count`: how often a test has changed the settings that all apps read.
-    - `apps_with_publishers`: the apps that were given a `Publisher`, whose publishes do not pass the app.
+    - `apps_with_publishers`: the apps that were given a `Publisher`, whose publishes bypass the methods of `App`.
     """
 
     host_count: ClassVar[int] = 0
@@ -64,5 +69,6 @@ def current_sandbox() -> Sandbox | None:
     SandboxState.under_django_tests = is_under_tests
     if not is_under_tests and not SandboxState.host_count:
         return None
+    # Imported by name, and only now, so that production code never loads the testing package.
     get_sandbox: Callable[[], Sandbox] = resolve_name("streamfw.testing._sandbox:sandbox")
     return get_sandbox()

@@ -1,9 +1,10 @@
 """Receives signals in a thread, so that a blocked event loop does not hide them.
 
 Theory of operation
-    Python writes the number of each signal to one descriptor, also while the main thread is inside C code. An event
-    loop registers its own descriptor for that. `SignalReceiver` replaces it with a socket and reads that in a thread.
-    Other signals, and those for which the application has set its own handler since, are passed on to the loop.
+    Python writes the number of each signal as one byte to the *wakeup descriptor* (`signal.set_wakeup_fd`), even while
+    the main thread is inside C code. An event loop normally registers its own descriptor for that. `SignalReceiver`
+    replaces it with one end of a socket pair, and reads the other end in a thread. Other signals, and those for which
+    the application has set its own handler since, are passed on to the loop.
 """
 
 from __future__ import annotations
@@ -31,7 +32,9 @@ class SignalReceiver:
         self._numbers = numbers
         self._on_signal = on_signal
         self._writer: socket.socket | None = None  # the end of the socket pair to which Python writes; None on Windows
-        self._loop_wakeup_fd = -1
+        self._loop_wakeup_fd = -1  # the loop's own wakeup descriptor, restored by `close`
+        # Register with the loop first, so that it sets up its wakeup descriptor. Windows does not support that, and
+        # gets plain handlers without a thread.
         try:
             for number in numbers:
                 self._loop.add_signal_handler(number, on_signal, number.name)
@@ -42,10 +45,12 @@ class SignalReceiver:
         reader, self._writer = socket.socketpair()
         self._writer.setblocking(False)
         self.redirect_to_thread()
+        # Replace the loop's Python-level handlers. `_yield_to_thread` also marks these signals as ours for
+        # `_read_signals`.
         for number in numbers:
             signal.signal(number, _yield_to_thread)
-            signal.siginterrupt(number, False)
-        reset_in_forks(numbers)
+            signal.siginterrupt(number, False)  # system calls are restarted after the signal
+        reset_in_forks(numbers)  # a forked child must not keep these handlers
         self._thread = threading.Thread(target=self._read_signals, args=(reader,), name="streamfw-signals", daemon=True)
         self._thread.start()
 
@@ -64,7 +69,7 @@ class SignalReceiver:
             return
         reset_in_forks(())
         signal.set_wakeup_fd(self._loop_wakeup_fd)
-        self._writer.shutdown(socket.SHUT_WR)  # a forked child may have it open too
+        self._writer.shutdown(socket.SHUT_WR)  # ends the thread; `close` would not if a forked child has the socket too
         self._thread.join()
         self._writer.close()
         for number in self._numbers:
@@ -80,13 +85,13 @@ class SignalReceiver:
                 if signal.getsignal(data[0]) is _yield_to_thread:
                     self._on_signal(signal.Signals(data[0]).name)
                 else:
-                    with suppress(OSError):  # full, so the loop wakes anyway
+                    with suppress(OSError):  # the loop's buffer is full, so the loop wakes anyway
                         os.write(self._loop_wakeup_fd, data)
 
 
 def _yield_to_thread(number: int, frame: object) -> None:
-    """Sleep, so that the reading thread can run.
+    """Sleep, so that the reading thread gets the GIL. This is the Python-level handler of our signals.
 
-    C code such as a regular expression keeps the GIL, but it calls signal handlers.
+    Some C code, such as a regular expression match, never releases the GIL, but does call signal handlers.
     """
     time.sleep(0.05)

@@ -1,8 +1,15 @@
 """Creates the snapshot of an app: a read-only copy of its state, for health, metrics and the dashboard.
 
-`streamfw.observe.snapshot` defines the structs. These functions may run in any thread. For the metrics, the
-subscriptions of each template are added up, so that values from users never become labels. A *model* is the subscriber
-that stands for a template.
+`snapshot_of` collects one snapshot per subscriber, broker and component. `streamfw.observe.snapshot` defines the
+structs. These functions may run in any thread while the event loop changes the state, so they copy a collection before
+they iterate over it.
+
+Most values of a subscriber come from its *pump*, the loop that fetches its messages and runs its handler. A *diagnosis*
+is the subscriber's state, such as "idle", "paused" or "away" (its broker is unreachable), with a reason for people.
+
+A *template* is a name with placeholders, which has one subscriber for each `App.subscribe`. For the metrics,
+`with_template_totals` adds those subscribers up, so that values from users never become labels. A *model* is the
+subscriber that stands for a template. It never runs, and keeps the counters of the subscriptions that have ended.
 """
 
 from __future__ import annotations
@@ -38,8 +45,10 @@ __all__ = ["snapshot_of", "with_template_totals"]
 def _total_of_template(
     model: SubscriberSnapshot, snapshots: Sequence[SubscriberSnapshot], subscribers: Sequence[BuiltSubscriber]
 ) -> SubscriberSnapshot:
-    """Return `model` with the sums of the `snapshots` of its subscriptions. The counters come from `subscribers`, which
-    has those subscriptions, and the model for the ones that have ended.
+    """Return the snapshot `model` of a template, filled with the totals of the template's subscriptions.
+
+    The gauges and the diagnosis come from `snapshots`, one per current subscription. The counters come from
+    `subscribers`, which has the current subscriptions and also the model, for those that have ended.
 
     Alerts ignore a paused subscriber. So a paused subscription counts only if all are paused.
     """
@@ -52,7 +61,7 @@ def _total_of_template(
         counters for subscriber in subscribers for counters in (subscriber.earlier, subscriber.pump.counters)
     )
     gauges = {name: 0.0 for name, *_ in _GAUGES} | _sum_gauges(snapshot.gauges for snapshot in shown)
-    gauges["workers"] = model.subscription.workers
+    gauges["workers"] = model.subscription.workers  # the subscriptions share the workers, so this is no sum
     return replace(
         model,
         running=True,
@@ -108,7 +117,7 @@ def with_template_totals(app: AppSnapshot, built: Built | None, run: AppRun | No
     by_subscription = {subscriber.subscription: subscriber for subscriber in app.subscribers}
     subscribers = [by_subscription[subscriber.subscription] for subscriber in built.fixed()]
     for model in built.models():
-        with run.subscriptions.counters_lock:
+        with run.subscriptions.counters_lock:  # so that no counter is missed while it moves to the model
             of_template = [subscriber for subscriber in built.subscribers if subscriber.model is model]
             snapshots = [
                 by_subscription[subscriber.subscription]
@@ -135,7 +144,7 @@ def _mark_in_transition(subscriber: SubscriberSnapshot) -> SubscriberSnapshot:
 def _diagnose(pump: Pump) -> Diagnosis:
     try:
         return pump.diagnose()
-    except Exception as error:  # of its source
+    except Exception as error:  # raised by the source's `health`
         return Diagnosis("blocked", f"health() raised {type(error).__name__}: {error}", False)
 
 
@@ -172,7 +181,7 @@ def _component_snapshots(built: Built, run: AppRun | None) -> Iterator[Component
 def _component_snapshot(component: Component, run: AppRun | None) -> ComponentSnapshot:
     if run is None or not run.components.is_running(component):
         return ComponentSnapshot(name=component.describe(), running=False, health=Health(False, "not running"))
-    health = owner_health(component, component.health)
+    health = owner_health(component, component.health)  # also covers the component's background tasks
     if health.ok and (stall := run.stalls.stall_reason(component)):
         health = Health(False, f"stalled: {stall}", "stalled")
     return ComponentSnapshot(
@@ -183,6 +192,7 @@ def _component_snapshot(component: Component, run: AppRun | None) -> ComponentSn
 def _subscriber_snapshot(subscriber: BuiltSubscriber, built: Built, run: AppRun | None) -> SubscriberSnapshot:
     """Return a subscriber's snapshot. Without a running pump it has no counters, and its diagnosis says why."""
     broker = built.brokers[subscriber.broker]
+    # The fields that are known without a running pump.
     static = SubscriberSnapshot(
         handler=subscriber.declaration.handler_name,
         where=subscriber.declaration.where,
@@ -196,9 +206,10 @@ def _subscriber_snapshot(subscriber: BuiltSubscriber, built: Built, run: AppRun 
         paused=subscriber.paused,
         is_relay=subscriber.internal,
         schedule=subscriber.declaration.schedule,
-        standing=standing_of(broker, subscriber.subscription),
+        standing=standing_of(broker, subscriber.subscription),  # the guarantees that its broker gives
     )
     pump: Pump | None = subscriber.pump
+    # It has no open source. Find out why.
     if run is None or pump not in run.pumps:
         if subscriber.paused:
             paused = Diagnosis("paused", "it takes no messages until it is resumed")
@@ -206,7 +217,7 @@ def _subscriber_snapshot(subscriber: BuiltSubscriber, built: Built, run: AppRun 
                 paused = _group_paused_diagnosis()
                 static = msgspec.structs.replace(static, source=run.backlogs.gauges_of(subscriber))
             return msgspec.structs.replace(static, health=Health(True, "paused"), diagnosis=paused)
-        if run is not None and run.is_set_aside(subscriber):
+        if run is not None and run.is_set_aside(subscriber):  # the relay of an outbox that has closed its source
             set_aside = Diagnosis("away", "its broker is out of reach, so other relays have its messages", False)
             return msgspec.structs.replace(static, diagnosis=set_aside)
         if run is not None and subscriber.broker not in run.connections:
@@ -215,16 +226,19 @@ def _subscriber_snapshot(subscriber: BuiltSubscriber, built: Built, run: AppRun 
         return static
     assert pump is not None
     diagnosis = _diagnose(pump)
-    health = owner_health(pump.source, pump.source.health)
+    health = owner_health(pump.source, pump.source.health)  # also covers the source's background tasks
     if subscriber.paused_everywhere and diagnosis.ok:  # its last handlers run
         diagnosis = _group_paused_diagnosis()
-    counters = PumpCounters.sum((subscriber.earlier, pump.counters))
+    counters = PumpCounters.sum((subscriber.earlier, pump.counters))  # `earlier`: its pumps before a pause
     workers = list(pump.worker_pool.workers)  # copied in one step, because this may be another thread
-    if subscriber.model is not None:  # A task that still waits for a worker of its template does not count.
+    # A template's subscriptions share their workers. A task that still waits for its share has an infinite
+    # `started_at`, and does not count as busy.
+    if subscriber.model is not None:
         workers = [worker for worker in workers if worker.started_at != math.inf]
     unstarted, oldest_seconds = pump.unstarted.count_and_age()
     source_gauges = {**run.backlogs.gauges_of(subscriber), **_read_gauges(pump.source.gauges)}
-    if "oldest_seconds" in source_gauges:  # for the broker, a fetched message no longer waits
+    # The broker's age leaves out fetched messages, although they may still wait here. Report the older of the two.
+    if "oldest_seconds" in source_gauges:
         source_gauges["oldest_seconds"] = max(source_gauges["oldest_seconds"], oldest_seconds)
     return msgspec.structs.replace(
         static,
@@ -239,7 +253,7 @@ def _subscriber_snapshot(subscriber: BuiltSubscriber, built: Built, run: AppRun 
         },
         gauges={
             "in_flight": pump.in_flight,
-            "held": pump.lanes.held,
+            "held": pump.lanes.held,  # fetched, and waiting for a retry or a limit
             "unstarted": unstarted + source_gauges.get("buffered", 0),
             "oldest_seconds": oldest_seconds,
             "prefetch": pump.prefetch.size,
@@ -253,6 +267,10 @@ def _subscriber_snapshot(subscriber: BuiltSubscriber, built: Built, run: AppRun 
 
 
 def _running_handlers(pump: Pump) -> list[RunningHandler]:
+    """Return the handlers that run now.
+
+    A worker whose `started_at` is infinite has a message, but its clock is stopped.
+    """
     now = pump.plan.clock()
     return [
         RunningHandler(tuple(worker.message_ids), now - worker.started_at, worker.in_thread)
@@ -262,7 +280,7 @@ def _running_handlers(pump: Pump) -> list[RunningHandler]:
 
 
 def _alias_of(name: str, built: Built) -> str | None:
-    """Return the name of another broker with the same address whose subscribers come first in the app, or None."""
+    """Return the name of another broker of the app that has the same address and an earlier subscriber, or None."""
     broker = built.brokers[name]
     if broker.process_local or len(built.brokers) == 1:
         return None
@@ -278,7 +296,7 @@ def _broker_snapshot(name: str, built: Built, run: AppRun | None) -> BrokerSnaps
     path = built.publish_paths[name]
     inbox = None if run is None else run.inboxes.get(name)
     connection = None if run is None else run.connections.get(name)
-    locked_out = None if connection is None else connection.locked_out()
+    locked_out = None if connection is None else connection.locked_out()  # why logins are refused, if so
     health = path.reachability.health()
     if connection is not None:
         health = owner_health(connection, path.reachability.health)

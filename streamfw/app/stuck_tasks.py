@@ -1,21 +1,27 @@
-"""Ends those of Django's tasks whose threads outlast a timeout or a drain. Other handlers are waited for.
+"""Enforces the timeouts of Django's tasks (`django.tasks`) that run in threads, if necessary by ending the process.
 
-Theory of operation
-    A task that still runs `INTERRUPT_GRACE_SECONDS` after its timeout is interrupted (see `TASK_CALLS`). Its thread is
-    *stuck* if it has not ended after as many seconds again.
+Python cannot kill a thread. For an ordinary handler, the app simply waits for the thread. But a task's timeout must
+take effect. `streamfw.app.process` runs a `StuckTaskMonitor` for that. A *worker* is the asyncio task that waits for
+the thread, and then settles the message. A *drain* is the app's graceful stop.
 
-        stuck --> its transactions are ended, and the app drains --> only overdue threads are left, or the drain is over
-        --> their workers stop waiting and settle --> the app closes --> the process ends (see `restart`)
+The steps for a task that has timed out:
+1. If it still runs `INTERRUPT_GRACE_SECONDS` after its timeout, it is interrupted (see `TASK_CALLS`).
+2. If it has not ended after as many seconds again, its thread is *stuck*. The task is *cut off*: its database
+   transactions are ended, to free their locks. The app drains.
+3. When only overdue threads are left, or the drain is over, the threads are *abandoned*: their workers stop waiting,
+   and settle the messages.
+4. The app closes, and the process ends or restarts (see `restart`).
 
-    An outcome can be stored only while the process, and so the thread, still lives. So the process ends about
-    `EXIT_TIMEOUT_SECONDS` after the workers have stopped waiting, whatever hangs, and the next attempt is not due
-    before then. If the outcome could not be stored in that time, the message comes again as after a crash.
+An outcome can be stored only while the process, and so the thread, still lives. So the process ends about
+`EXIT_TIMEOUT_SECONDS` after the workers have stopped waiting, whatever hangs, and the next attempt is not due before
+then. If the outcome could not be stored in that time, the message comes again as after a crash.
 
-    After SIGTERM, the outcome is stored in the same way, but the process exits with 0 and is not replaced. That also
-    ends a task that outlasts the drain by `INTERRUPT_GRACE_SECONDS`, which uses no attempt. A program that Python reads
-    from standard input cannot execute itself again, and exits with 75. While a task is in C code that does not release
-    the GIL, no time limit takes effect (see `gil_observer`). A task keeps its lock until its process has ended and the
-    lock has expired.
+Special cases:
+- After SIGTERM, the outcome is stored in the same way, but the process exits with 0 and is not replaced. That also ends
+  a task that outlasts the drain by `INTERRUPT_GRACE_SECONDS`, which uses no attempt.
+- A program that Python reads from standard input cannot execute itself again, and exits with 75.
+- While a task is in C code that does not release the GIL, no time limit takes effect (see `gil_observer`).
+- A task keeps its lock until its process has ended and the lock has expired.
 """
 
 from __future__ import annotations
@@ -57,13 +63,16 @@ class TaskIntegration(Protocol):
     """An integration's tasks: handlers whose timeout is enforced even if that takes ending the process."""
 
     def includes(self, handler: Callable[..., object]) -> bool:
-        """Return whether this handler is one of them."""
+        """Return whether this handler is one of the integration's tasks."""
 
     def end_transactions(self, thread: int) -> None:
         """End the transactions of a thread, so that their locks are free. Called repeatedly in another thread."""
 
     def report_failure(self, message: Delivery, error: Exception) -> None:
-        """Report the stored, final failure of a message whose thread could not. Called after the app has ended."""
+        """Report the stored, final failure of a message whose thread could not report it.
+
+        Called after the app has ended.
+        """
 
 
 TASK_INTEGRATIONS: set[TaskIntegration] = set()
@@ -105,7 +114,10 @@ class StuckTaskMonitor:
         return DONE
 
     def finish(self, code: int) -> None:
-        """End the process, if a thread was stuck. `code` is the exit code of the app, which has ended."""
+        """Report the final failures of abandoned tasks, and end the process if a thread was stuck.
+
+        Call it after the app has ended. `code` is the app's exit code. A failed app is not restarted.
+        """
         for report in self._failure_reports:
             report()
         self.restart.is_ruled_out = self.restart.is_ruled_out or code != 0
@@ -121,8 +133,11 @@ class StuckTaskMonitor:
         was_overdue_since = self._overdue_since
         self._overdue_since = {}
         self._is_stop_delayed = False
+        # `outliving_calls` has the calls whose threads go on although their worker was cancelled.
         for worker, call in self._built.offload.outliving_calls.items():
             integration = self._integration_of(worker)
+            # The drain's deadline has cancelled the worker, and the process was asked to stop, which rules out a
+            # restart.
             outlasts_stop = worker.is_drained and self.restart.is_ruled_out
             if integration is None or not (worker.has_timed_out or outlasts_stop):
                 continue
@@ -130,12 +145,14 @@ class StuckTaskMonitor:
             self._overdue_since[call] = since
             if now - since < INTERRUPT_GRACE_SECONDS or call in self._cut_off_calls:
                 continue
-            if outlasts_stop:  # not cut off yet, because it could still succeed without its writes
+            # Not cut off yet, because the task could otherwise still report a success although its writes were rolled
+            # back.
+            if outlasts_stop:
                 self._is_stop_delayed = True
             elif now - since >= 2 * INTERRUPT_GRACE_SECONDS:
                 self._log_stuck_task(worker, call)
                 self.restart.is_wanted = True
-                dispatch.exit_with = self.restart.restart_or_exit
+                dispatch.exit_with = self.restart.restart_or_exit  # the last step of `end_the_process`
                 drain()
                 self._keep_ending_transactions(integration, call)
             elif (task := TASK_CALLS.get(worker)) is not None:
@@ -168,7 +185,7 @@ class StuckTaskMonitor:
         """Start a thread that ends the transactions of a call again and again, until the call has ended."""
 
         def end_transactions_repeatedly() -> None:
-            while not call.ended:  # it may get the lock that another stuck thread has just lost
+            while not call.ended:  # the thread may get a lock that another stuck thread has just lost
                 integration.end_transactions(call.thread)
                 time.sleep(_CHECK_INTERVAL_SECONDS)
 
@@ -177,7 +194,11 @@ class StuckTaskMonitor:
             threading.Thread(target=end_transactions_repeatedly, name="streamfw-cut-off", daemon=True).start()
 
     def _are_only_threads_left(self) -> bool:
-        """Return whether every other handler has ended, or has used up the time to drain."""
+        """Return whether the drain has nothing left to wait for, apart from threads that will not end by themselves.
+
+        Every subscriber must be stopping. Each of its busy workers must have an overdue task, or have used up the time
+        to drain.
+        """
         outliving = self._built.offload.outliving_calls
         for subscriber in self._built.subscribers:
             for worker in subscriber.pump.worker_pool.workers if subscriber.pump else ():
@@ -207,7 +228,7 @@ class StuckTaskMonitor:
                 call = self._built.offload.outliving_calls[worker]
                 abandoned = _AbandonedThread(call, integration, self._failure_reports, worker.has_timed_out)
                 self._keep_ending_transactions(integration, call)
-                call.left = True
+                call.left = True  # so the worker's next cancellation does not wait for the thread
                 worker.abandon_thread(abandoned)
 
     def _force_exit(self) -> None:
@@ -228,7 +249,7 @@ def _report_threads() -> None:
 
 
 class _AbandonedThread:
-    """Adjusts the outcome of a message whose thread still runs, as a `AbandonedThread`.
+    """Adjusts the outcome of a message whose thread still runs, for `WorkerState.abandon_thread`.
 
     For a final failure, a function that reports it is added to `failure_reports`.
     """
@@ -246,7 +267,10 @@ class _AbandonedThread:
         self._failure_reports = failure_reports
 
     def outcome_for(self, message: Delivery, usual_outcome: Outcome) -> Outcome:
-        """Return the usual outcome, but without another attempt before the end of this process."""
+        """Return the usual outcome, but with any further attempt delayed until this process has ended.
+
+        A final outcome stays as it is, and its failure is reported later, by `StuckTaskMonitor.finish`.
+        """
         if isinstance(usual_outcome, Release):  # it has outlasted the drain, within its timeout
             return Retry(_MIN_RETRY_DELAY, counted=False)
         if isinstance(usual_outcome, Retry):

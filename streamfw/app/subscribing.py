@@ -1,11 +1,19 @@
 """The subscriptions of templates, which come and go while an app runs.
 
-Theory of operation
-    A subscription is an ordinary entry of `Built.subscribers`. It is opened in the way a paused subscriber resumes, and
-    closed in the way a subscriber pauses. Both steps run in tasks of the app, so a caller that is cancelled leaves
-    nothing half done.
+A *template* is a name with placeholders, such as ``orders.{tenant}``. ``await app.subscribe(handler, tenant="a")``
+fills them in, and returns a `Subscribed`. `TemplateSubscriptions` keeps all of them for one run of the app.
 
-    A failure ends only the subscription. Health shows it until a caller has got the error, or subscribes again.
+A subscription passes through these states:
+1. Created: nothing has happened until it is awaited or entered.
+2. Registered: its subscribers are ordinary entries of `Built.subscribers`. There are two if it has a dead-letter
+   handler. In the lifespan, the subscription stays in this state until the app starts.
+3. Opening and open: `_opening_task` opens it in the way a paused subscriber resumes.
+4. Closing: it is closed in the way a subscriber pauses, and `_closing_task` waits for that.
+5. Ended: `_has_ended` is set.
+
+Opening and closing run in tasks of the app, so a caller that is cancelled leaves nothing half done.
+
+A failure ends only the subscription. Health shows it until a caller has got the error, or subscribes again.
 """
 
 from __future__ import annotations
@@ -51,7 +59,7 @@ class _SubscribingRun(Protocol):
 class TemplateSubscriptions:
     """The subscriptions of templates in one run of an app.
 
-    - `active`: those that have not ended, by `TemplateChoice.key`.
+    - `active`: the subscriptions that have not ended, by `TemplateChoice.key`.
     - `failures`: a text for each error that no caller has got yet, by the same key.
     """
 
@@ -61,8 +69,12 @@ class TemplateSubscriptions:
         self.active: dict[Hashable, Subscribed] = {}
         self.failures: dict[Hashable, str] = {}
         self.tasks = Supervisor()
-        self.context = copy_context()  # A drain must not inherit the transaction of a handler that has asked for it.
-        self.counters_lock = threading.Lock()  # A thread that reads the metrics must never see a counter fall.
+        # The context variables in which subscriptions close. Closing must not inherit the transaction of a handler that
+        # has asked for it.
+        self.context = copy_context()
+        # Held while the counters of an ended subscription move to its template, so that a thread that reads the metrics
+        # never sees a counter fall.
+        self.counters_lock = threading.Lock()
 
     async def start(self, connected: Sequence[str], wait: float | None) -> None:
         """Open the subscriptions that the lifespan has requested, and wait for them unless their broker is unreachable.
@@ -115,13 +127,13 @@ class Subscribed:
         self._is_used = True
         try:
             await self._register()
-            if self._owner.run.started:
+            if self._owner.run.started:  # otherwise `TemplateSubscriptions.start` opens it
                 await asyncio.wait([self._start_opening(with_backoff=False)])
         except BaseException:
             self._start_closing()
             raise
         if self._failure is not None:
-            await self.wait()
+            await self.wait()  # waits for the cleanup, and raises the failure
         if self._owner.run.draining:
             raise NotRunning(f"{self._choice.where} has not begun, because the app stops")
         return self
@@ -134,7 +146,7 @@ class Subscribed:
                 raise
 
     def __del__(self) -> None:
-        if not getattr(self, "_is_used", True):
+        if not getattr(self, "_is_used", True):  # the attribute is missing if `__init__` has raised
             logger.warning("%s has never begun: write `await app.subscribe(..)`, or `async with`", self._choice.where)
 
     async def close(self) -> None:
@@ -145,6 +157,7 @@ class Subscribed:
         """
         self._is_used = True
         self._start_closing()
+        # A handler would wait for itself.
         if not any(subscriber.pump.control.in_handler() for subscriber in self._subscribers):
             await self.wait()
 
@@ -189,7 +202,7 @@ class Subscribed:
             logger.info("%s: subscribed", self._choice.where)
         finally:
             if self._failure is None:
-                self._owner.failures.pop(self._choice.key, None)
+                self._owner.failures.pop(self._choice.key, None)  # the "has not opened yet" of `start`
 
     def _fail(self, error: BaseException) -> None:
         """End this subscription because of an error. An error that ends the app goes to the run instead."""
@@ -203,6 +216,7 @@ class Subscribed:
             self._start_closing()
 
     def _start_closing(self) -> None:
+        """Start draining the subscribers in the background, unless that has begun already."""
         if self._closing_task is not None:
             return
         for subscriber in self._subscribers:
@@ -213,7 +227,7 @@ class Subscribed:
     async def _finish_closing(self) -> None:
         """Cancel the opening, wait for the drains, and remove the subscribers from the run."""
         try:
-            await ended([self._opening_task] if self._opening_task else [])
+            await ended([self._opening_task] if self._opening_task else [])  # cancels the task, and waits for it
             for subscriber in self._subscribers:
                 await self._owner.run.remove_subscriber(subscriber)
                 with self._owner.counters_lock:

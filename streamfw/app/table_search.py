@@ -1,7 +1,8 @@
-"""Queries the servers for the tables *in doubt*: own tables that may be in the default broker's database or in the
-store.
+"""Finds out which database has the tables that are *in doubt*.
 
-A build does no I/O, so it cannot decide that. The app builds again with the result.
+An *own table* is a table of the user that a subscriber reads as a queue. If both the default broker and the app's store
+(``store=``) are databases, either of them may have such a table. A build does no I/O, so it cannot decide that. The app
+queries both servers here before it starts, and builds again with the result.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ async def find_tables_in_store(built: Built) -> set[str]:
         return set()
     async with built.brokers["default"].connect() as default:
         in_both = {candidate.table for candidate in candidates if await FindsTables.of(default).has_table(candidate)}
+    # A table that both databases have stays with the default broker.
     for table in sorted(in_both):
         text = "table %r is in the default broker's database and in the store; for the store's, write broker=%r"
         logger.warning(text, table, built.store)

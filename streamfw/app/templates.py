@@ -1,7 +1,8 @@
 """Checks the arguments of `App.subscribe`, and finds the template that a queue or topic belongs to.
 
-A template is a name with placeholders. Each subscription fills them with values. A template's *models* are subscribers
-that never run, but describe its subscriptions and keep the counters of those that have ended.
+A template is a name with placeholders, such as ``orders.{tenant}``. Each subscription fills them with values. The
+values may come from outside, so they must not lead to a name that is meant for something else. A template's *models*
+are subscribers that never run, but describe its subscriptions and keep the counters of those that have ended.
 """
 
 from __future__ import annotations
@@ -29,12 +30,15 @@ from streamfw.vocabulary.template import (
     values_in,
 )
 
-# Servers reserve the last two.
+# Names that streamfw uses itself. RabbitMQ reserves "amq.", and Kafka's internal topics begin with "__".
 _RESERVED_PREFIXES: Final = ("streamfw.", "outbox.", "schedule.", ON_DEAD_LETTER, "amq.", "__")
 
 
 class TemplateChoice(NamedTuple):
-    """The templates of one handler, with checked values. `where` names them in errors."""
+    """The templates of one handler, with checked values.
+
+    `where` names the subscription in errors, such as ``ship('orders.a')``.
+    """
 
     templates: list[BuiltTemplate]
     values: Mapping[str, str]
@@ -46,7 +50,10 @@ class TemplateChoice(NamedTuple):
         return id(self.templates[0]), self.where
 
     def new_subscribers(self) -> list[BuiltSubscriber]:
-        """Return new subscribers. Pass each to `retire_subscriber` in the end."""
+        """Return new subscribers for these values.
+
+        Pass each one to `retire_subscriber` when the subscription has ended.
+        """
         return [subscriber for template in self.templates for subscriber in template.fill(self.values)]
 
 
@@ -66,7 +73,7 @@ def choose_templates(built: Built, handler: object, arguments: Mapping[str, obje
             f"{declaration.where} needs {', '.join(placeholders_in(declaration.name))}, and got "
             f"{', '.join(arguments) or 'nothing'}"
         )
-    if not templates[0].models:
+    if not templates[0].models:  # a template has models only if it runs in this process
         raise NotRunning(
             f"{declaration.where} does not run in this process, because of the setting `only` or `enabled`"
         )
@@ -76,6 +83,7 @@ def choose_templates(built: Built, handler: object, arguments: Mapping[str, obje
     for template in templates:
         if mistake := next(_value_mistakes(built, template, values), None):
             raise ValueError(f"{where}: {mistake}: choose another value")
+        # Check now that each value converts to the type of the handler's parameter. `convert_value` raises otherwise.
         for case in (case for model in template.models for case in model.handlers):
             for placeholder, value_type in case.compiled.template_values:
                 convert_value(placeholder, value_type, values)
@@ -90,7 +98,7 @@ def _refers_to(handler: object, declaration: Declaration) -> bool:
 
 
 def _value_mistakes(built: Built, template: BuiltTemplate, values: Mapping[str, str]) -> Iterator[str]:
-    """Yield why these values would read messages that are meant for something else, or cannot be read."""
+    """Yield each reason to refuse these values: the resulting name is meant for something else, or cannot be read."""
     broker = template.declaration.broker
     name = fill_placeholders(template.template.name, values)
     if name.startswith(_RESERVED_PREFIXES) and not template.template.name.startswith(_RESERVED_PREFIXES):
@@ -103,9 +111,12 @@ def _value_mistakes(built: Built, template: BuiltTemplate, values: Mapping[str, 
     subscriptions = [subscriber.subscription for subscriber in built.declared() if subscriber.broker == broker]
     subscriptions += [subscriber.subscription for subscriber in built.left_out if subscriber.broker == broker]
     if any(
-        name in (subscription.name, subscription.dead_letter, subscription.listed_at) for subscription in subscriptions
+        # `listed_at` is where a subscriber's dead letters end up.
+        name in (subscription.name, subscription.dead_letter, subscription.listed_at)
+        for subscription in subscriptions
     ):
         yield "the name belongs to another subscriber, or to dead letters"
+    # Another template could produce the same name, and has the better claim to it.
     for other in built.templates:
         if (
             other.declaration.broker == broker
@@ -113,6 +124,8 @@ def _value_mistakes(built: Built, template: BuiltTemplate, values: Mapping[str, 
             and values_in(name, other.template)
         ):
             yield f"the name belongs to {other.declaration.where}"
+    # `describe` returns the subscriptions that these values would give, each with the reason why it is unusable, if
+    # any.
     for subscriber in template.describe(values):
         if subscriber.unusable and template.models:
             yield subscriber.unusable
@@ -123,7 +136,7 @@ def _takes_precedence(other: BuiltTemplate, own: BuiltTemplate) -> bool:
 
     Equal templates are two groups of that name, so neither takes precedence.
     """
-    other_shape = shape_of(other.template)
+    other_shape = shape_of(other.template)  # the name with "*" for each placeholder
     own_shape = shape_of(own.template)
     return other_shape != own_shape and len(other_shape) >= len(own_shape)
 
@@ -153,7 +166,7 @@ def retire_subscriber(built: Built, subscriber: BuiltSubscriber) -> None:
         (subscriber.model.earlier, subscriber.earlier, subscriber.pump.counters)
     )
     subscriber.model.pump.worker_pool.timeouts += subscriber.pump.worker_pool.timeouts
-    subscriber.subscription.pump = NoPump()  # A connection may remember the subscription.
+    subscriber.subscription.pump = NoPump()  # a connection may keep the subscription, but must not keep its pump alive
     for layer in subscriber.using.middleware:
         if isinstance(layer, Inbox):
             layer._forget_subscriber(subscriber.using)

@@ -1,9 +1,13 @@
 """Finds the moment at which the queues of an app are empty, for ``streamfw run --until-empty``.
 
 Theory of operation
-    The broker is queried, because only its counts include the claims that are under way and the work of other
-    processes. It is queried only while this process has no message in flight, because counting is slow. A handler may
-    move work from a queue that was not read yet to one that was, so it takes two empty readings in a row.
+    The app polls the broker, because only its counts include the claims that are under way and the work of other
+    processes. It polls only while this process has no message in flight, because counting is slow. One empty reading is
+    not enough: a handler may move work from a queue that was not counted yet to one that was counted already. So it
+    takes two empty readings in a row.
+
+`streamfw.app.process` drains the app when `wait_until_empty` returns. Delayed messages and paused subscribers do not
+keep the app running.
 """
 
 from __future__ import annotations
@@ -32,7 +36,7 @@ def describe_uncountable_subscribers(built: Built) -> Iterator[str]:
     """Yield a sentence for each subscriber whose broker cannot report that its queue is empty."""
     for subscriber in built.declared():
         broker = built.brokers[subscriber.broker]
-        if not (broker.offers(SqlStore) or broker.process_local):
+        if not (broker.offers(SqlStore) or broker.process_local):  # only a database or memory is supported
             yield f"{subscriber.declaration.where} is on {broker.describe()}, which is no database"
         elif subscriber.capabilities.settlement == "positional" or subscriber.capabilities.at_most_once:
             yield f"{subscriber.declaration.where} reads a log or a channel, not a queue"
@@ -41,7 +45,7 @@ def describe_uncountable_subscribers(built: Built) -> Iterator[str]:
 async def wait_until_empty(built: Built, connection: Callable[[str], Connection]) -> None:
     """Return when no message of a subscriber that is not paused is due or in work. Waits through an outage, and raises
     any other `BrokerError`."""
-    trouble = Trouble(logger, "--until-empty: counting the messages")
+    trouble = Trouble(logger, "--until-empty: counting the messages")  # logs an outage and its end
     empty_readings = 0
     delay = _MIN_POLL_SECONDS
     queues: list[QueueStatus] = []
@@ -79,8 +83,9 @@ async def wait_until_empty(built: Built, connection: Callable[[str], Connection]
 def _has_work(subscriber: BuiltSubscriber) -> bool:
     """Return whether a subscriber has a message in flight, is settling one, or has one that waits for a limit.
 
-    A message may wait for a limit at its source, where it counts as delayed. Call this regularly for each subscriber,
-    because that wait is counted from the first call after the message was stored.
+    A message that waits for a concurrency or rate limit may be stored back in the broker with a delay. The broker then
+    counts it as delayed, and the queue looks empty. Call this function regularly for each subscriber, because the
+    limiter counts that delay from the first call after the message was stored.
     """
     limiter = subscriber.pump.plan.limiter
     if subscriber.pump.settler.is_busy or (limiter is not None and not limiter.are_all_deferred_due()):

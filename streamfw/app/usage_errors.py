@@ -1,4 +1,9 @@
-"""Raises errors with a remedy when an `App` is started or used in a way that only works in other frameworks."""
+"""Raises errors with a remedy when an `App` is started or used in a way that only works in other frameworks.
+
+Users come from FastStream, Celery or FastAPI, and try ``app.include_router(..)``, ``with app:`` or
+``FastAPI(lifespan=app.running)``. Python's own errors would not say what to write instead. `App` uses the hooks in this
+module to replace them.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +33,8 @@ NOT_A_WEB_APP: Final = (
 )
 
 
-# Methods that the apps of FastStream, Celery or Taskiq have, and that `App` lacks. A key may have several names.
+# Methods that the apps of FastStream, Celery or Taskiq have, and that `App` lacks. A key may list several names,
+# separated by spaces.
 _REMEDIES_BY_METHOD: Final = {
     "include_router": "give routers to the app, as in App(ship, billing)",
     "on_startup after_startup on_shutdown after_shutdown on_event": (
@@ -61,11 +67,12 @@ class Running(Generic[A]):
     async def __aexit__(
         self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool | None:
-        explain_task_method(error)
+        explain_task_method(error)  # adds advice if the body has called a method of another framework's tasks
         return await self._context.__aexit__(error_type, error, traceback)
 
     def __call__(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
-        if hasattr(function, "router"):  # a web application calls its lifespan with itself
+        # A web application, recognised by its `router`, calls its lifespan with itself as the argument.
+        if hasattr(function, "router"):
             raise TypeError(_NOT_A_LIFESPAN)
 
         @wraps(function)
@@ -75,7 +82,7 @@ class Running(Generic[A]):
 
         return while_running
 
-    if not TYPE_CHECKING:
+    if not TYPE_CHECKING:  # hidden from type checkers, which should reject these uses
         __enter__ = UnsupportedMethod(f"`with app.running()` lacks `async`: {_START_REMEDIES}")
         __exit__ = __enter__
 
@@ -97,7 +104,7 @@ def running_context_manager(
 
     @wraps(method)
     def running(app: A, /, *arguments: P.args, **options: P.kwargs) -> Running[A]:
-        if arguments and hasattr(arguments[0], "router"):
+        if arguments and hasattr(arguments[0], "router"):  # a web application has called this as its lifespan
             raise TypeError(_NOT_A_LIFESPAN)
         return Running(partial(new_context, app, *arguments, **options))
 

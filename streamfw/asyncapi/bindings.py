@@ -2,6 +2,10 @@
 
 The core imports no broker's package, so source objects are read by their attributes. Only the attributes named here are
 read, because others may hold a secret: a store's URL, a query, or the arguments of a binding.
+
+In AsyncAPI, a *binding* is an object with the protocol-specific details of a channel or an operation. That is not the
+binding of a RabbitMQ queue to an exchange, which `bindings_of` returns. A *source object* is a broker's own description
+of what to subscribe to, such as a `Topic`, which a subscriber may have instead of a plain name.
 """
 
 from __future__ import annotations
@@ -30,7 +34,7 @@ def server_of(broker: Broker) -> Json:
     """Return the server of a broker, without credentials, options, and paths of this machine."""
     scheme, _, remainder = broker.address().partition("://")
     host, _, path = remainder.partition("?")[0].partition("/")
-    is_local = not host or host.startswith("%2f")  # a file, or the directory of a socket
+    is_local = not host or host.startswith("%2f")  # a database file, or a Unix socket's directory ("%2f" is "/")
     server = {
         "host": "localhost" if is_local else host,
         "protocol": _TLS_PROTOCOLS.get(broker.url.partition(":")[0].lower(), scheme),
@@ -41,7 +45,7 @@ def server_of(broker: Broker) -> Json:
 def source_of(subscriber: BuiltSubscriber) -> object:
     """Return the broker's own source object of a subscriber, or its name."""
     source = subscriber.declaration.source
-    return source.log if isinstance(source, Shared) else source
+    return source.log if isinstance(source, Shared) else source  # `Shared` wraps the source object of a log
 
 
 def channel_bindings(broker: Broker, name: str, subscribers: Sequence[BuiltSubscriber]) -> Json:
@@ -50,8 +54,9 @@ def channel_bindings(broker: Broker, name: str, subscribers: Sequence[BuiltSubsc
         return {"kafka": {"topic": name, **_KAFKA_VERSION}}
     if _scheme_of(broker) != "amqp":
         return {}
+    # On RabbitMQ, the name is an exchange if some subscriber's queue is bound to an exchange of that name.
     for exchange in (binding.exchange for subscriber in subscribers for binding in bindings_of(source_of(subscriber))):
-        if exchange.name == name:  # a publisher prefers it to a queue of this name
+        if exchange.name == name:  # a publisher prefers the exchange to a queue of the same name
             type_field = {"type": exchange.type} if exchange.type in _EXCHANGE_TYPES else {}
             exchange_fields = {
                 "name": name,
@@ -60,6 +65,8 @@ def channel_bindings(broker: Broker, name: str, subscribers: Sequence[BuiltSubsc
                 "autoDelete": exchange.auto_delete,
             }
             return {"amqp": {"is": "routingKey", "exchange": exchange_fields, **_AMQP_VERSION}}
+    # Otherwise the first subscriber to the name decides. A plain name stands for a fanout exchange, and a source object
+    # for a queue.
     for source in (source_of(subscriber) for subscriber in subscribers if subscriber.subscription.name == name):
         if isinstance(source, str):
             exchange_fields = {"name": name, "type": "fanout", "durable": True, "autoDelete": False}
@@ -82,6 +89,7 @@ def receive_bindings(broker: Broker, subscriber: BuiltSubscriber) -> Json:
     if is_broadcast(subscription.name):
         return {"x-streamfw-source": {"type": "Broadcast"}}
     fields: Json = {}
+    # A shared reader and a template (`is_model`) are described without a Kafka group id.
     if _scheme_of(broker) == "kafka" and not is_shared and not subscriber.is_model:
         fields["bindings"] = {"kafka": {"groupId": {"type": "string", "enum": [subscription.group]}, **_KAFKA_VERSION}}
     elif _scheme_of(broker) == "amqp":
@@ -105,6 +113,7 @@ def receive_bindings(broker: Broker, subscriber: BuiltSubscriber) -> Json:
 def send_bindings(broker: Broker) -> Json:
     """Return the bindings of an operation that publishes."""
     return (
+        # Delivery mode 2 means persistent.
         {"bindings": {"amqp": {"deliveryMode": 2, "mandatory": True, **_AMQP_VERSION}}}
         if _scheme_of(broker) == "amqp"
         else {}

@@ -1,7 +1,11 @@
 """Finds the changes between two AsyncAPI documents of an app that break other services.
 
-This module matches the operations, messages and headers of both versions, and `compatibility` compares their schemas.
-Throughout, `sent` is True for messages that the app writes, and False for those that it reads.
+For example, a field that the app no longer sends breaks its readers, and a field that it newly requires breaks its
+publishers. This module matches the operations, messages and headers of both versions, and `compatibility` compares
+their schemas. Throughout, `sent` is True for messages that the app writes, and False for those that it reads.
+
+A *switch* is a subscriber that passes each message to one of several handlers, by the message's type. Each such handler
+is a *case*, and has an operation of its own in the document.
 """
 
 from __future__ import annotations
@@ -65,7 +69,9 @@ class _DocumentDiff:
     def _receiving_changes(
         self, name: str, old_operations: Sequence[Operation], new_operations: Sequence[Operation]
     ) -> Iterator[str]:
-        """Yield the changes for publishers: of the way in, the accepted messages, the routes and the replies."""
+        """Yield the changes that break publishers: of where they must publish, of the accepted messages, of the
+        RabbitMQ bindings (`routes`), and of the replies.
+        """
         entry_points = sorted({_describe_entry_point(operation, name) for operation in new_operations})
         for entry_point in sorted(
             {_describe_entry_point(operation, name) for operation in old_operations}.difference(entry_points)
@@ -91,7 +97,7 @@ class _DocumentDiff:
     def _reply_changes(self, old_operations: Sequence[Operation], new_operations: Sequence[Operation]) -> Iterator[str]:
         old_replies = [message for operation in old_operations for message in self._old.messages(operation.reply)]
         old_cases = [operation.case for operation in old_operations if operation.case]
-        # Without the added cases.
+        # Leave out the cases that were added, because no existing publisher gets their replies.
         compared = [
             operation
             for operation in new_operations
@@ -106,10 +112,11 @@ class _DocumentDiff:
     def _acceptance_problems(
         self, old_subscribers: Sequence[Sequence[Message]], accepted: Sequence[Message]
     ) -> list[str]:
-        """Return the problems of `accepted` with the closest of the old subscribers, each given by its messages.
+        """Return the reasons why a new subscriber, which accepts the messages `accepted`, rejects what publishers send.
 
-        One fitting subscriber is enough. Every subscriber gets every message, so publishers already satisfied each of
-        the old ones.
+        What they send is known only from the old subscribers, each of which is given by its messages. Every subscriber
+        gets every message, so the publishers already satisfied each old subscriber. It is therefore enough that the new
+        subscriber accepts all that one of them did. The result is the shortest list of problems.
         """
         return min((list(self._compare_messages(old, accepted, sent=False)) for old in old_subscribers), key=len)
 
@@ -123,17 +130,22 @@ class _DocumentDiff:
                 yield from (f"in the case {case.name!r}, {text}" for text in self._acceptance_problems(old, accepted))
 
     def _compare_messages(self, old: Sequence[Message], new: Sequence[Message], *, sent: bool) -> Iterator[str]:
-        """Yield the problems of each written message with the closest one that is read."""
+        """Yield the problems of each message that may be written, compared with the readable message that fits it best.
+
+        If the app sends, the new messages are written and the old ones are read. Otherwise it is the other way round.
+        """
         old = _as_unions(old)
         new = _as_unions(new)
         for written in new if sent else old:
+            # Each pair is (old, new).
             pairs = [(read, written) if sent else (written, read) for read in (old if sent else new)]
             yield from min((self._compare_message(*pair, sent=sent) for pair in pairs), key=len)
 
     def _compare_message(self, old: Message, new: Message, *, sent: bool) -> list[str]:
         """Return the problems with the headers, content type and payload of one message."""
         comparison = SchemaComparison(self._old, self._new, sent=sent)
-        # Every header is text, so one that is read as plain text takes what any other type took.
+        # Every header travels as text. So a header that the app now reads as a plain string accepts whatever its old
+        # type did. Giving the old version the same schema hides that harmless change.
         text_headers = {
             name: schema for name, schema in new.headers.properties.items() if schema == Schema(type="string")
         }
@@ -145,6 +157,7 @@ class _DocumentDiff:
         new_content_type = new.content_type or self._new.content_type
         if old_content_type != new_content_type:
             problems.append(f"the content type is now {new_content_type} (before: {old_content_type})")
+        # The handler's type inside an envelope, such as Debezium's.
         if old.decoded is not None and new.decoded is not None:
             problems += comparison.problems(old.decoded, new.decoded, "payload")
         return problems + comparison.problems(old.payload, new.payload, "payload")
@@ -158,10 +171,15 @@ def _messages_by_subscriber(document: Document, operations: Sequence[Operation])
 
 
 def _describe_entry_point(operation: Operation, name: str) -> str:
-    """Describe where publishers must put a message. Objects of one name but of different kinds are not connected."""
+    """Describe the kind of object into which publishers must put a message.
+
+    The kind matters, because a queue, a table and a channel with the same name are not connected.
+    """
     source = operation.source
     if source.table is not None:
+        # "Wal": change data capture from Postgres.
         return f"the {'changes of the table' if source.type == 'Wal' else 'table'} {source.table!r}"
+    # A queue that is bound to an exchange of the same name is still reached by the plain name.
     if source.type in ("RabbitQueue", "Stream") and all(route.exchange != name for route in operation.routes):
         return "a queue of this name"
     return f"a {source.type}" if source.type in ("Channel", "Log") else "the plain name"
@@ -169,7 +187,7 @@ def _describe_entry_point(operation: Operation, name: str) -> str:
 
 def _as_unions(messages: Sequence[Message]) -> list[Message]:
     """Join the messages that differ only in their payload, so that they compare like the members of a union."""
-    groups: list[tuple[Message, list[Schema]]] = []
+    groups: list[tuple[Message, list[Schema]]] = []  # a message without payload, and the payloads that go with it
     for message in messages:
         envelope = replace(message, payload=Schema())
         if (

@@ -5,6 +5,9 @@ Theory of operation
     writes and the old one reads. For those that it receives, it is the other way round. A schema is split into its
     alternatives (members of unions, values of enums), and each one of the writer needs one of the reader. Constraints
     that cannot be ordered, such as two patterns, count as incompatible if they differ.
+
+For example, changing a field from ``int`` to ``int | None`` breaks the readers of a message that the app sends. It is
+harmless in a message that the app receives.
 """
 
 from __future__ import annotations
@@ -46,7 +49,8 @@ class SchemaComparison:
     def __init__(self, old: Document, new: Document, *, sent: bool) -> None:
         self._is_sent = sent
         self._writer_document, self._reader_document = (new, old) if sent else (old, new)
-        # By the `id` of the writer's and the reader's schema.
+        # The results of `_compare`, by the `id` of the writer's and the reader's schema. The cache also ends the
+        # recursion in recursive types.
         self._problems_by_pair: dict[tuple[int, int], list[_Problem]] = {}
 
     def problems(self, old: Schema, new: Schema, path: str) -> list[str]:
@@ -60,7 +64,8 @@ class SchemaComparison:
         reader = self._reader_document.resolved(reader)
         pair = id(writer), id(reader)
         if pair not in self._problems_by_pair:
-            self._problems_by_pair[pair] = []  # where a type contains itself, its other fields decide
+            # A type that contains itself meets this entry, so its other fields decide.
+            self._problems_by_pair[pair] = []
             readable = list(_alternatives(reader, self._reader_document))
             written = list(_alternatives(writer, self._writer_document))
             self._problems_by_pair[pair] = [
@@ -73,6 +78,7 @@ class SchemaComparison:
     def _compare_alternative(self, writer: Schema, options: list[Schema], is_only_alternative: bool) -> list[_Problem]:
         """Return the problems of one alternative of the writer with the closest of the reader's `options`."""
         similar = [option for option in options if _is_same_type(option, writer)]
+        # In a union, the tag picks the member to compare with. Two single types are compared even if their tags differ.
         if not (is_only_alternative and len(options) == 1):
             similar = [option for option in similar if not self._have_different_tags(writer, option)]
         if similar:
@@ -82,7 +88,9 @@ class SchemaComparison:
         return [("", f"may no longer be {_describe_options([writer])} (now: {_describe_options(options)})")]
 
     def _have_different_tags(self, writer: Schema, reader: Schema) -> bool:
-        """Return whether two objects are different members of a tagged union."""
+        """Return whether two object schemas are different members of a tagged union: a field has a different constant
+        in each.
+        """
         for name in writer.properties.keys() & reader.properties.keys():
             writer_tags = [
                 alternative.const for alternative in _alternatives(writer.properties[name], self._writer_document)
@@ -100,11 +108,12 @@ class SchemaComparison:
 
     def _compare_constraints(self, writer: Schema, reader: Schema) -> Iterator[_Problem]:
         """Yield the constraints of the reader that the writer may violate. Both schemas have compatible types."""
-        if _satisfies(writer.const, reader):
+        if _satisfies(writer.const, reader):  # the writer has a single value, and it fits
             return
         for sign, names in _LIMITS:
             if _tightness(writer, sign, names) < _tightness(reader, sign, names):
                 yield self._describe_change(writer, reader, *names)
+        # These keywords have no order. If the reader has one, the writer needs the same value.
         for name in ("format", "timezone", "pattern", "content_encoding"):
             if getattr(reader, name) not in (None, getattr(writer, name)):
                 yield self._describe_change(writer, reader, name)
@@ -126,11 +135,12 @@ class SchemaComparison:
         return "", f"now has {new or f'no {_KEYWORDS[names[0]]}'} (before: {old or 'none'})"
 
     def _compare_fields(self, writer: Schema, reader: Schema) -> Iterator[_Problem]:
+        # The field names of both schemas, each once.
         for name in {**reader.properties, **dict.fromkeys(reader.required), **writer.properties}:
             yield from self._compare_field(name, writer, reader)
         if reader.additional_properties is False and writer.additional_properties is not False and not self._is_sent:
             yield "", "may no longer have unknown fields"
-        if not writer.properties:  # a mapping
+        if not writer.properties:  # a mapping, such as a dict, instead of named fields
             yield from self._compare(_value_schema(writer), _value_schema(reader), ".*")
             yield from self._compare(writer.property_names or _ANY, reader.property_names or _ANY, ".<key>")
             if reader.pattern_properties and writer.pattern_properties.keys() != reader.pattern_properties.keys():
@@ -146,7 +156,10 @@ class SchemaComparison:
         elif name in reader.required and name not in writer.required:
             yield path, "may now be missing" if self._is_sent else "is now required"
 
+        # So it may write any field name.
         writes_mapping = writer.additional_properties is True and not writer.properties
+        # The value: the reader refuses the field, or the writer names the field, or the writer may send it as a
+        # mapping's key.
         if read is None and reader.additional_properties is False:
             yield path, "is new, and unknown fields were forbidden" if self._is_sent else "is now refused"
         elif written is not None:
@@ -159,6 +172,7 @@ class SchemaComparison:
         if isinstance(writer, Schema) and isinstance(reader, Schema):
             yield from self._compare(writer, reader, "[]")
             return
+        # At least one side is a tuple. Repeat the other side's single schema for each position.
         writer_items = (
             writer if isinstance(writer, list) else [writer] * len(reader if isinstance(reader, list) else ())
         )
@@ -171,13 +185,14 @@ class SchemaComparison:
 
 
 def _alternatives(schema: Schema, document: Document, depth: int = 0) -> Iterator[Schema]:
-    """Yield schemas that each have one type or one value, or allow anything."""
-    if depth > 50:
+    """Split a schema into its alternatives, each of which has one type or one value, or allows anything."""
+    if depth > 50:  # far deeper than any real union
         raise DocumentError("a union contains itself")
     schema = document.resolved(schema)
-    if members := schema.any_of or schema.one_of or schema.all_of[:1]:
+    if members := schema.any_of or schema.one_of or schema.all_of[:1]:  # `all_of` only wraps a single reference
+        # Scalar keywords beside the union, such as ``minimum``, apply to every member.
         shared_keywords = {field.name: getattr(schema, field.name) for field in _FIELDS if field.default is None}
-        # These apply to every member.
+        # Keep only the keywords that are set.
         shared_keywords = {name: value for name, value in shared_keywords.items() if value is not None}
         for member in members:
             member = document.resolved(member)
@@ -213,12 +228,13 @@ def _satisfies(value: object, reader: Schema) -> bool:
 def _tightness(schema: Schema, sign: int, names: tuple[str, ...]) -> tuple[float, int]:
     """Return a value that is larger for a stricter limit.
 
-    `sign` and `names` are an entry of `_LIMITS`. A second name is that of the exclusive limit.
+    `sign` and `names` are an entry of `_LIMITS`. The value is a pair: the limit times `sign`, and then 1 for an
+    exclusive limit (the second of `names`) or 0 for an inclusive one.
     """
     limits = [(sign * limit, rank) for rank, name in enumerate(names) if (limit := getattr(schema, name)) is not None]
-    if schema.type == "integer":
+    if schema.type == "integer":  # for integers, "> 3" is the same as ">= 4"
         limits = [(math.floor(limit) + 1, 0) if exclusive else (limit, 0) for limit, exclusive in limits]
-    return max(limits, default=(0 if names[0].startswith("min_") else -math.inf, 0))
+    return max(limits, default=(0 if names[0].startswith("min_") else -math.inf, 0))  # no limit; a count is at least 0
 
 
 def _value_schema(schema: Schema) -> Schema:

@@ -1,6 +1,12 @@
 """Creates the AsyncAPI document of an app: a channel per queue or topic, and an operation per subscriber and publisher.
 
-AsyncAPI's official parser cannot read a document with a field named ``$ref``.
+The document is read off the built app, without I/O. Each handler becomes a "receive" operation, and each name that the
+app publishes to becomes a "send" operation. The type annotations give the schemas (`schemas`), and `bindings` adds what
+depends on the broker.
+
+A *switch* is a subscriber that passes each message to one of several handlers, its *cases*, by the message's type.
+
+A known limit: AsyncAPI's official parser cannot read the document if a message has a field named ``$ref``.
 """
 
 from __future__ import annotations
@@ -76,6 +82,7 @@ class _DocumentBuilder:
     def __init__(self, app: App) -> None:
         self._app = app
         self._built = app.build()
+        # Leave out the relay, the internal subscriber that forwards the messages of an outbox.
         of_user = [
             subscriber
             for subscriber in self._built.declared()
@@ -95,7 +102,7 @@ class _DocumentBuilder:
 
     def document(self, version: str) -> Json:
         for subscriber in self._subscribers:
-            # No other service publishes firings, or this group's dead letters.
+            # Skip schedules and dead-letter handlers, because no other service publishes their messages.
             if subscriber.declaration.schedule is None and subscriber.declaration.letters_of is None:
                 for handler in _sorted_handlers(subscriber):
                     self._add_receive_operation(subscriber, *handler)
@@ -114,6 +121,7 @@ class _DocumentBuilder:
     # -- operations
 
     def _add_receive_operation(self, subscriber: BuiltSubscriber, declaration: Declaration, compiled: Compiled) -> None:
+        """Add the operation of one handler: a plain subscriber, or one case of a switch."""
         subscription = subscriber.subscription
         source = bindings.source_of(subscriber)
         channel = self._channel_key(subscriber.broker, subscription.name, getattr(source, "pattern", None))
@@ -131,6 +139,7 @@ class _DocumentBuilder:
             }
         handler_name = declaration.handler_name.rpartition("<locals>.")[2]
         replies = self._reply_types(declaration)
+        # Fields whose value is None or empty are left out below.
         optional_fields = {
             "description": inspect.cleandoc(function_of(declaration.handler).__doc__ or ""),
             "reply": replies and self._add_reply(subscriber.broker, handler_name, replies, declaration.where),
@@ -155,6 +164,7 @@ class _DocumentBuilder:
         Empty if it cannot reply, or its handler declares no such type.
         """
         annotations = return_types(declaration.handler)
+        # The option `replies_to` decides if it is set. Otherwise the broker must support replies.
         allowed = (
             self._built.brokers[declaration.broker].capabilities.replies
             if declaration.replies_to is None
@@ -185,10 +195,12 @@ class _DocumentBuilder:
             (subscriber, *handler) for subscriber in self._subscribers for handler in _sorted_handlers(subscriber)
         ]
         for subscriber, declaration, compiled in handlers:
+            # The publishers that the handler takes as parameters.
             for target, annotation in compiled.publishers.values():
                 types_by_target[subscriber.destination_of(target)] += union_members(
                     annotation or _payload_type_of(target) or Any
                 )
+            # The handler's return value, with the option `publishes`.
             if (publishes := declaration.publishes) is not None:
                 annotations = [
                     annotation for annotation in return_types(declaration.handler) if annotation is not type(None)
@@ -196,6 +208,7 @@ class _DocumentBuilder:
                 types_by_target[subscriber.destination_of(publishes)] += (
                     union_members(_payload_type_of(publishes) or Any) if annotations == [Any] else annotations
                 )
+        # The app's own `Publisher` objects.
         for publisher in sorted(self._built.publishers, key=lambda publisher: repr(_payload_type_of(publisher))):
             types_by_target[self._built.place_of(publisher)] += (
                 union_members(annotation) if (annotation := _payload_type_of(publisher)) else ()
@@ -237,6 +250,8 @@ class _DocumentBuilder:
         key = unique_key_for(name if broker == "default" else f"{broker}.{name}", self._channels)
         self._channel_keys[broker, name, pattern] = key
         channel: Json = {"address": name, "servers": [self._server_reference(broker)]}
+        # An address must be one name. A pattern, or a name with special characters, goes into an extension instead. A
+        # template (`is_model`) has its placeholders as parameters.
         if pattern is not None:
             channel |= {"address": None, "x-streamfw-pattern": pattern}
         elif any(
@@ -256,7 +271,10 @@ class _DocumentBuilder:
         return key
 
     def _describe_message(self, annotation: object, codec: Codec | None, where: str, *, sent: bool) -> Json:
-        """Return the message for a type. Rows have no codec."""
+        """Return the AsyncAPI message object for a type.
+
+        `codec` is None for the rows of a table, which are not encoded.
+        """
         payload = self._schemas.schema_of(annotation, where, sent=sent)
         if isinstance(codec, DebeziumEnvelope) and not sent and payload != BINARY:
             return {"contentType": _JSON_CONTENT_TYPE, "payload": _DEBEZIUM_PAYLOAD, "x-streamfw-decoded": payload}
@@ -274,7 +292,7 @@ class _DocumentBuilder:
         channel_messages: dict[str, Json] = self._channels[channel]["messages"]
         keys: dict[str, None] = {}  # an ordered set
         for message in messages:
-            name = message["payload"].get("$ref", "message").rpartition("/")[2]
+            name = message["payload"].get("$ref", "message").rpartition("/")[2]  # the class name, if it has one
             key = next((key for key, other in channel_messages.items() if other == message), None) or unique_key_for(
                 name, channel_messages
             )
@@ -293,6 +311,7 @@ def _payload_type_of(publisher: object) -> object:
 
 def _has_row_messages(source: object) -> bool:
     """Return whether the messages of a source are rows of a table, or their changes."""
+    # With a payload column, the body is encoded.
     return hasattr(source, "table") and getattr(source, "payload", None) is None
 
 
@@ -301,14 +320,14 @@ def _sorted_handlers(subscriber: BuiltSubscriber) -> list[Handler]:
 
 
 def _header_of_case(declaration: Declaration) -> Iterator[tuple[str, object, bool]]:
-    """Yield the header that chooses a case, as `_header_parameters` does."""
+    """Yield the header that selects this case of a switch, if any, in the format of `_header_parameters`."""
     if (
         declaration.switch
         and declaration.case
         and isinstance(declaration.switch.by, Header)
         and declaration.case.value not in (None, OTHERWISE)
     ):
-        literal: Any = Literal
+        literal: Any = Literal  # typed as `Any`, because type checkers reject a variable in `Literal[..]`
         yield declaration.switch.by.name, Annotated[(literal[declaration.case.value], declaration.switch.by)], True
 
 
@@ -317,6 +336,8 @@ def _header_parameters(handler: Callable[..., object]) -> Iterator[tuple[str, ob
     hints = hints_of(function_of(handler))
     bound_keywords = handler.keywords if isinstance(handler, partial) else {}
     for name, parameter in signature_of(handler).parameters.items():
+        # Look for ``Annotated[T, Header(..)]``, also inside a union. An argument that a `partial` has bound is no
+        # header.
         for part in () if name in bound_keywords else union_members(hints.get(name)):
             for marker in get_args(part)[1:] if get_origin(part) is Annotated else ():
                 if isinstance(marker, Header):

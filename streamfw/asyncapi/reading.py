@@ -1,4 +1,9 @@
-"""Reads the parts of an AsyncAPI 3 document that other services depend on, and validates them."""
+"""Reads the parts of an AsyncAPI 3 document that other services depend on, and validates them.
+
+`changes` and `compatibility` compare two such documents. The structs below mirror the document's objects, with only the
+fields that are compared, so msgspec does the validation. Any object may be a reference instead, so pass it through
+`Document.resolved` before use. The ``x-streamfw-*`` extensions are described at `document_of`.
+"""
 
 from __future__ import annotations
 
@@ -99,7 +104,10 @@ class _Source(msgspec.Struct):
 
 
 class _Case(msgspec.Struct):
-    """The case of a switch, from ``x-streamfw-case``."""
+    """One handler of a switch, from ``x-streamfw-case``.
+
+    `by` says where a message has its type, and `name` which type it is.
+    """
 
     by: str
     name: str
@@ -146,6 +154,7 @@ class Document:
                 raise DocumentError(f"the operation {key!r} needs `action` and `channel`")
             channel = self.resolved(operation.channel)
             name = channel.address or channel.name or channel.pattern or key
+            # The last part of a server reference, ``#/servers/<name>``, is the broker's name.
             for broker in [(server.ref or "").rpartition("/")[2] for server in channel.servers] or ["default"]:
                 self.operations_by_target.setdefault((operation.action, broker, name), []).append(operation)
 
@@ -167,7 +176,7 @@ class Document:
             return []
         owner = self.resolved(owner)
         messages = owner.messages or (self.resolved(owner.channel).messages.values() if owner.channel else ())
-        return [self.resolved(message) for message in messages] or [Message()]
+        return [self.resolved(message) for message in messages] or [Message()]  # without any, it allows every message
 
     def resolved(self, part: P) -> P:
         """Return the part that a reference leads to. Any other is returned as it is."""
@@ -187,7 +196,7 @@ class Document:
             raise DocumentError(f"the reference {ref!r} leads out of the document; bundle it into one file")
         value: object = self._raw
         for segment in unquote(ref[2:]).split("/"):
-            segment = segment.replace("~1", "/").replace("~0", "~")
+            segment = segment.replace("~1", "/").replace("~0", "~")  # JSON pointer escapes (RFC 6901)
             if not isinstance(value, Mapping) or segment not in value:
                 raise DocumentError(f"the reference {ref!r} leads nowhere; is the file complete?")
             value = value[segment]
@@ -217,5 +226,6 @@ def _matches(pattern: str | None, name: str) -> bool:
 
 
 def _nodes_in(value: object) -> Iterator[_Node]:
+    """Return the nodes in a field's value, which may be a single node, a list or a dict."""
     values = value.values() if isinstance(value, dict) else value if isinstance(value, list) else [value]
     return (item for item in values if isinstance(item, _Node))

@@ -1,6 +1,10 @@
 """Adds to the schemas of msgspec and pydantic what their decoders demand and their schemas leave out.
 
 Otherwise a `datetime` of msgspec, a `Decimal` of pydantic and the keys of ``dict[int, T]`` would look like any text.
+
+`schemas` uses this module for the AsyncAPI document. `refine` completes a schema of msgspec afterwards, and
+`pydantic_generator` makes pydantic write a complete schema at once. Without these details, the comparison of two
+documents would miss a change such as `str` to `datetime`.
 """
 
 from __future__ import annotations
@@ -33,11 +37,13 @@ _KEY_SCHEMAS: Final[Mapping[type, Json]] = {
 def refine(annotation: object, root: Json) -> None:
     """Complete `root`, msgspec's schema of an annotation, in place.
 
-    msgspec allows a union one string, one array and one object, or several Structs with tags. So the type and the tag
-    of a schema tell which member it describes.
+    The function walks the type and its schema side by side. In a union, it tries each member with each option of the
+    schema, and the helpers ignore the pairs that do not match. That works because a msgspec union has at most one
+    string type, one array type and one object type, or else several Structs with tags. So the JSON type and the tag of
+    a schema tell which member it describes.
     """
     pending = [(info.type_info(annotation), root)]
-    seen = set[tuple[int, int]]()
+    seen = set[tuple[int, int]]()  # visited pairs, because a type may contain itself
     while pending:
         type_info, schema = pending.pop()
         if (id(type_info), id(schema)) in seen:
@@ -61,6 +67,7 @@ def refine(annotation: object, root: Json) -> None:
 
 
 def _add_missing_keywords(type_info: info.Type, schema: Json) -> None:
+    """Add the keywords that msgspec leaves out, if `schema` describes this type."""
     if isinstance(type_info, info.DateTimeType | info.TimeType) and schema.get("type") == "string":
         schema["format"] = "time" if isinstance(type_info, info.TimeType) else "date-time"
         if type_info.tz is not None:
@@ -71,12 +78,15 @@ def _add_missing_keywords(type_info: info.Type, schema: Json) -> None:
         if type(key) in _KEY_SCHEMAS:
             schema.setdefault("propertyNames", _KEY_SCHEMAS[type(key)])
     elif isinstance(type_info, info.EnumType) and issubclass(type_info.cls, enum.Flag) and "enum" in schema:
-        del schema["enum"]  # flags can be combined
+        del schema["enum"]  # flags can be combined, so the listed values are not the only ones
         schema["type"] = "integer"
 
 
 def _nested_types(type_info: info.Type, schema: Json) -> list[tuple[info.Type, object]]:
-    """Return the types within a type, with their schemas. Empty if the schema is that of another type."""
+    """Return the types within a type, with their schemas.
+
+    The list is empty if `schema` describes another member of a union.
+    """
     items = schema.get("prefixItems", [])
     properties = schema.get("properties", {})
     if isinstance(type_info, info.CollectionType):
@@ -88,6 +98,7 @@ def _nested_types(type_info: info.Type, schema: Json) -> list[tuple[info.Type, o
     if not isinstance(type_info, info.StructType | info.DataclassType | info.TypedDictType | info.NamedTupleType):
         return []
     if isinstance(type_info, info.StructType) and type_info.tag_field is not None:
+        # The tag's schema is the first item of an array-like Struct, and otherwise a property.
         tag, *items = items or [properties.get(type_info.tag_field)]
         if tag != {"enum": [type_info.tag]}:
             return []

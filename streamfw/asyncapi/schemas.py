@@ -1,8 +1,10 @@
 """JSON Schemas of annotations, in the dialect of AsyncAPI (draft 7), with shared definitions.
 
-The library that decodes a type also describes it: msgspec or pydantic. Each annotation is described alone, and equal
-definitions are merged. So two classes may have one name, and a model may be read in another form than it is written in.
-Throughout, `sent` is True for values that the app writes.
+The library that decodes a type also describes it: msgspec or pydantic. `SchemaRegistry` generates the schema of each
+annotation separately, converts it to draft 7, and moves its definitions into the document's shared components, where
+equal definitions are merged. Definitions are compared by content and not by name. So two classes may have the same
+name, and a pydantic model may have one schema for reading and another for writing. Throughout, `sent` is True for
+values that the app writes.
 """
 
 from __future__ import annotations
@@ -34,7 +36,9 @@ _KEYWORDS_WITH_SUBSCHEMAS: Final = frozenset(
     {"items", "additionalItems", "contains", "additionalProperties", "propertyNames", "contentSchema"}
     | {"anyOf", "oneOf", "allOf", "not", "if", "then", "else"}
 )
-# A default may come from the environment or the clock. AsyncAPI's discriminator means inheritance; the tags remain.
+# A ``default`` is omitted because it may come from the environment or the clock. A ``discriminator`` is omitted because
+# it means inheritance in AsyncAPI; the tag fields still tell the members apart. ``$defs`` move to the shared
+# components.
 _OMITTED_KEYWORDS: Final = frozenset({"default", "discriminator", "$defs"})
 
 
@@ -66,14 +70,14 @@ class SchemaRegistry:
         if problem := msgspec_version_problem():
             log.warning("%s", problem)
         self.definitions: dict[str, Json] = {}
-        self._keys: dict[str, str] = {}  # by fingerprint
+        self._keys: dict[str, str] = {}  # the key in `definitions` for each `_fingerprint`
 
     def schema_of(self, annotation: object, where: str, *, sent: bool) -> Json:
         """Return the schema of a body or header. A type without a schema is logged, and allows any value."""
         bare = get_args(annotation)[0] if get_origin(annotation) is Annotated else annotation
         if [part for part in union_members(bare) if part is not type(None)] in ([bytes], [bytearray], [memoryview]):
             return dict(BINARY)
-        if annotation is Message:
+        if annotation is Message:  # a raw `Message` allows any value
             return {}
         try:
             return self._generate(annotation, sent)
@@ -86,7 +90,8 @@ class SchemaRegistry:
         """Return the schema that pydantic or msgspec generates, with its definitions moved into `definitions`."""
         pydantic_use = pydantic_bodies.find_pydantic_parts(annotation)
         if pydantic_use is not None and not pydantic_use.msgspec_parts:
-            # A model alone gets no definition.
+            # Describe ``list[annotation]`` and take its items, because pydantic would inline a top-level model instead
+            # of giving it a definition.
             adapter = pydantic_bodies.type_adapter(types.GenericAlias(list, annotation))
             list_schema = adapter.json_schema(
                 by_alias=True, schema_generator=pydantic_generator(), mode="serialization" if sent else "validation"
@@ -99,16 +104,18 @@ class SchemaRegistry:
     def _schema_of_custom_type(self, sent: bool, cls: type) -> Json:
         """Describe a class that msgspec does not know, as its ``schema_hook``.
 
-        Only pydantic's and `object` have a schema.
+        Only pydantic's classes and `object` have a schema. Raises `TypeError` for any other class.
         """
         if cls is not object and pydantic_bodies.find_pydantic_parts(cls) is None:
             raise TypeError(f"{cls.__qualname__} is known neither to msgspec nor to pydantic")
-        # msgspec takes an empty schema for none.
+        # msgspec treats an empty schema as a missing one, so "any value" is written as a schema with only a title.
         return (cls is not object and self._generate(cls, sent)) or {"title": cls.__name__}
 
     def _share_definitions(self, schema: Json, local: dict[str, Json], sent: bool) -> Json:
-        """Translate a schema, and add the `local` definitions that it uses to `definitions`, unless equal
-        ones exist.
+        """Return `schema` in draft 7, with its references pointing into the shared `definitions`.
+
+        `local` has the schema's own definitions (``$defs``). Those that it uses are added to `definitions`, unless
+        equal ones exist.
         """
 
         def shared_reference(name: str) -> str:
@@ -124,7 +131,11 @@ class SchemaRegistry:
 
 
 def _fingerprint(name: str, local: dict[str, Json], sent: bool) -> str:
-    """Return a text that is equal for equal definitions, whatever keys their library has given them."""
+    """Return a text that is equal for equal definitions, whatever keys their library has given them.
+
+    The text has the definition and all that it refers to. Each reference is replaced by the position of its target in
+    `reached`.
+    """
     reached = [name]
 
     def index_of(other: str) -> str:
@@ -132,7 +143,7 @@ def _fingerprint(name: str, local: dict[str, Json], sent: bool) -> str:
             reached.append(other)
         return str(reached.index(other))
 
-    # `reached` grows meanwhile.
+    # `reached` grows during this loop, as `index_of` meets further references.
     return json.dumps([_to_draft_7(local[definition], index_of, sent) for definition in reached], default=str)
 
 
@@ -144,6 +155,7 @@ def _to_draft_7(schema: Json, refer: Callable[[str], str], sent: bool) -> Json:
             return [translate(item) for item in value]
         return _to_draft_7(value, refer, sent) if isinstance(value, dict) else value
 
+    # Draft 7 has other keywords for tuples.
     renamed = {"prefixItems": "items", "items": "additionalItems"} if "prefixItems" in schema else {}
     result: Json = {}
     for keyword, value in schema.items():

@@ -1,7 +1,10 @@
-"""Decides what a refused connection means: a mistake at first, and an outage once a connection has worked.
+"""Decides what a refused login means: a configuration error at first, and a passing outage once a login has worked.
 
 Passwords are rotated, accounts are locked for a while, and databases are closed or renamed for maintenance. The reason
 for a refusal does not tell whether it will pass, so no reason ends an app whose settings have worked.
+
+A back end passes each attempt to connect through `Admission.connect`. After the first success, that method turns a
+permanent `BrokerRefused` into a transient `BrokerUnavailable`, so that callers retry.
 """
 
 from __future__ import annotations
@@ -73,6 +76,7 @@ class Admission:
             )
 
     async def _probe_if_refused(self, probe: Callable[[], Awaitable[None]]) -> StepResult:
+        """Call `probe` while logins are refused. Return `DONE` to end the repetition once a login has worked."""
         if self.refusal is not None:
             await probe()
         return None if self.refusal is not None else DONE

@@ -1,18 +1,19 @@
-"""Computes since when a message is due, for sources that release it and for those that report its age.
+"""Computes since when a message is due, so that metrics and status can report how long it has waited.
 
 Theory of operation
     A message's age counts from the moment that it is due: its publication, or the end of its delay, of its backoff, of
     an interrupted run or of an expired lease. A process that fetches a message and releases it without running it does
     not make the message younger.
 
-    A claim overwrites the time that a table has stored. So a source stores that time again when it releases a row. The
-    time of an interruption is also stored among the row's headers, where the next claim finds it.
+    In a queue table, the claim that takes a row overwrites the row's due time. So a source that releases the row, which
+    means giving it back without counting an attempt, stores the result of `due_since` again. The time of an
+    interruption is also stored among the row's headers, where the next claim finds it.
 
 Where the age is inexact
     Some sources do not store each of these moments. The age then includes an earlier run that was interrupted:
 
-    - by a drain or a crash, on Kafka;
-    - by a drain, in the shared reader and in own tables;
+    - by a drain (a graceful stop) or a crash, on Kafka;
+    - by a drain, with the option `Shared` and in a user's own tables (`QueueTable`);
     - by a crash, with row locks and advisory locks;
     - by a drain, in memory and with row locks, but only while the message waits in a process;
     - by a crash, on SQLite and MySQL, but only while the message waits in a process.
@@ -35,16 +36,17 @@ from streamfw.errors import ArgumentError
 from streamfw.message import DUE, Message
 from streamfw.message.delivery import Delivery
 
-AT_PUBLICATION: Final = 0.0  # stands for the broker's own time of the publication
+# A special value in place of a time. It stands for the time of the publication, as the broker has recorded it.
+AT_PUBLICATION: Final = 0.0
 NOW: Final = math.inf
-"""Stands for the broker's present time."""
+"""A special value in place of a time. It stands for the present time on the broker's clock."""
 
 
 def end_of_delay(message: Message) -> float:
     """Return when the delay of a message has ended, in seconds since 1970, or `AT_PUBLICATION` if it had none."""
     with suppress(ArgumentError, ValueError):  # any client may write the headers
         due = float(message.headers.raw(DUE) or AT_PUBLICATION)
-        if message.timestamp < due < NOW:
+        if message.timestamp < due < NOW:  # `NOW` is infinite, so this also rejects "inf" and "nan"
             return due
     return AT_PUBLICATION
 
@@ -56,4 +58,4 @@ def due_since(delivery: Delivery) -> float:
     """
     if delivery.interrupted or delivery.attempt > 1 or delivery.last_error:
         return NOW
-    return max(end_of_delay(delivery), delivery.due_again())
+    return max(end_of_delay(delivery), delivery.due_again())  # `due_again`: when an earlier run was interrupted, or 0

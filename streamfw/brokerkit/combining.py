@@ -1,4 +1,9 @@
-"""Combines concurrent calls, so that many workers share a statement or a round trip."""
+"""Combines concurrent calls, so that many workers share a statement or a round trip.
+
+For example, twenty workers that each publish one message at about the same time cause one or two ``INSERT`` statements
+instead of twenty. A back end wraps its batch function in a `Combined`, and each worker awaits that object with its own
+items.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +20,9 @@ logger = logging.getLogger("streamfw")
 T = TypeVar("T")
 R = TypeVar("R")
 _MAX_ITEMS_PER_CALL: Final = 1000  # unless a single caller has more
-_GATHER_ITERATIONS: Final = 3  # of the event loop, because a worker may yield before its next message
+# How many iterations of the event loop `gathers` waits. It is more than one, because a worker may yield before its next
+# message.
+_GATHER_ITERATIONS: Final = 3
 
 
 class _Request(Generic[T, R]):
@@ -44,7 +51,8 @@ class Combined(Generic[T, R]):
         self._call = call
         self._gather_iterations = _GATHER_ITERATIONS if gathers else 0
         self._requests: list[_Request[T, R]] = []
-        self._task: asyncio.Task[None] | None = None
+        self._task: asyncio.Task[None] | None = None  # runs `_run`; None while no request waits
+        # None if created outside an event loop.
         self._loop: asyncio.AbstractEventLoop | None = asyncio._get_running_loop()
         self._has_warned = False
 

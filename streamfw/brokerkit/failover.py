@@ -1,10 +1,11 @@
 """Detects a failover, so that sources forget what they knew about their server.
 
 Theory of operation
-    Connections are replaced within a call, so a source may see no error in a failover. The new server can lack the last
-    commits, and gives their ids to new rows and groups. So `ServerWatch` checks each new connection before its first
-    statement. If an earlier connection was lost, or the server has another identity, it notifies all sources. They then
-    start over; see `leases.reconnection`.
+    A *source* is the object that fetches and settles one subscriber's messages. A broken connection is replaced within
+    the call that meets it, so the source may see no error in a failover. The new server can lack the last commits, and
+    then gives the ids of the lost rows and groups to new ones. So `ServerWatch` checks each new connection before its
+    first statement. If an earlier connection was lost, or the server has another identity, it notifies all sources.
+    They then start over; see `leases.reconnection`.
 """
 
 from __future__ import annotations
@@ -33,8 +34,8 @@ class ServerWatch:
 
     def __init__(self) -> None:
         self.listeners: list[Callable[[bool], None]] = []
-        self._open: list[WatchedConnection] = []
-        self.identity: str | None = None
+        self._open: list[WatchedConnection] = []  # the connections that were open at the last check
+        self.identity: str | None = None  # of the latest server
 
     def record_connection(self, connection: WatchedConnection, identity: str | None) -> None:
         """Record a new connection before it is used.
@@ -46,7 +47,10 @@ class ServerWatch:
         self.record_server(identity, was_lost)
 
     def record_server(self, identity: str | None, was_lost: bool = False) -> None:
-        """Record the server that a connection leads to now. Notify the listeners if it is another, or if `was_lost`."""
+        """Record the server that a connection leads to now.
+
+        Notify the listeners if it is another server than before, or if a connection `was_lost`.
+        """
         is_another = None not in (identity, self.identity) and identity != self.identity
         self.identity = identity
         if was_lost or is_another:
@@ -57,8 +61,9 @@ class ServerWatch:
 class FailoverCounter:
     """Counts how often the server of a source has changed.
 
-    A row of an own table that was claimed by a lock is settled by its id alone, also after the lock was lost. So such a
-    row carries the `count` of its claim, and no statement gets it after a change.
+    A row of a user's table that was claimed by a lock is settled by its id alone, even after the lock was lost. On
+    another server, that id may belong to a different row. So such a row remembers the `count` at its claim, and no
+    statement touches it once the count has changed.
     """
 
     count = 0

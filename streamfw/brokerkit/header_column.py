@@ -1,11 +1,13 @@
-"""Encodes headers for the column `headers`: readable JSON that keeps every byte.
+"""Encodes a message's headers for the column `headers` of a queue table: readable JSON that keeps every byte.
 
 - null: no headers.
 - ``{"tenant": "a", ...}``: the usual case, with values in UTF-8 and each name once.
 - ``[["tag", "a"], ["tag", "b"], ["raw", {"base64": "/w=="}], ["gone", null]]``: all other cases.
 
-A row that waits for its retry has its last error among them, and one whose run was interrupted has that time. `decode`
-leaves both out.
+The column also stores two facts about the row as extra headers: the last error while it waits for a retry, and the time
+at which a run was interrupted. `decode` leaves both out, so handlers never see them.
+
+A *marker* is a header's name as it appears in the JSON. Searching the bytes for it is much cheaper than decoding them.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ def encode(headers: Headers) -> bytes | None:
         plain = {name: value.decode() for name, value in pairs}  # type: ignore[union-attr]
     except (UnicodeDecodeError, AttributeError):  # bytes that are not text, or null
         plain = {}
-    if len(plain) == len(pairs):
+    if len(plain) == len(pairs):  # fewer entries mean a repeated name, or a value that is not text
         return _encode(plain)
     return _encode([(name, _encode_value(value)) for name, value in pairs])
 
@@ -92,7 +94,10 @@ def last_error(raw: bytes | None) -> str:
 
 
 def with_error(raw: bytes | None, error: str) -> bytes | None:
-    """Return a column's value with this last error, or without one if it is empty. None: the column stays as it is."""
+    """Return the column's value with `error` as its last error, or without a last error if `error` is empty.
+
+    Return None if the column needs no change, or if streamfw did not write it.
+    """
     if not error and (raw is None or LAST_ERROR_MARKER not in raw):
         return None
     try:
@@ -100,11 +105,11 @@ def with_error(raw: bytes | None, error: str) -> bytes | None:
     except ArgumentError:
         return None
     error_pairs = ((LAST_ERROR, error.encode("utf-8", "replace")),) if error else ()
-    return encode(Headers.of((*pairs, *error_pairs))) or b"{}"
+    return encode(Headers.of((*pairs, *error_pairs))) or b"{}"  # not None, which would mean "no change"
 
 
 def interrupted_at(raw: bytes | None) -> float:
-    """Return the time of `with_interruption` in a column's value, or 0."""
+    """Return the time that `with_interruption` has stored in a column's value, or 0."""
     if raw is None or _INTERRUPTED_MARKER not in raw:
         return 0.0
     try:

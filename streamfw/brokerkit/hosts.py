@@ -1,4 +1,4 @@
-"""Remembers the hosts that did not respond, so that a new connection tries one that does first.
+"""Remembers the hosts that did not respond, so that a new connection tries the responsive hosts first.
 
 An unresponsive host takes the whole ``connect_timeout``. Callers that connect for a moment, such as maintenance and the
 dashboard, wait no longer than that. If each began with the URL's first host, none would ever reach the second.
@@ -16,13 +16,15 @@ from streamfw.errors import BrokerUnavailable
 
 Host: TypeAlias = tuple[str, int]
 
-UNRESPONSIVE_SECONDS = 1.0  # after which an attempt that its caller cancels counts as failed
+UNRESPONSIVE_SECONDS = 1.0  # an attempt that its caller cancels after this long counts as failed
 
 _failed_at: Final[dict[Host, float]] = {}  # by `time.monotonic`, for the whole process
 
 
 def healthy_first(hosts: Sequence[Host]) -> list[Host]:
-    """Return the hosts in their order, but those whose last attempt failed at the end, the latest failure last."""
+    """Return the hosts in their order, with those whose last attempt failed moved to the end, the latest
+    failure last.
+    """
     return sorted(hosts, key=lambda host: _failed_at.get(host, 0.0))
 
 

@@ -12,8 +12,8 @@ from contextlib import suppress
 from typing import Final
 
 IDLE_OPTION: Final = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"  # the latter on macOS
-# The first probe after 30 s, and the end after another 30 s without an answer. By default, systems begin after two
-# hours.
+# The first probe is sent after 30 s of silence. The connection ends after another 30 s without an answer. By default,
+# systems send the first probe only after two hours.
 IDLE_SECONDS: Final = 30
 PROBE_INTERVAL_SECONDS: Final = 10
 PROBE_COUNT: Final = 3

@@ -1,4 +1,4 @@
-"""A call in the event loop that any thread may request at any rate."""
+"""Lets any thread request a call in the event loop, as often as it likes, without flooding the loop."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from contextlib import suppress
 
 
 class LoopCall:
-    """Merges the requests that come before the function has run.
+    """Calls `function` in the event loop after a `request`. Requests that arrive before the call has run are merged.
 
     Each ``call_soon_threadsafe`` writes to a pipe, and asyncio reads that pipe until it is empty. So threads that call
-    it without a pause can keep the loop from all other work.
+    it without a pause can keep the loop from all other work. Create this object in the event loop.
     """
 
     def __init__(self, function: Callable[[], None]) -> None:
@@ -28,5 +28,5 @@ class LoopCall:
             self._loop.call_soon_threadsafe(self._run)
 
     def _run(self) -> None:
-        self._is_pending = False
+        self._is_pending = False  # first, so that a request during the call causes another call
         self._function()

@@ -1,12 +1,14 @@
 """Reads the numbered ``.sql`` files that create and update the tables of a database.
 
 A file is named like ``02_claim_journal.sql``. A line that begins with ``--`` is a comment for the file's reader and is
-never sent, so such lines may change after a release. All other lines must not. Two comments are read::
+never sent, so such lines may change after a release. All other lines must not. Two such comments have a meaning for
+this module::
 
     -- title: the journal of claims by row locks
     -- compatible from: 1
 
-The second is the lowest version that a release must know to work with the result. It is 1 if the line is missing.
+``compatible from`` is for rolling upgrades. A release of streamfw can work with the migrated database only if it knows
+at least the migration with that number. It is 1 if the line is missing.
 """
 
 from __future__ import annotations
@@ -26,7 +28,8 @@ class Migration(msgspec.Struct, frozen=True):
 
 
 def read_migrations(folder: Traversable) -> tuple[Migration, ...]:
-    """Return the migrations in a folder, also of a zip. Raises `RuntimeError` if a number or a title is missing.
+    """Return the migrations in a folder, which may be inside a zip file. Raises `RuntimeError` if a number or a title
+    is missing.
 
     Call this at import. Later, the files may be those of a newer release, which was installed while this one runs.
     """
@@ -44,7 +47,7 @@ def _read_migration(path: Traversable, version: int) -> Migration:
     sql: list[str] = []
     for line in path.read_bytes().decode().splitlines():
         if line[:2] == "--":
-            field, _, value = line.partition(": ")
+            field, _, value = line.partition(": ")  # the key keeps its "-- "
             fields.setdefault(field, value)
         else:
             sql.append(line)

@@ -15,6 +15,7 @@ __all__ = ["WrongOptions", "choices_of", "describe_unknown_broker", "near", "ref
 def choices_of(kind: Any) -> list[str]:
     """Return the choices of a literal type, or of a union with one. The list is empty for other types."""
     arguments = typing.get_args(kind)
+    # An argument is either a choice itself, or a nested `Literal` whose own arguments are choices.
     return [
         text for argument in arguments for text in (typing.get_args(argument) or (argument,)) if isinstance(text, str)
     ]

@@ -1,4 +1,4 @@
-"""The key under which a database stores that a group is paused."""
+"""Builds the key under which a database stores that ``streamfw pause`` has paused a consumer group."""
 
 from __future__ import annotations
 

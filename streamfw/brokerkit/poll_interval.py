@@ -1,4 +1,8 @@
-"""The delay between two polls of a table: short while polls find new messages, and `poll` while the table is idle."""
+"""The delay between two polls of a queue table.
+
+The delay is short while polls find new messages, and grows to the broker's option `poll` while the table is idle. For
+example, with ``poll=1`` it is 0.2 s after a hit, and back at 1 s after 5 s without one.
+"""
 
 from __future__ import annotations
 
@@ -6,12 +10,16 @@ import math
 import random
 from typing import Final
 
-_MAX_SPEEDUP: Final = 5  # times as many polls as for an idle table, at most
-_MIN_INTERVAL_SECONDS: Final = 0.05  # seconds, unless `poll` is shorter
+_MAX_SPEEDUP: Final = 5  # a busy table is polled at most this many times as often as an idle one
+_MIN_INTERVAL_SECONDS: Final = 0.05  # unless `poll` itself is shorter
 
 
 class PollInterval:
-    """Paces the polls of one reader. Messages that came with a wake-up do not count, because they needed no poll."""
+    """Paces the polls of one reader. `poll` is the longest delay, in seconds.
+
+    Call `record_hit` only for messages that a poll has found. Messages that a notification has announced needed no
+    poll.
+    """
 
     def __init__(self, poll: float) -> None:
         self._max_seconds = poll
@@ -25,7 +33,7 @@ class PollInterval:
     def next_delay(self, now: float) -> float:
         """Return the seconds until the next poll.
 
-        They grow with the time since the last hit, and jitter keeps processes apart.
+        The delay grows with the time since the last hit. Up to 30% of jitter keeps processes from polling in step.
         """
         idle_seconds = now - self._found_at
         interval = max(self._min_seconds, idle_seconds / _MAX_SPEEDUP)

@@ -1,4 +1,7 @@
-"""The option ``password_refresh``: an open connection gets its new secret, because a token's rights expire."""
+"""Implements the broker option ``password_refresh``, which sends a renewed password or token over an open connection.
+
+A server may end a connection, or withdraw its rights, when the token with which it logged in expires.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from streamfw.contracts.supervisor import Supervisor
 from .secrets import Secret
 from .trouble import Trouble
 
-_MIN_REFRESH_SECONDS: Final = 1.0  # seconds between two reads when a token is about to expire
+_MIN_REFRESH_SECONDS: Final = 1.0  # the shortest time between two reads, when a token is about to expire
 
 
 class _JwtClaims(msgspec.Struct):
@@ -45,13 +48,15 @@ def start_secret_refresh(
             await send(current)
             last_sent = current
 
+    # No retry delay, because `refresh` sleeps first.
     return owner.child().repeat("renewing the secret", refresh, retry=0.0, trouble=trouble)
 
 
 def _seconds_until_expiry(token: str) -> float:
     """Return the seconds until a JWT expires. Other secrets last for ever."""
     try:
-        _, claims, _ = token.split(".")
+        _, claims, _ = token.split(".")  # a JWT is header.claims.signature
+        # A JWT omits the Base64 padding. Surplus padding is harmless.
         return msgspec.json.decode(base64.urlsafe_b64decode(claims + "=="), type=_JwtClaims).exp - time.time()
     except (ValueError, msgspec.DecodeError):
         return math.inf

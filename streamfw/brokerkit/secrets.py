@@ -1,4 +1,8 @@
-"""Passwords, tokens and TLS files that change while an app runs. A broker reads them for each connection."""
+"""Passwords, tokens and TLS files that change while an app runs. A broker reads them for each connection.
+
+A secret may be rotated at any time, so `Secret.read` returns its current value: from a text, a file or a user's
+function. If reading fails, `SecretUnavailable` is raised. That is a transient error, so the broker retries.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,8 @@ Password: TypeAlias = str | Callable[[], str | Awaitable[str]]
 """A secret as text, or a function without parameters, sync or async, that returns it."""
 
 _MAX_SECRET_BYTES: Final = 65_536
-_MAX_STUCK_CALLS: Final = 32  # calls of a sync function that have outlasted their callers
+_MAX_STUCK_CALLS: Final = 32  # the most threads that may still run a sync function after their callers gave up
+# Matches the TLS alerts by which a server rejects a client certificate, as `ssl.SSLError.reason` names them.
 _CERTIFICATE_ALERT: Final = re.compile("ALERT_.*(CERTIFICATE|UNKNOWN_CA|DECRYPT_ERROR|ACCESS_DENIED)")
 
 
@@ -65,7 +70,7 @@ class Secret:
 
     @property
     def changes(self) -> bool:
-        """True for a function or a file."""
+        """Whether the secret can change while the app runs: True for a function or a file."""
         return self._file is not None or callable(self._password)
 
     async def read(self, timeout: float = 30.0) -> str:
@@ -85,7 +90,8 @@ class Secret:
             async with timeout_scope:
                 value = await self._call_function(self._password)
         except Exception as error:
-            # Its text may quote the secret, so it is neither shown nor chained.
+            # The error's text may quote the secret. So only its type is shown, and the new error is raised outside of
+            # this block, where Python does not chain the two.
             problem = (
                 f"did not return within {timeout:g} s" if timeout_scope.expired() else f"raised {type(error).__name__}"
             )
@@ -94,7 +100,11 @@ class Secret:
         raise SecretUnavailable(f"{origin} {problem}")
 
     async def _call_function(self, function: Callable[[], object]) -> object:
-        """Return the result of the user's function. A sync one runs in a thread, and counts as stuck after a cancel."""
+        """Return the result of the user's function.
+
+        A sync function runs in a thread. A cancellation cannot stop that thread, so it is recorded in `_stuck_calls`
+        until it ends.
+        """
         if inspect.iscoroutinefunction(function):
             value: object = function()
         else:
@@ -113,9 +123,10 @@ class Secret:
             raise SecretUnavailable(f"{origin}: a regular file is needed")
         try:
             with open(path, "rb") as file:
-                data = file.read(2 * _MAX_SECRET_BYTES)
+                data = file.read(2 * _MAX_SECRET_BYTES)  # bounded, but enough to notice a secret that is too long
         except OSError as error:
             raise SecretUnavailable(f"{origin}: cannot be read: {error.strerror}") from None
+        # "utf-8-sig" drops a byte order mark. Invalid bytes become surrogates, which `_validate_secret` rejects.
         return _validate_secret(data.decode("utf-8-sig", "surrogateescape").rstrip("\r\n"), origin)
 
 
@@ -138,7 +149,7 @@ def _validate_secret(value: object, origin: str) -> str:
         raise SecretUnavailable(
             f"{origin}: the secret is {f'longer than {_MAX_SECRET_BYTES} bytes' if data else 'empty'}"
         )
-    if "\0" in value or data.decode() != value:
+    if "\0" in value or data.decode() != value:  # the round trip differs if there are surrogates
         raise SecretUnavailable(f"{origin}: the secret must be text in UTF-8, without NUL")
     return value
 

@@ -1,4 +1,8 @@
-"""A minimal event for one waiting task."""
+"""A minimal event for one waiting task.
+
+Unlike `asyncio.Event`, a `Signal` has no flag: a `set` while no task waits is lost. So the waiting task must check its
+condition before each `wait`.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +21,7 @@ class Signal:
         self.waiter: asyncio.Future[None] | None = None
 
     async def wait(self) -> None:
+        """Wait for the next `set`."""
         waiter = asyncio.get_running_loop().create_future()
         self.waiter = waiter
         try:

@@ -1,4 +1,8 @@
-"""Reads URLs and option values as they are typed or pasted: with quotes, spaces, line ends or capitals."""
+"""Reads URLs and option values as they are typed or pasted: with quotes, spaces, line ends or capitals.
+
+Settings pass through shells, ``.env`` files and chat programs. Harmless changes, such as quotes around the value or
+``Yes`` for ``true``, are undone here. The others get an error that says what is wrong.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from streamfw.util.remedies import url_remedy
 from .option_errors import choices_of
 
 MAX_URL_LENGTH: Final = 128 * 1024
-_BLANK_CHARACTERS: Final = " \t\r\n\xa0\u200b\ufeff"
+_BLANK_CHARACTERS: Final = " \t\r\n\xa0\u200b\ufeff"  # with no-break space, zero-width space and byte order mark
 _QUOTE_PAIRS: Final = ('""', "''", "``", "“”", "‘’")
 _BOOLEAN_WORDS: Final = {"yes": "true", "on": "true", "no": "false", "off": "false"}
 _SCHEME: Final = re.compile(r"[\w+.-]+://")
@@ -20,11 +24,15 @@ _SCHEME: Final = re.compile(r"[\w+.-]+://")
 def strip_quotes(text: str) -> str:
     """Return `text` without the spaces and the pair of quotes around it, which ``docker --env-file`` passes on."""
     text = text.strip(_BLANK_CHARACTERS)
+    # The first and the last character must form a pair. The slices keep a single quote character from counting as both.
     return text[1:-1].strip(_BLANK_CHARACTERS) if text[:1] + text[1:][-1:] in _QUOTE_PAIRS else text
 
 
 def normalize_spelling(annotation: object, text: str) -> str:
-    """Return a choice, a switch or a number in the spelling that msgspec converts to `annotation`. Other text stays."""
+    """Return an option's text in the spelling that msgspec can convert to the type `annotation`.
+
+    That concerns the choices of a `Literal`, booleans and numbers. Other text is returned unchanged.
+    """
     allowed_types = get_args(annotation) or (annotation,)
     word = text.strip(_BLANK_CHARACTERS).lower()
     if str in allowed_types:
@@ -37,7 +45,10 @@ def normalize_spelling(annotation: object, text: str) -> str:
 
 
 def clean_url(url: str) -> str:
-    """Return `url` unwrapped, with its scheme in lower case. Raises `ValueError`, which shows no part of it."""
+    """Return `url` without the quotes and blanks around it, and with its scheme in lower case.
+
+    Raises `ValueError`. The error shows no part of the URL, because that may have a password.
+    """
     value: object = url_text(url)
     if not isinstance(value, str):
         raise ValueError(f"url: text is needed, not {type(value).__name__}{url_remedy(value)}")
@@ -49,8 +60,8 @@ def clean_url(url: str) -> str:
         raise ValueError("url: has a line break, a control character or bytes that are not UTF-8 in it")
     if scheme := _SCHEME.match(url):
         return scheme[0].lower() + url[scheme.end() :]
-    if re.match(r"[^/]*[ =:'\"][\w+.-]+://", url):
+    if re.match(r"[^/]*[ =:'\"][\w+.-]+://", url):  # such as "psql postgres://.." or "URL=postgres://.."
         raise ValueError("url: has a command, a name or a quote before its scheme; give the URL alone")
-    if re.match(r"[\w. ]+=", url):
+    if re.match(r"[\w. ]+=", url):  # such as "host=db user=me"
         raise ValueError("url: is a list of name=value; write it as scheme://user:password@host:port/path?name=value")
     return url

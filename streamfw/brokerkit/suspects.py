@@ -1,32 +1,45 @@
-"""Isolates and dead-letters messages that may have killed their process, on every broker.
+"""Isolates and dead-letters poison messages, which may have killed their process, on every broker.
 
-A source supplies the evidence, as one number per message. `recovered` counts the crashes that are known to have
-happened while the message was delivered. An orderly stop adds nothing.
+A message whose handler crashes the process, for example by using up its memory, comes back and crashes the next process
+too. It must become a dead letter in the end. But many handlers run at once, and a crash does not say which message
+caused it. So messages that were in several crashes run in smaller and smaller groups, until one crashes a process
+alone.
 
+The evidence is one number per message, `recovered`, which the message's *source* (the back end's object that fetches
+it) stores. It combines two facts:
+- The remainder below `ALONE` counts the crashes that are known to have happened while the message was delivered. An
+  orderly stop adds nothing.
+- The rest is a *level*: 0, `ALONE` (100) or `SURVIVED` (1000). So 102 means "two crashes, and it last started alone".
+  `mark` sets the level.
+
+The rules:
 - After a crash, a source delivers only what its workers can start at once. So the next crash counts only for messages
   whose handlers ran.
-- From the second crash on, a message is a *suspect*. Suspects run while no other handler runs in the process: an eighth
-  of what the workers can take, an eighth of that after each further crash, and finally one by one.
-- A message beyond its attempts becomes a dead letter without its handler only if it was alone when the process died
-  (`recovered` from ALONE on). So no message is lost for another's crash, but crashes can cost deliveries beyond
+- From the second crash on, a message is a *suspect*. Suspects run while no other handler runs in the process. Their
+  group has an eighth of what the workers can take, an eighth of that after each further crash, and finally one message.
+- A message beyond its attempts is *condemned*, and becomes a dead letter without its handler, only if it was alone when
+  the process died (level `ALONE`). So no message is lost for another's crash, but crashes can cost deliveries beyond
   `attempts`.
-- If a suspect survives for `ISOLATION_SECONDS`, or waits for a reply or for the limit of its key, that is stored
-  (`recovered` from SURVIVED on), and other handlers run again. If the process dies then, the suspect was not alone, and
-  next time it stays alone for up to `LONG_ISOLATION_SECONDS`.
-- A handler that has outlasted `ISOLATION_SECONDS` is not waited for again. While it runs no suspect can be alone, so
-  suspects start at once and stop nothing.
+- If a suspect survives for `ISOLATION_SECONDS`, or waits for a reply or for the limit of its key, the level `SURVIVED`
+  is stored, and other handlers run again. If the process dies then, the suspect was not alone, and next time it stays
+  alone for up to `LONG_ISOLATION_SECONDS`.
+- A *long runner* is a handler that has outlasted `ISOLATION_SECONDS`. It is not waited for again. While it runs, no
+  suspect can be alone, so suspects start at once and stop nothing.
 - Reply queues are never stopped, because a suspect may wait for a reply.
 - A message that kills its process may never be alone when it does: another handler does not end, or the crash takes
   longer than `LONG_ISOLATION_SECONDS`. So after `_EXTRA_DELIVERIES` deliveries beyond its attempts, a suspect counts as
-  alone beside running handlers. After twice as many, it also does after `LONG_ISOLATION_SECONDS`. That comes later, so
-  a message that crashes quickly is dead-lettered before an endless handler is blamed for it.
+  alone even beside running handlers. After twice as many, it also keeps counting as alone once `LONG_ISOLATION_SECONDS`
+  are over. That second limit comes later, so that a message that crashes quickly is dead-lettered before an endless
+  handler is blamed for it.
 
 Before a source delivers a message, it takes these steps:
-
 1. If `is_condemned`, it calls `bury` instead of delivering the message.
 2. If `is_suspect`, it passes the message to `Isolator.begin`, in a group of at most `together` suspects.
 3. The isolator calls the source's `Evidence`. The source stores ``mark(recovered, ALONE)`` when `note_begin` says that
    a suspect is alone, and ``mark(recovered, SURVIVED)`` when `note_end` says that it has survived.
+
+A *pump* is the loop of one subscriber, which runs its handlers. `Solo` is the app-wide lock by which one pump stops all
+others.
 """
 
 from __future__ import annotations
@@ -61,7 +74,8 @@ PROCESS_DIED: Final = "ProcessDied"
 # Seconds to wait until no other handler runs, and seconds that a suspect has to survive before others run again.
 ISOLATION_SECONDS = 30.0
 LONG_ISOLATION_SECONDS = 300.0  # seconds that other handlers wait for a suspect that has survived before
-_EXTRA_DELIVERIES: Final = 3  # beyond its attempts; then a suspect counts as alone beside running handlers
+# After so many deliveries beyond its attempts, a suspect counts as alone beside running handlers.
+_EXTRA_DELIVERIES: Final = 3
 POLL_SECONDS: Final = 0.05  # between two checks of a condition that has no signal
 _DEAD_LETTER_WAIT_SECONDS: Final = 5.0  # how long other messages wait for a dead letter
 
@@ -105,7 +119,9 @@ def together(recovered: int, capacity: int) -> int:
 
 def mark(recovered: int, level: int) -> int:
     """Return `recovered` with its level set to ALONE or SURVIVED."""
-    return level + min(recovered % ALONE, 50)  # The remainder below ALONE is the count of crashes.
+    # The remainder below `ALONE` is the count of crashes. It is capped, so that further crashes cannot carry it into
+    # the next level.
+    return level + min(recovered % ALONE, 50)
 
 
 def format_ids(ids: Sequence[str]) -> str:
@@ -136,7 +152,7 @@ async def bury(
     """
     outcome = DeadLetter(cause_of_death(subscription.attempts, why))
     outcome.error_type = PROCESS_DIED
-    delivery.attempt -= 1
+    delivery.attempt -= 1  # this delivery reaches no handler, so it is no attempt
     subscription.pump.end_unhandled(delivery, outcome)
     deadline = time.monotonic() + _DEAD_LETTER_WAIT_SECONDS
     while is_open() and time.monotonic() < deadline:
@@ -172,13 +188,17 @@ class Isolator(Generic[DeliveryT]):
         self._evidence = evidence
         self._log = log
         self.active = False
-        self.needs_others = asyncio.Event()  # see `Alone`
+        self.needs_others = asyncio.Event()  # set by `Solo.note_request`, through `solo.alone`
         self.watch: asyncio.Task[None] | None = None
         self._tasks = Supervisor()
 
     async def begin(self, suspects: Sequence[DeliveryT], recovered: int, interrupted: Callable[[], bool]) -> bool:
-        """Stop the other handlers, and store the evidence. If this returns True, `Source.fetch` must return the
-        suspects without another suspension. `recovered`: their highest count. `interrupted` ends the wait."""
+        """Stop the other handlers, store the evidence, and return whether the suspects may start.
+
+        After True, `Source.fetch` must return the suspects without another suspension. `recovered` is the highest value
+        among the suspects. `interrupted` is polled, and ends the wait if it returns True.
+        """
+        # Step 1: stop the other handlers. That runs in a task, so that `interrupted` can cancel it.
         stopping_others = self._tasks.call(
             "isolating a suspect", self._stop_other_handlers(suspects, wait_for_long_runners=recovered >= SURVIVED)
         )
@@ -187,7 +207,9 @@ class Isolator(Generic[DeliveryT]):
                 while not stopping_others.done() and not interrupted():
                     await asyncio.wait([stopping_others], timeout=POLL_SECONDS)
             finally:
-                await ended((stopping_others,))
+                await ended((stopping_others,))  # cancels the task if it still runs
+            # Step 2: store the evidence. `is_quiet`: no other handler runs. `is_alone`: a crash would count against
+            # this one message.
             is_quiet = not stopping_others.cancelled() and stopping_others.result()
             is_alone = len(suspects) == 1 and (
                 is_quiet or self._deliveries_beyond_attempts(suspects[0]) > _EXTRA_DELIVERIES
@@ -200,9 +222,11 @@ class Isolator(Generic[DeliveryT]):
         except BaseException:
             self.end()
             raise
-        if not may_start or not (is_quiet or is_alone or recovered >= SURVIVED):  # a crash would prove nothing
+        # If other handlers still run, a crash would prove nothing. The suspects then start without isolation.
+        if not may_start or not (is_quiet or is_alone or recovered >= SURVIVED):
             self.end()
             return may_start
+        # Step 3: keep the others stopped until the suspects have ended or survived.
         text = "messages %s of %r may have killed their process: they are handled apart from all others"
         self._log.warning(text, _format_message_ids(suspects), self._subscription)
         self.watch = self._tasks.spawn("watching a suspect", self._watch_suspects(suspects, recovered, is_alone))
@@ -227,12 +251,13 @@ class Isolator(Generic[DeliveryT]):
             return 0.0 if solo.has_long_runner and not wait_for_long_runners else max(0.0, deadline - time.monotonic())
 
         name = self._subscription.name
-        await wait_until_idle(seconds_left(), suspects)  # the other subscribers need not wait for this
+        # First this source's own handlers, while other subscribers still run.
+        await wait_until_idle(seconds_left(), suspects)
         reason = f"message {_format_message_ids(suspects)} of {name!r} may have killed its process and must run apart"
-        is_quiet = await solo.enter(pump, seconds_left, reason)
+        is_quiet = await solo.enter(pump, seconds_left, reason)  # takes the lock, and stops the other pumps
         self.active = True
         solo.alone = self
-        # This source may have let another source go first.
+        # Check this source again, because it may have waited for the lock while another source's suspects ran.
         is_quiet = await wait_until_idle(seconds_left(), suspects) and is_quiet
         solo.keep_retries_waiting()
         self.needs_others.clear()
@@ -247,8 +272,11 @@ class Isolator(Generic[DeliveryT]):
         stays_blamed = is_alone and recovered >= SURVIVED
         deadline = time.monotonic() + (LONG_ISOLATION_SECONDS if stays_blamed else ISOLATION_SECONDS)
         try:
+            # `rests` returns True once no delivery of the source runs, so the suspects have finished.
             while not (have_finished := await evidence.rests(POLL_SECONDS)) and not self.needs_others.is_set():
                 if time.monotonic() >= deadline:
+                    # The suspect has outlived its time alone. It stays blamed only as the last resort; see the module's
+                    # last rule.
                     self._subscription.pump.solo.note_long_runners()
                     stays_blamed = (
                         stays_blamed and self._deliveries_beyond_attempts(suspects[0]) > 2 * _EXTRA_DELIVERIES
@@ -256,7 +284,7 @@ class Isolator(Generic[DeliveryT]):
                     break
             await self._store_end(suspects, survived=is_alone and (have_finished or not stays_blamed))
         finally:
-            if self.watch is asyncio.current_task():
+            if self.watch is asyncio.current_task():  # otherwise `end` has been called already
                 self.watch = None
                 self.end()
 

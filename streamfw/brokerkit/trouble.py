@@ -1,4 +1,8 @@
-"""The state of a task that is repeated until it works, for health and for a log of bounded size."""
+"""Tracks the current problem of a task that is repeated until it works, such as renewing leases.
+
+During an outage, such a task fails many times per minute. A `Trouble` keeps the log short, and keeps the latest error
+for the health report until the task works again.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,10 @@ _LOG_INTERVAL_SECONDS = 60.0  # between two lines about one outage
 
 
 class Trouble:
-    """Logs the first failure of a task, then one per minute, and the recovery."""
+    """Logs the first failure of a task, then one per minute, and the recovery.
+
+    `task` names the activity in the log, such as "renewing leases". Call `failed` or `worked` after each try.
+    """
 
     __slots__ = ("_failures", "_log", "_logged_at", "_task", "state", "text")
 
@@ -24,7 +31,9 @@ class Trouble:
         self.text: str | None = None
         """The reason for a health report. None while the task works."""
         self.state: Literal["away", "blocked"] = "blocked"
-        """The state of a source whose task has failed."""
+        """The health state while `text` is set: "away" for a transient error, such as an unreachable server, else
+        "blocked".
+        """
 
     def failed(self, error: object) -> None:
         """Record a failed try."""

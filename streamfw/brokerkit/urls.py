@@ -3,6 +3,9 @@
 A broker's settings are one frozen struct. Options come as arguments or in the URL's query, and are checked against the
 struct's annotations. Every function here raises `ValueError`, which names the option and never contains what may be a
 password.
+
+`UrlReader` splits a URL such as ``amqps://user:password@host:5671/vhost?heartbeat=10``, and its `OptionReader` converts
+the options. The ``*_mistakes`` functions check the finished settings, and `tls_context` loads their TLS files.
 """
 
 from __future__ import annotations
@@ -81,8 +84,11 @@ class OptionReader:
             if not pair:
                 continue
             name = self._aliases.get(name, name)
+            # An unknown option after a password may be the rest of that password, so the error must not quote it.
             if any(map(_is_password, options)) and name not in self.names:
                 raise ValueError("url: has an unknown option, or an '&' in its password, which is written %26")
+            # Further options that are joined by "?", ";" or a space would end up in this value, and might reveal a
+            # secret in an error.
             if not _is_password(name) and any(map(self._looks_like_option, re.findall(r"[?; ]([\w.]+)=", value))):
                 raise ValueError(f"url: the option behind {name!r} must follow after '&'")
             if name in options:
@@ -99,7 +105,7 @@ class OptionReader:
         return word in self.names or re.search("ssl|sasl|channel|pass|pwd|secret|token|key", word.lower()) is not None
 
     def given(self, options: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the options that are not None, converted to their types. Raises `ValueError`."""
+        """Return the keyword arguments that are not None, converted to their types. Raises `ValueError`."""
         return {
             name: self._convert_option(name, _as_plain_text(name, value), strict=True)
             for name, value in options.items()
@@ -169,8 +175,9 @@ class UrlReader:
         scheme, separator, rest = clean_url(url).partition("://")
         if not separator or scheme not in self._ports:
             raise ValueError(f"url: {self._form_advice}")
-        authority = re.split("[/?#]", rest, maxsplit=1)[0]
-        if "@" in rest[len(authority) :]:  # otherwise a part of the password could be shown as an option
+        authority = re.split("[/?#]", rest, maxsplit=1)[0]  # user:password@host:port,host:port
+        # The password has an unescaped "/", "?" or "#", and a part of it could be shown as an option.
+        if "@" in rest[len(authority) :]:
             raise ValueError(f"url: '@' behind '/', '?' or '#'; {self._escape_advice}")
         if "#" in rest:
             raise ValueError(f"url: '#' has no meaning in it; {self._escape_advice}")
@@ -180,7 +187,7 @@ class UrlReader:
         values |= _parse_login(login) | self._parse_path(url_path.removeprefix("/")) | self._options.query(query)
         values |= self._options.given(options)
         if values.get("username") and values.get("password") is None and "password_file" not in values:
-            # Not shown, because redis-cli and others take the password in this place.
+            # The username is not shown, because redis-cli and others take the password in this place.
             raise ValueError(f"a username without a password: {scheme}://user:password@.. is needed")
         return values
 
@@ -204,6 +211,7 @@ class UrlReader:
         return {self._path: unquote(text)}
 
 
+# Group 1 is an IPv6 address in brackets, with an optional zone, or a host name. Group 2 is the port, if there is one.
 _HOST: Final = re.compile(r"(\[[0-9a-fA-F:.]+(?:%[\w.-]+)?\]|[\w.-]+)(?::(\d{1,5}))?")
 
 
@@ -231,7 +239,7 @@ def _host_and_port(text: str, default: int, advice: str) -> tuple[str, int]:
 def range_mistakes(
     settings: msgspec.Struct, ranges: Mapping[str, tuple[float, float]], whole: Collection[str]
 ) -> Iterable[str]:
-    """Return the options outside of their range. Those in `whole` must be integers."""
+    """Yield a sentence for each option outside of its range. The options that `whole` names must be integers."""
     for name, (low, high) in ranges.items():
         value: object = getattr(settings, name)
         allowed_types = int if name in whole else (int, float)
@@ -246,7 +254,10 @@ def number(value: float) -> str:
 
 
 def tls_mistakes(settings: Any, secure: str) -> Iterable[str]:
-    """Return the mistakes in combinations of `tls`, `ca`, `cert` and `key`."""
+    """Yield a sentence for each wrong combination of `tls`, `ca`, `cert` and `key`.
+
+    `secure` is the URL scheme to advise.
+    """
     for name in ("ca", "cert", "key"):
         if getattr(settings, name) is not None and not settings.tls:
             yield f"{name}={getattr(settings, name)!r} without TLS: write {secure} in the URL"
@@ -261,6 +272,7 @@ def tls_context(
     """Return the TLS context for these PEM files: trusted certificates (None: the system's), our certificate, and its
     key. `verify` and `check_hostname` say whether the server's certificate and its name are verified."""
     files = (("ca", ca), ("cert", cert), ("key", key))
+    # Pass each file with its digest, which makes the content a part of the cache's key.
     return _load_tls_context(
         verify, check_hostname, *(path and (path, _file_digest(option, path)) for option, path in files)
     )
@@ -270,7 +282,7 @@ def _file_digest(option: str, path: str) -> bytes:
     """Return a digest of the file, so that a renewed certificate is loaded even if its time is the same."""
     try:
         with open(path, "rb") as file:
-            return hashlib.sha256(file.read(1 << 24)).digest()
+            return hashlib.sha256(file.read(1 << 24)).digest()  # at most 16 MiB
     except OSError as error:
         raise ValueError(f"{option}={path!r}: cannot be read: {error.strerror}") from None
 
@@ -287,7 +299,7 @@ def _load_tls_context(
         context = ssl.create_default_context(cafile=ca[0] if ca else None)
     except ssl.SSLError as error:
         raise ValueError(f"ca={ca and ca[0]!r}: holds no certificates in PEM: {error.reason or error}") from None
-    if ca:  # Python 3.13 sets this flag, which refuses many private authorities
+    if ca:  # Python 3.13 sets this flag by default, and it rejects many private certificate authorities
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     context.check_hostname = verify and check_hostname
     if not verify:

@@ -1,9 +1,10 @@
 """Turns settlements in any order into the position that may be committed.
 
 Theory of operation
-    A log is read in order and settled in any order. But a consumer can only commit "everything below this position is
-    done". `Watermark` keeps the open positions of one partition, from its assignment to this process until it moves
-    away.
+    A log, such as a Kafka partition, is read in order. Its messages are settled (finished) in any order, because
+    handlers run concurrently. But a consumer can only commit "everything below this position is done". `Watermark`
+    keeps the open positions of one partition, from its assignment to this process until it moves away. For example, if
+    positions 10 to 13 were read and only 11 is still open, the watermark is 11. When 11 is settled, it jumps to 14.
 
     - **hold** a position when it is *read*, before anything behind it can be resolved. Positions rise, and each is held
       once. Positions in between (a compacted record, a transaction marker) were never delivered. They are gaps and
@@ -14,8 +15,8 @@ Theory of operation
 
     Open positions are bytes in a bytearray from `_base` on (1 open, 0 resolved, 2 a gap). The position advances by one
     `bytearray.find`, and only when it is requested, not per settlement. Then the bytes before it are removed, which
-    CPython does without copying the rest. A very wide gap behind an open position starts another run instead of using a
-    byte per position.
+    CPython does without copying the rest. A very wide gap behind an open position starts another *run*, a further
+    bytearray with its own first position, instead of using a byte per position.
 
     When the partition moves, its watermark is dropped as a whole. Late settlements then reach an unused object. There
     is no I/O and no clock here.
@@ -109,9 +110,12 @@ class Watermark:
         return count + sum(states.count(1, 0, max(0, position - base)) for base, states in self._later_runs)
 
     def pattern(self, most: int) -> str:
-        """Return one digit per position from `position` to `end`, up to a limit: 1 if it is open, otherwise 0."""
+        """Return one digit per position from `position` to `end`: 1 if it is open, otherwise 0. At most
+        `most` digits.
+        """
         start = self.position
         digits = self._states[:most]
+        # Append each later run, after filling the wide gap before it.
         for base, states in self._later_runs:
             if base - start >= most:
                 digits += _GAP * (most - len(digits))
@@ -127,15 +131,17 @@ class Watermark:
             return [position for position in positions if not self.resolve(position)]
         first = positions[0]
         index = positions[0] - self._base
+        # The fast path: the positions are consecutive and all open, so one slice assignment resolves them.
         if (
             index >= 0
             and positions[-1] - first == count - 1
             and states.count(1, index, index + count) == count
             and positions == list(range(first, first + count))
-        ):  # consecutive ones, as from workers that never wait
+        ):  # typical of workers that never wait
             states[index : index + count] = bytes(count)
             self._open_count -= count
             return ()
+        # The general path is `resolve`, inlined for speed.
         base = self._base
         size = len(states)
         not_open: list[int] = []
@@ -154,7 +160,7 @@ class Watermark:
         if not self._open_count:
             self._reset_to(self._end)
             return self._end
-        while (first := self._states.find(1)) < 0:
+        while (first := self._states.find(1)) < 0:  # drop the runs that have no open position left
             self._base, self._states = self._later_runs.pop(0)
         if first:
             del self._states[:first]
@@ -162,7 +168,7 @@ class Watermark:
         return self._base
 
     def behind(self, position: int) -> bool:
-        """Return whether a position behind `position` is resolved."""
+        """Return whether any position greater than `position` is resolved already."""
         for base, states in (*reversed(self._later_runs), (self._base, self._states)):
             if (last := states.rfind(0)) >= 0:
                 return position < base + last

@@ -43,6 +43,7 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
     arguments = sys.argv[1:] if arguments is None else list(arguments)
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors in ("strict", "surrogateescape"):
         sys.stdout.reconfigure(errors="backslashreplace")  # a pipe on Windows cannot take every character
+    # For shell completion, the command line is in an environment variable.
     line_to_complete = os.environ.get("COMP_WORDS") or os.environ.get("_TYPER_COMPLETE_ARGS", "")
     words = line_to_complete.split()[1:] if _COMPLETION_VARIABLE in os.environ else arguments
     try:
@@ -50,7 +51,8 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
 
         from .commands import make_program
 
-        # An option before the command, as in `streamfw --help run`, concerns the program with all its commands.
+        # Only the command that the first word names is loaded. An option in that place, as in `streamfw --help run`,
+        # concerns the program with all its commands.
         program = make_program(words[0] if words else "")
     except ImportError as error:
         package = (error.name or "").partition(".")[0]

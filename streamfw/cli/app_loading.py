@@ -1,4 +1,9 @@
-"""Finds the `App` for ``module:app`` on the command line."""
+"""Finds the `App` for ``module:app`` on the command line.
+
+The commands call `load_app`. Most of this module turns the ways in which that can fail, such as a file path, a misspelt
+module or an error during the import, into a short message with a suggestion. A Django project that runs its tasks with
+streamfw can leave the app out.
+"""
 
 from __future__ import annotations
 
@@ -115,7 +120,7 @@ def _import_module(name: str) -> ModuleType:
         raise
     except ModuleNotFoundError as error:
         missing = error.name or ""
-        if name == missing or name.startswith(f"{missing}."):
+        if name == missing or name.startswith(f"{missing}."):  # the module itself is missing, not one that it imports
             raise CommandError(
                 f"there is no module {missing!r} in {os.getcwd()} or where Python looks{_similar_module_hint(missing)}"
             ) from None
@@ -149,7 +154,7 @@ def _subdirectory_hint(missing: str) -> str:
 
 def _describe_import_error(name: str, error: BaseException) -> str:
     """Describe an error by file and line, without source text, which may contain a password."""
-    explain_task_method(error)
+    explain_task_method(error)  # adds advice if the module has called a method of another framework's tasks
     frames = traceback.extract_tb(error.__traceback__)
     user_frames = [
         frame for frame in frames if not frame.filename.startswith("<frozen importlib") and frame.filename != __file__
@@ -158,7 +163,7 @@ def _describe_import_error(name: str, error: BaseException) -> str:
     locations = "".join(f"\n  {frame.filename}:{frame.lineno}, in {frame.name}" for frame in user_frames)
     if isinstance(error, SyntaxError):
         locations += f"\n  {error.filename}:{error.lineno}"
-        error = type(error)(error.msg)
+        error = type(error)(error.msg)  # drops the source line
     return f"importing {name!r} failed: {type(error).__name__}: {error}{locations}"
 
 

@@ -24,9 +24,14 @@ MAX_DOCUMENT_BYTES: Final = 16 * 1024 * 1024
 
 
 class _Dumper(yaml.SafeDumper):
-    """Also quotes the texts that are numbers only in YAML 1.2, which AsyncAPI uses: ``1e3``, ``0o17``, ``09``."""
+    """A YAML dumper that also quotes the strings that YAML 1.2 would read as numbers, such as ``1e3``, ``0o17`` and
+    ``09``.
+
+    AsyncAPI uses YAML 1.2, while PyYAML knows only 1.1.
+    """
 
 
+# PyYAML quotes any string that a resolver would read as another type. The list has the possible first characters.
 _Dumper.add_implicit_resolver(
     "tag:yaml.org,2002:float", re.compile(r"([-+]?(\.\d+|\d+\.?\d*)([eE][-+]?\d+)?|0o[0-7]+)$"), list("-+.0123456789")
 )
@@ -86,7 +91,7 @@ def _read_document(path: Path) -> object:
         if not data.strip():
             raise DocumentError("it is empty")
         with suppress(ValueError):
-            return json.loads(data)  # PyYAML misreads some JSON: tabs, surrogate pairs, 1e3
+            return json.loads(data)  # JSON is tried first, because PyYAML misreads tabs, surrogate pairs and 1e3 in it
         value = yaml.safe_load(data)
         if _count_values(value, {}) > MAX_DOCUMENT_BYTES // 8:
             raise DocumentError(
@@ -105,11 +110,15 @@ def _read_document(path: Path) -> object:
 
 
 def _count_values(value: object, counts_by_id: dict[int, int]) -> int:
-    """Return the number of values in `value`, with each use of an alias. A few lines of YAML can stand for billions."""
+    """Return the number of values in `value`, counting each use of a YAML alias again.
+
+    A few lines of aliases can stand for billions of values. `counts_by_id` caches the count of each container.
+    """
     if not isinstance(value, dict | list):
         return 1
     if id(value) not in counts_by_id:
-        counts_by_id[id(value)] = MAX_DOCUMENT_BYTES  # if it contains itself
+        # A container that contains itself meets this entry, and exceeds the limit.
+        counts_by_id[id(value)] = MAX_DOCUMENT_BYTES
         counts_by_id[id(value)] = 1 + sum(
             _count_values(child, counts_by_id) for child in (value.values() if isinstance(value, dict) else value)
         )

@@ -1,7 +1,15 @@
 """Shows which subscribers of an app could run on another broker, and what would change for them.
 
 This is the output of ``streamfw check --broker``. `current` stands for the app as it is configured, and `target` for
-the app on the other broker. The provider of a feature is the broker, the store, or `REFUSED`.
+the app with the other broker as its default. `show_moves` prints four parts:
+1. The calls that would mean something else, without any error.
+2. A verdict for each subscriber: could it move?
+3. The features that would have another provider, or none.
+4. The guarantees that would differ for each handler.
+
+A *feature* is something that a call asks for at run time, such as a delay, so the build cannot check it. `FeatureUses`
+searches the handlers' source code for such calls. The *provider* of a feature is the broker, the app's *store* (the
+database that supplies what a broker lacks), or `REFUSED`.
 """
 
 from __future__ import annotations
@@ -39,7 +47,7 @@ def show_moves(
     """
     errors = [] if isinstance(target_app, Built) else target_app
     configured_store = store
-    store = target_app.store if isinstance(target_app, Built) else store
+    store = target_app.store if isinstance(target_app, Built) else store  # the name that the build has resolved
     subscribers = [subscriber for subscriber in current_app.declared() if not subscriber.internal]
     uses = FeatureUses(
         getattr(handler.declaration.handler, "__module__", "")
@@ -47,6 +55,7 @@ def show_moves(
         for handler in subscriber.handlers
     )
     current_providers = (
+        # The second argument: the app has a separate store.
         feature_providers(current_app.brokers["default"], current_app.store not in (None, "default"))
         if "default" in current_app.brokers
         else {}
@@ -72,7 +81,10 @@ def show_moves(
 
 
 def _broker_setups(current_app: Built, broker: Broker, store: str | None) -> tuple[BrokerSetup, BrokerSetup]:
-    """Return the app now, and on `broker`. The store moves too if its name is ``default``."""
+    """Return the broker and the store of the app now, and after the move to `broker`.
+
+    The store moves too if its name is ``default``.
+    """
     database = current_app.brokers.get(store or "")
     return BrokerSetup(current_app.brokers["default"], database), BrokerSetup(
         broker, broker if store == "default" else database
@@ -97,7 +109,7 @@ def _show_verdicts(
     url: str,
 ) -> None:
     """Show whether each subscriber could move. `target_providers`: the provider of each feature after the move."""
-    failed_before_build = any(not isinstance(error, BuildError) for error in errors)
+    failed_before_build = any(not isinstance(error, BuildError) for error in errors)  # such as a wrong URL
     output = table("handler", "source", "could move", "why", title=f"Moving to {url}")
     for subscriber in subscribers:
         names = [getattr(handler.declaration.handler, "__name__", "") for handler in subscriber.handlers]
@@ -130,7 +142,7 @@ def _could_move(
         return "stays", "; ".join([reason, *refused_calls])
     if obstacles:
         if not isinstance(subscriber.declaration.source, str):
-            obstacles.append("a source object is one broker's own; a plain name moves")
+            obstacles.append("a source object is one broker's own; a plain name moves")  # such as a Kafka `Topic`
         return "no", "; ".join([*obstacles, *refused_calls])
     if is_unknown:
         return "unknown", "the brokers or the store cannot be made"
@@ -156,6 +168,7 @@ def _show_feature_changes(
 
     The three mappings give each feature's provider: now, after the move, and after the move if the app had a store.
     """
+    # A refused feature matters only if the code uses it.
     used = [feature for feature, provider in current.items() if provider != REFUSED or uses.locations[feature]]
     changed = [feature for feature in used if target[feature] != current[feature] or target[feature] == REFUSED]
     if not changed:
@@ -164,7 +177,7 @@ def _show_feature_changes(
     output = table("", "now", f"on {url}", "seen in the source")
     for feature in changed:
         target_text = _PROVIDER_TEXTS[target[feature]]
-        if target[feature] == REFUSED != with_store[feature]:
+        if target[feature] == REFUSED != with_store[feature]:  # refused, but a store would supply it
             target_text += "; the setting `store` supplies it"
         output.add_row(
             feature,
@@ -194,11 +207,13 @@ def _show_guarantee_changes(
                 f"{url}."
             )
             continue
+        # The build cannot know which database has its table.
         if moved_subscriber is not None and moved_subscriber.subscription.source in moved_subscriber.tables.in_doubt:
             say(f"{handler_of(subscriber)} would read its table in the store {store!r}, unless {url} has that table.")
             continue
         if moved_subscriber is not None:
             target_guarantees = _guarantees_on(moved_subscriber, target, store)
+        # The app cannot be built on the target. For a plain name, the guarantees can still be derived.
         elif isinstance(subscriber.declaration.source, str):
             target_guarantees = _guarantees_without_build(subscriber, {**current_app.brokers, "default": target}, store)
         else:
@@ -216,8 +231,9 @@ def _show_guarantee_changes(
 
 
 def _guarantees_on(subscriber: BuiltSubscriber, broker: Broker, store: str | None) -> dict[str, str]:
-    """Return a subscriber's guarantees on a broker and that broker's peculiarities, without those that it does
-    not use.
+    """Return a subscriber's guarantees on a broker, and that broker's peculiarities, as texts by subject.
+
+    The guarantee about transactions is left out if the subscriber has none.
     """
     guarantees = guarantees_of(subscriber, broker, store) | differences(broker, subscriber.subscription)
     order = subscriber.declaration.ordered_by
@@ -231,7 +247,7 @@ def _guarantees_on(subscriber: BuiltSubscriber, broker: Broker, store: str | Non
 def _guarantees_without_build(
     subscriber: BuiltSubscriber, brokers: Mapping[str, Broker], store: str | None
 ) -> dict[str, str]:
-    """Like `_guarantees_on`, for an app that cannot be built there."""
+    """Like `_guarantees_on`, for an app that cannot be built on the target. The transaction is planned here instead."""
     target = brokers[subscriber.broker]
     capabilities = target.capabilities_of(subscriber.subscription)
     current_plan = subscriber.transaction
@@ -247,6 +263,7 @@ def _guarantees_without_build(
     guarantees = _guarantees_on(
         msgspec.structs.replace(subscriber, capabilities=capabilities, transaction=plan), target, store
     )
+    # `settles`: its commit also acknowledges the message.
     is_possible = capabilities.transactions if plan.settles else target.offers(Transactions)
     if plan.database == subscriber.broker and not is_possible:
         guarantees["transactions"] = (
@@ -258,7 +275,7 @@ def _guarantees_without_build(
 def _changed_guarantees(current: Mapping[str, str], target: Mapping[str, str]) -> GuaranteeChanges:
     """Return the subjects that differ, with their texts before and after the move.
 
-    Unknown guarantees may always differ, and one row stands for all of them.
+    If a broker's guarantees are unknown, any of them may differ. The row `OVERALL` then stands for all of them.
     """
     subjects = [
         subject
@@ -269,7 +286,7 @@ def _changed_guarantees(current: Mapping[str, str], target: Mapping[str, str]) -
         subjects = list(dict.fromkeys([OVERALL, *subjects]))
         current = {OVERALL: _DECLARED_TEXT, **current}
         target = {OVERALL: _DECLARED_TEXT, **target}
-    if not target["order"].startswith("lost"):  # it keeps the order that it asks for
+    if not target["order"].startswith("lost"):  # the subscriber keeps the order that it asks for
         subjects = [subject for subject in subjects if subject != "order"]
     return tuple((subject, current.get(subject, "-"), target[subject]) for subject in subjects)
 

@@ -1,7 +1,13 @@
 """Chooses the broker of a command: ``--broker``, the broker of ``--app``, or the configured ``default``.
 
 In all functions, `url` is the value of ``--broker`` and `app` that of ``--app``. A `Place` is a broker together with
-the subscriptions that the app has on it.
+the subscriptions that the app has on it. The *store* is the app's database for transactions, schedules and the outbox.
+
+Commands start from one of these functions:
+- `places_of`: all brokers, for commands that show something.
+- `places_to_change`: the same, for commands that change something.
+- `place_of`: the one broker that a queue or topic belongs to.
+- `on_broker`: connects, and runs the command's work.
 """
 
 from __future__ import annotations
@@ -66,6 +72,7 @@ def broker_of_command(url: str | None) -> Broker:
             )
         warn_of_placeholders(configured, "brokers", "default")
         url = str(configured["url"])
+    # Under a test, a broker in memory may replace the real one.
     if (sandbox := current_sandbox()) is not None and (
         test_broker := sandbox.fake_brokers(App(broker=url)).get("default")
     ):
@@ -76,7 +83,7 @@ def broker_of_command(url: str | None) -> Broker:
 def app_of_settings(url: str | None) -> App:
     """Return the app of a command without ``--app``: that of Django's tasks, or one without handlers."""
     app = load_app(DJANGO_TASKS_APP) if url is None and django_tasks_app() else App()
-    # These settings may name the handlers of another app.
+    # Clear the settings that select subscribers, because they may name the handlers of another app.
     app.settings.subscribers = {}
     app.settings.only = None
     return app
@@ -98,6 +105,8 @@ def built_of(url: str | None, app: str | None, whole: bool = False) -> Built:
     if url is not None:
         loaded_app.use(url)
     built = loaded_app.build()
+    # Some tables may be in the default broker's database or in the store. Ask both, unless a database does not exist
+    # yet.
     if built.tables.in_doubt and not any(map(missing_data, built.brokers.values())):
         return loaded_app._with_tables_in_store(asyncio.run(find_tables_in_store(built)))
     return built
@@ -123,6 +132,7 @@ def places_of(url: str | None, app: str | None) -> list[Place]:
     if not has_app and (url is not None or read()[0].store is None):
         return [Place(broker_of_command(url))]
     built = built_of(url, app)
+    # The outbox queues in the store: one for each broker whose messages can wait there.
     outboxes = [queue_of(name) for name, path in built.publish_paths.items() if path.waiting is not None]
     places = [
         Place(
@@ -146,6 +156,7 @@ def places_to_change(url: str | None, app: str | None) -> list[Place]:
     if url is None:
         return places
     default = _default_place(places)
+    # If the app has no subscription on that broker, assume those that it has on brokers of the same type.
     of_same_broker_type = [
         subscription
         for place in places
@@ -174,7 +185,8 @@ def place_of(name: str, url: str | None, app: str | None) -> Place:
             *place.subscriptions,
             *(subscription for subscription in place.left_out if _uses_name(subscription, name)),
         ]
-        place.adopt([name])
+        place.adopt([name])  # adds the subscriptions that templates would have for this name
+    # `queue_of("")` is the prefix of outboxes.
     stores = [place for place in places if place.outboxes and name.startswith((queue_of(""), "schedule."))]
     candidates = _places_reading(name, places) or stores
     if not candidates and len(places) > 1:
@@ -233,19 +245,27 @@ def on_broker(broker: Broker, do: Callable[[Connection], Awaitable[T]]) -> T:
 
 
 async def require_queue(connection: Connection, name: str, subscriptions: Sequence[Subscription] = ()) -> None:
-    """Raise `CommandError` if there is no queue with this name. Dead letters may not have one yet."""
+    """Raise `CommandError` if there is no queue with this name.
+
+    ``<name>.dead`` is accepted if ``<name>`` exists, because a queue of dead letters may not exist before its first
+    letter.
+    """
     origin = name.removesuffix(".dead")
     known_subscriptions = [*subscriptions, Subscription(origin, dead_letter=name)]
     try:
         names = {queue.name for queue in await Administration.of(connection).queues(known_subscriptions)}
-    except Unsupported:
+    except Unsupported:  # the broker cannot list its queues
         return
     if name not in names and (origin == name or origin not in names):
         raise CommandError(f"there is no queue {name!r}{near(name, sorted(names))}")
 
 
 class BrokerKind(Generic[B, C]):
-    """Gives the commands of a package its own classes of broker and connection. `example`: a URL, for errors."""
+    """Lets the commands of a back end's package find their own kind of broker, with precise types.
+
+    `broker` and `connection` are the package's classes. `connection` serves only the type checker. `example` is a URL
+    for errors.
+    """
 
     def __init__(self, broker: type[B], connection: type[C], example: str) -> None:
         self._broker = broker

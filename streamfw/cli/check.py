@@ -1,5 +1,11 @@
-"""``streamfw check``: builds an app and shows its subscribers, their guarantees, and whether they could move to another
-broker."""
+"""``streamfw check``: builds an app without running it, and shows its subscribers and their guarantees.
+
+A *guarantee* is a sentence about what a subscriber can rely on with its broker and options, such as order or
+transactions. With ``--broker``, the app is built a second time on that broker, and `broker_move` shows the differences.
+
+`Built.declared` returns the subscribers as the code has them. An `internal` subscriber is the *relay* that forwards the
+messages of an outbox.
+"""
 
 from __future__ import annotations
 
@@ -75,9 +81,14 @@ def _subscriber_row(subscriber: BuiltSubscriber) -> tuple[str, ...]:
 
 
 def _describe_transaction(plan: TransactionPlan) -> str:
+    """Return the cell "transactional".
+
+    It is "no", or "yes" if the commit also acknowledges the message. Otherwise it names the database of the
+    transaction, and how duplicates are recognised.
+    """
     if plan.database is None:
         return "no"
-    if plan.settles:  # in the broker that the table's title names
+    if plan.settles:  # the transaction is in the subscriber's own broker
         return "yes"
     return f"{plan.database}, {plan.deduplication or 'no inbox'}"
 
@@ -132,7 +143,10 @@ def check(
 
 @runtime_checkable
 class _ProjectLoader(Protocol):
-    """A component that imports further modules when the app starts. It returns warnings, or raises `ConfigError`."""
+    """A component that imports further modules when the app starts.
+
+    `load_project` returns warnings, or raises `ConfigError`.
+    """
 
     def load_project(self) -> list[str]: ...
 
@@ -175,7 +189,9 @@ def _broker_at(app: App, url: str) -> Broker | None:
 
 
 def _show_cases(subscriber: BuiltSubscriber) -> None:
-    """Show which handler takes each case, if the subscriber chooses between several."""
+    """If the subscriber is a `Switch`, which passes each message to one of several handlers, show the handler of each
+    case.
+    """
     if (switch := subscriber.declaration.switch) is None:
         return
     say(f"Cases of {switch.name}, by {switch.chosen_by}", "bold")
@@ -183,7 +199,7 @@ def _show_cases(subscriber: BuiltSubscriber) -> None:
     for case, (declaration, _) in zip(switch.cases, subscriber.handlers, strict=True):
         target = "" if declaration.publishes is None else subscriber.destination_of(declaration.publishes)[1]
         cases_table.add_row(cell(case.name), declaration.handler_name, cell(target))
-    if is_outcome(outcome := switch.otherwise):
+    if is_outcome(outcome := switch.otherwise):  # unmatched messages get a fixed outcome instead of a handler
         cases_table.add_row(OTHERWISE, cell(outcome.__name__ if isinstance(outcome, type) else repr(outcome)), "")
     console().print(cases_table)
 
@@ -230,7 +246,7 @@ def _unknown_guarantee_warnings(built: Built) -> list[str]:
 
 
 def _show_guarantees(built: Built, broker_name: str, handlers: Iterable[str], lines: Iterable[tuple[str, str]]) -> None:
-    names = ", ".join(dict.fromkeys(handlers))  # a relay reads two queues
+    names = ", ".join(dict.fromkeys(handlers))  # without duplicates: a relay reads two queues
     say(f"Guarantees on {_describe_broker(broker_name, built.brokers[broker_name])} for {names}", "bold")
     guarantees_table = table("", "")
     guarantees_table.show_header = False
@@ -260,7 +276,7 @@ def _show_unread_names(built: Built) -> None:
     for broker, name in sorted(published - subscribed):
         if is_broadcast(name):  # a build does not know the calls of `App.listen`
             continue
-        if subscriptions_for(built, broker, name):
+        if subscriptions_for(built, broker, name):  # a template of this app can read it
             continue
         if (routes := built.publish_paths[broker].routes) and (routed := routes.table_of(name)):
             say(f"What it publishes to {name} goes into table {routed.table}.")

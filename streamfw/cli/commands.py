@@ -1,6 +1,10 @@
 """Finds the commands: the core's own, and those that packages register in the entry-point group ``streamfw.commands``.
 
 An entry point names a function, or a `typer.Typer` for a group. Only the requested command is imported.
+
+Importing every command is slow, so `streamfw.cli.main` passes the first word of the command line to `make_program`,
+which imports only that command. The help and the error for an unknown command list the commands from `SUMMARIES`
+instead.
 """
 
 from __future__ import annotations
@@ -16,6 +20,7 @@ from .typer_program import Program
 
 _ENTRY_POINT_GROUP: Final = "streamfw.commands"
 _ACCEPT_ANY_ARGUMENTS: Final = {"allow_extra_args": True, "ignore_unknown_options": True}
+# The name of a command -> its "module:attribute" in this package.
 _CORE_COMMANDS: Final = {
     "run": "run:run",
     "check": "check:check",
@@ -70,13 +75,17 @@ _FOREIGN_COMMANDS: Final = {
 
 
 def make_program(only: str | None = None) -> typer.Typer:
-    """Return the program with `only` one command, which starts faster. Without `only`, all commands are imported.
+    """Build the Typer program, and import as few commands as possible. `only` is the first word of the command line.
 
-    If no command has the name `only`, the program can merely list its commands, or say that the name is wrong.
+    - `only` names a command: the program has just that command, so it starts faster.
+    - `only` is any other word, such as ``--help`` or a typing mistake: the program can merely list its commands, or say
+      that the name is wrong. Commands with a text in `SUMMARIES` are not imported.
+    - `only` is None: all commands are imported.
     """
     commands = {
         name: EntryPoint(name, f"{__package__}.{target}", _ENTRY_POINT_GROUP) for name, target in _CORE_COMMANDS.items()
     }
+    # Other packages' entry points are read only if the word is not a core command. They cannot replace one.
     if only not in commands:
         commands |= {
             entry_point.name: entry_point
@@ -84,7 +93,7 @@ def make_program(only: str | None = None) -> typer.Typer:
             if entry_point.name not in _CORE_COMMANDS
         }
     program = Program(name="streamfw", no_args_is_help=True)
-    program.callback()(_common)
+    program.callback()(_common)  # adds the option --version and the program's help text
     if only in commands:
         _add_command(program, commands[only])
         return program
@@ -130,6 +139,11 @@ def _add_foreign_command(program: Program, name: str) -> None:
 
 
 def _add_broken_command(program: Program, name: str, reason: str) -> None:
+    """Add a stand-in for a command that cannot be imported.
+
+    It accepts any arguments, prints `reason` and exits with 1.
+    """
+
     @program.command(
         name, help="Not available: run it to see why.", add_help_option=False, context_settings=_ACCEPT_ANY_ARGUMENTS
     )

@@ -1,7 +1,7 @@
-"""Shell completion. ``streamfw --install-completion`` comes from typer. This module finds apps and handles colons in
-bash.
+"""Shell completion of the argument ``MODULE:APP``. ``streamfw --install-completion`` itself comes from typer.
 
-Apps are found by parsing modules. A completion must not run any code.
+`complete_app` suggests the apps below the working directory. It finds them by parsing modules, because a completion
+must not run any of the user's code. `completing` works around bash, which splits ``MODULE:APP`` into several words.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Generator, Iterator, MutableMapping
 from contextlib import contextmanager, redirect_stdout
 from pathlib import Path
 
-_COMPLETION_VARIABLE = "_STREAMFW_COMPLETE"
+_COMPLETION_VARIABLE = "_STREAMFW_COMPLETE"  # set by typer's completion script, and names the shell
 _MAX_MODULES_PER_DIRECTORY = 300
 _MAX_MODULE_BYTES = 1_000_000  # larger modules are not read
 # Search the text first, because parsing takes a thousand times as long.
@@ -25,6 +25,7 @@ def complete_app(incomplete: str) -> list[str]:
     parts = incomplete.partition(":")[0].split(".")
     if not all(part.isidentifier() for part in parts[:-1]):
         return []
+    # For "shop.orders.ha", search the directory shop/orders for names that begin with "ha".
     candidates = list(_candidates_in(Path(*parts[:-1]), "".join(f"{part}." for part in parts[:-1]), parts[-1]))
     return sorted(target for target in candidates if target.startswith(incomplete))
 
@@ -77,8 +78,12 @@ def _is_app_call(value: ast.expr | None) -> bool:
 
 @contextmanager
 def completing(environ: MutableMapping[str, str]) -> Generator[None, None, None]:
-    """Handle colons during a completion. bash treats a colon as a word of its own. For ``shop:ap`` it passes ``shop``,
-    ``:`` and ``ap``, and replaces only the last part with the result."""
+    """Wrap a run of the program, so that words with colons can be completed in bash. It does nothing in other runs.
+
+    bash treats a colon as a word of its own. For ``shop:ap`` it passes ``shop``, ``:`` and ``ap``, and replaces only
+    the last part with the result. So the words are joined before typer reads them, and the prefix ``shop:`` is removed
+    from each completion that typer prints.
+    """
     typed_prefix = join_colons(environ)
     if not typed_prefix:
         yield
@@ -93,17 +98,21 @@ def completing(environ: MutableMapping[str, str]) -> Generator[None, None, None]
 
 
 def join_colons(environ: MutableMapping[str, str]) -> str:
-    """If bash requests completions, join the words that it split at colons. Return the part of the last word up to its
-    last colon."""
+    """If bash requests completions, join the words that it split at colons, and write them back to `environ`.
+
+    Return the word at the cursor up to and including its last colon, such as ``shop:``. Return "" if that word has no
+    colon, or if this run is not a completion for bash.
+    """
     if environ.get(_COMPLETION_VARIABLE) != "complete_bash":
         return ""
-    words = environ.get("COMP_WORDS", "").split("\n")
+    words = environ.get("COMP_WORDS", "").split("\n")  # the words of the command line
     try:
-        cursor = int(environ.get("COMP_CWORD", ""))
+        cursor = int(environ.get("COMP_CWORD", ""))  # the index of the word at the cursor
     except ValueError:
         return ""
     joined: list[str] = []
     for word in words[: cursor + 1]:
+        # The first word is the program's name, and nothing is joined to it.
         if joined[1:] and (word.startswith(":") or joined[-1].endswith(":")):
             joined[-1] += word
         else:

@@ -1,4 +1,9 @@
-"""``streamfw create-groups``: creates the groups of an app, without running it."""
+"""``streamfw create-groups``: creates the groups of an app, without running it.
+
+A group is a consumer group: the subscribers that share the messages of a queue or topic. Creating it before the first
+deploy makes the broker collect its messages until a process starts. `App.create_groups` does the work. This command
+loads the app and prints the result for each group.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +27,8 @@ def create_groups(app: AppName = None, broker: BrokerUrl = None) -> None:
     if broker is not None:
         loaded_app.use(broker)
     built = loaded_app.build()
+    # If any subscriber uses the default broker, refuse an in-memory one, whose groups would end with this command.
+    # `built.left_out` has the subscribers that would not run in this process.
     if "default" in {subscriber.broker for subscriber in built.subscribers} | {
         subscriber.broker for subscriber in built.left_out
     }:
@@ -29,7 +36,7 @@ def create_groups(app: AppName = None, broker: BrokerUrl = None) -> None:
     groups = asyncio.run(loaded_app.create_groups())
     for group in groups:
         description = f"Group {group.group!r} of {group.name!r} on {built.brokers[group.broker].describe()}"
-        if group.left_out is None:
+        if group.left_out is None:  # otherwise it is the reason why the group was not created
             say(f"{description} is ready.")
         else:
             say(f"{description} was left out: {group.left_out}.", "yellow")

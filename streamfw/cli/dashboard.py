@@ -1,4 +1,8 @@
-"""``streamfw dashboard``: serves the dashboard."""
+"""``streamfw dashboard``: serves the web dashboard with uvicorn, for an app or for a broker alone.
+
+The pages are in `streamfw.dashboard`. This module turns the options and the settings into a `Dashboard`, which is an
+ASGI app, and opens its port.
+"""
 
 from __future__ import annotations
 
@@ -56,10 +60,14 @@ def dashboard(
         raise CommandError(f"this needs {error.name}; install it with: pip install 'streamfw[dashboard]'") from error
 
     app_or_broker = _app_or_broker(broker, app)
+    # Without an app, `read` takes the settings from streamfw.toml and the environment. It also returns their errors.
     settings = app_or_broker.settings if isinstance(app_or_broker, App) else read()[0]
     warn_of_placeholders(settings.http_token, "http_token")
+    # The HTTP addresses of running processes to query.
     processes = process or ([settings.http] if settings.http else [])
     brokers = list(app_or_broker.build().brokers.values()) if isinstance(app_or_broker, App) else [app_or_broker]
+    # An in-memory broker of this process is empty. With no process to query either, there is nothing to show, and
+    # `not_memory` raises `CommandError`.
     if not processes and all(candidate.process_local for candidate in brokers):
         not_memory(brokers[0], "nothing waits on")
     try:
@@ -76,9 +84,11 @@ def dashboard(
         )
         socket = listen_on(host, port)
     except ConfigError as error:
+        # An error about the address names the setting `http`, but here the address came from --listen.
         raise CommandError(str(error).replace("http: ", "--listen ", 1)) from error
     configure_logging(settings.log == "json", settings.log_level.upper())
     with socket, suppress(KeyboardInterrupt):
+        # An IPv6 address needs brackets.
         say(f"The dashboard is at http://{f'[{host}]' if ':' in host else host}:{socket.getsockname()[1]}/")
         if not settings.http_token:
             say("It is read-only. To requeue, purge and pause, set STREAMFW_HTTP_TOKEN.")
@@ -89,7 +99,7 @@ def dashboard(
 
 
 def _app_or_broker(url: str | None, app: str | None) -> App | Broker:
-    """Return the app to show: that of ``--app``, or of Django's tasks. Without one, return only a broker."""
+    """Return the app that ``--app`` names, or else the app of Django's tasks. If there is neither, return a broker."""
     if app is None:
         return app_of_settings(url) if url is None and django_tasks_app() else broker_of_command(url)
     loaded_app = load_app(app)

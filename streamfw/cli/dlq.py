@@ -1,7 +1,18 @@
 """``streamfw dlq``: list, show, requeue and purge dead letters.
 
-A letter is a dead letter. A live message is any other message in the same queue, which the commands leave alone unless
-they are forced. Each command connects through a `_DeadLetterTarget`.
+A dead letter, or "letter", is a message that a consumer group has given up on. It waits at a name such as
+``orders.dead``, and its headers record the error, the original queue and the group. Each command connects through
+`_DeadLetterTarget.run`, which passes it the broker's `DeadLetters`.
+
+Much of the code guards against three problems:
+
+- The user gives ``orders`` in place of ``orders.dead``. The command then suggests the right name.
+- The queue has "live" messages, which are not dead letters. The commands leave them alone unless they are forced.
+- Brokers requeue and purge by message id, but several letters can have one id, as when two groups fail on the same
+  message. So the commands count the letters by id first (`_LetterCounts`).
+
+A message may be a job, whose state is recorded in a database. Requeueing its letter reopens that record. A set is a
+batch of jobs, and its final message is published after those jobs.
 """
 
 from __future__ import annotations
@@ -84,9 +95,9 @@ _MAX_LETTERS_INSPECTED = 10_000  # the most letters that are shown with details
 
 @dataclass(frozen=True)
 class _Result(Generic[T]):
-    """The result of a command's work.
+    """The `value` that a command's work has returned.
 
-    `correct_name`: the name at which the dead letters wait instead, if there is one.
+    `correct_name` is set if the user has given the name of a queue whose dead letters wait at another name.
     """
 
     value: T
@@ -97,8 +108,11 @@ class _Result(Generic[T]):
 class _LetterCounts:
     """A summary of letters without their headers and bodies, which may not fit into memory.
 
-    `ids`: the number of letters with each id. `live_ids`: the same for messages that are no dead letters. `groups`: the
-    groups that failed. `final_messages`: the letters that may be the final messages of sets.
+    - `ids`: the number of messages with each id, including live messages.
+    - `live_ids`: the number of live messages with each id.
+    - `groups`: the groups that failed.
+    - `final_messages`: the letters whose id has the form of a set's final message. `release_sets` needs them after a
+      purge.
     """
 
     ids: Counter[str] = field(default_factory=Counter)
@@ -129,12 +143,14 @@ class _DeadLetterTarget(msgspec.Struct, frozen=True):
 
         If the dead letters wait at another name, the command `verb` is suggested with that name and the `options`.
         """
+        # The broker that has this name, and the app's subscriptions there.
         place = place_of(self.name, self.broker, self.app)
-        not_memory(place.broker, f"{self.name!r} is empty on")
+        not_memory(place.broker, f"{self.name!r} is empty on")  # raises for an in-memory broker
         store = self._job_store(place.broker_name) if verb == "requeue" else None
 
         async def on_connection(connection: Connection) -> _Result[T]:
             letters = await Administration.of(connection).dead_letters(self.name)
+            # If the oldest message is not a dead letter, or there is none, the user may have given the wrong name.
             oldest = await letters.list(1)
             correct_name = None
             if not any(map(is_dead_letter, oldest)):
@@ -144,6 +160,8 @@ class _DeadLetterTarget(msgspec.Struct, frozen=True):
             elif not oldest:  # On RabbitMQ, a name with dead letters need not be a queue itself.
                 await require_queue(connection, self.name, place.subscriptions)
             async with AsyncExitStack() as stack:
+                # The records of jobs are in the store if there is one, and else in the broker itself. If the store
+                # cannot be reached, the letters are requeued anyway.
                 store_connection = connection
                 try:
                     store_connection = connection if store is None else await stack.enter_async_context(store.connect())
@@ -157,10 +175,14 @@ class _DeadLetterTarget(msgspec.Struct, frozen=True):
         return on_broker(place.broker, on_connection)
 
     def _job_store(self, broker: str) -> Broker | None:
-        """Return the database with the records of jobs, if that is not the broker of the letters."""
+        """Return the database with the records of jobs, or None if there is no separate one.
+
+        `broker` is the app's name for the broker that has the letters.
+        """
         if (built := build_if_app_or_store(self.broker, self.app)) is None:
             return None
         name = job_store_name(built.components) or (built.store if self.app is None else None)
+        # `missing_data` reports a database that does not exist yet, and that connecting would create.
         return None if name is None or name == broker or missing_data(built.brokers[name]) else built.brokers[name]
 
     def _suggest_name(self, correct_name: str, verb: str, options: Sequence[str]) -> None:
@@ -183,6 +205,7 @@ async def _find_dead_letter_name(
     """Return a name at which dead letters of the queue `name` wait, or None."""
     if name.endswith(".dead"):
         return None
+    # Try the dead-letter names that the app's subscriptions declare, and then the default name.
     declared = [
         subscription.listed_at for subscription in subscriptions if subscription.name == name and subscription.listed_at
     ]
@@ -196,7 +219,7 @@ async def _find_dead_letter_name(
     return None
 
 
-# -- every name
+# -- ``streamfw dlq`` without a subcommand: the numbers at all names
 
 
 @commands.callback()
@@ -237,7 +260,7 @@ def list_letters(
     json: AsJson = False,
 ) -> None:
     """List the oldest dead letters: id, time, origin, attempt and error. A Django task's origin is its name."""
-    end = skip + limit + 1
+    end = skip + limit + 1  # one more than is shown, to find out whether there is a next page
 
     def is_wanted(letter: Message) -> bool:
         return bool(search_messages([letter], search or "")) and (not task or task_of(letter) == task)
@@ -297,8 +320,8 @@ def errors(
     ]
     if needs_table([dict(zip(columns, row, strict=True)) for row in rows], json, target.describe_empty(result)):
         output = table(*columns, right=("letters",))
-        for count, error, *facts in rows:
-            output.add_row(number(count), cell(error.replace("\n", "; ")), *map(cell, facts))
+        for count, error, *other_columns in rows:
+            output.add_row(number(count), cell(error.replace("\n", "; ")), *map(cell, other_columns))
         console().print(output)
         if len(letters) == _MAX_LETTERS_INSPECTED:
             say(f"These are the oldest {_MAX_LETTERS_INSPECTED:,} letters.")
@@ -334,12 +357,17 @@ def show(
 
 
 async def _letters_by_id(dead_letters: DeadLetters, ids: Sequence[str]) -> Sequence[Message]:
+    """Return the letters with these ids.
+
+    `key_of` turns each id into the form by which `find_dead_letters` compares ids.
+    """
     return (await find_dead_letters(dead_letters, set(map(key_of, ids)))).letters
 
 
 def _show_letter(letter: Message) -> None:
     facts = [("time", time_of(letter)), ("origin", origin_of(letter)), ("attempt", text_of(letter, ORIGIN_ATTEMPT))]
     place = [("place", text_of(letter, ERROR_PLACE))] if ERROR_PLACE in letter.headers else []
+    # `OF_LETTERS`: the headers that a message gets as a dead letter.
     show_message(letter, [*facts, ("error", error_of(letter)), *place], hidden=OF_LETTERS)
 
 
@@ -377,8 +405,8 @@ def requeue(
 async def _requeue_matching(dead_letters: DeadLetters, name: str, search: str) -> None:
     """Requeue the letters that contain `search`.
 
-    Brokers requeue by id. So a letter stays if another one has its id and does not match, and that raises
-    `CommandError`.
+    Brokers requeue by id. So a matching letter stays if a letter that does not match has the same id. In that case
+    `CommandError` is raised, after the other letters have been requeued.
     """
     matches = _LetterCounts()
     unmatched_ids: set[str] = set()
@@ -395,8 +423,7 @@ async def _requeue_matching(dead_letters: DeadLetters, name: str, search: str) -
     if shared_ids := [message_id for message_id in matches.ids.elements() if message_id in unmatched_ids]:
         raise CommandError(
             f"{len(shared_ids)} left in {name}, because letters that do not match have the same ids, as when two "
-            "groups "
-            f"fail on one message. --id and --all put those back too. The ids: {join_first_few(shared_ids)}"
+            f"groups fail on one message. --id and --all put those back too. The ids: {join_first_few(shared_ids)}"
         )
 
 
@@ -415,6 +442,7 @@ def purge(
     """Discard dead letters for good. Other messages in the same queue stay."""
     chosen_ids = _chosen_ids(ids, all_, "purge")
     target = _DeadLetterTarget(name, broker, app, group)
+    # --all asks for confirmation. The name is checked first, so that the user does not confirm a useless purge.
     if chosen_ids is None and not yes:
         if not force and _is_the_wrong_name(target):
             say("0 discarded.")
@@ -423,7 +451,7 @@ def purge(
         broker_url = place_of(name, broker, app).broker.describe()
         confirm(f"On {broker_url}: Discard every {'message' if force else 'dead letter'}{group_clause} in {name}?")
 
-    purged: list[Message] = []
+    purged_final_messages: list[Message] = []
 
     async def discard(dead_letters: DeadLetters) -> None:
         if force:
@@ -431,14 +459,17 @@ def purge(
             return
         counts = await _count_letters(dead_letters, chosen_ids)
         _refuse_live_queue(name, counts, "discarded")
-        if not counts.live_ids:
+        if not counts.live_ids:  # the usual case: all chosen messages are dead letters
             discarded = await dead_letters.purge(chosen_ids) if counts.ids else 0
-            purged.extend(counts.final_messages)
+            purged_final_messages.extend(counts.final_messages)
             _report_result(discarded, "discarded", name, chosen_ids, counts)
             return
+        # Live messages are among the chosen ones. Purge only the ids that no live message has.
         dead_ids = sorted(counts.ids.keys() - counts.live_ids.keys())  # brokers purge by id
         discarded = await dead_letters.purge(dead_ids) if dead_ids else 0
-        purged.extend(letter for letter in counts.final_messages if letter.message_id not in counts.live_ids)
+        purged_final_messages.extend(
+            letter for letter in counts.final_messages if letter.message_id not in counts.live_ids
+        )
         say(f"{discarded} discarded.")
         remaining = counts.ids.total() - discarded
         text = f"{remaining} left in {name}: no dead letters, or they share such an id; --force discards them"
@@ -449,14 +480,15 @@ def purge(
     try:
         target.run(discard, "purge", *(_id_options(chosen_ids) or ["--all"]))
     finally:
-        release_sets(broker, app, purged)
+        # The records of a set are kept while its final message is a dead letter. Let them expire from now on.
+        release_sets(broker, app, purged_final_messages)
 
 
 def _is_the_wrong_name(target: _DeadLetterTarget) -> bool:
     """Check a name before the user is asked to confirm its purge.
 
-    Return whether it is empty, and its dead letters wait at another name. Raises `CommandError` if there is no such
-    queue, or if its messages are no dead letters.
+    Return whether nothing is at this name, and its dead letters wait at another name. Raises `CommandError` if there is
+    no such queue, or if its messages are no dead letters.
     """
     result = target.run(lambda dead_letters: _count_sample(dead_letters, None), "purge", "--all")
     _refuse_live_queue(target.name, result.value, "discarded")
@@ -524,6 +556,7 @@ def _report_result(
     count: int, past_verb: str, name: str, chosen_ids: Sequence[str] | None, counts: _LetterCounts
 ) -> None:
     """Print how many letters were requeued or discarded. Raises `CommandError` if chosen ids were not."""
+    # The user may not expect that an id has matched the letters of several groups, so name those groups.
     groups = sorted(counts.groups)
     if chosen_ids is not None and count == counts.ids.total() and len(groups) > 1:
         say(f"{count} {past_verb}, of {len(groups)} groups: {', '.join(map(one_line, groups))}.")

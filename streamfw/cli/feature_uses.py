@@ -2,6 +2,10 @@
 
 An example is ``publish(.., delay=)``. ``streamfw check --broker`` uses this to show which calls the other broker would
 refuse, or treat differently. A feature is identified by the text that the command prints for it.
+
+There are two halves. `feature_providers` says which features a broker has. `FeatureUses` parses the app's source to
+find the calls that use them. A store is a database beside the broker, which can supply some features that the broker
+lacks.
 """
 
 from __future__ import annotations
@@ -27,8 +31,10 @@ OWN_MESSAGE_ID = "message_id="
 
 
 def feature_providers(broker: Broker, has_store: bool) -> dict[str, str]:
-    """Return who provides each feature: ``broker``, ``store``, or `REFUSED`. `has_store`: another broker is the app's
-    store."""
+    """Map each feature to its provider: ``broker``, ``store``, or `REFUSED`.
+
+    `has_store` says that the app has a store that is not this broker.
+    """
     capabilities = broker.capabilities
     store_can_supply = {
         "delay=": capabilities.delay is not None,
@@ -44,11 +50,13 @@ def feature_providers(broker: Broker, has_store: bool) -> dict[str, str]:
     by_feature = {
         name: "broker" if is_supported else REFUSED for name, is_supported in (store_can_supply | broker_only).items()
     }
+    # A store takes over its three features even if the broker has them too.
     return by_feature | dict.fromkeys(store_can_supply if has_store else (), "store")
 
 
 def _features_of_call(call: ast.Call, function_name: str) -> Iterator[str]:
     """Yield the features that a call uses. A call with ``broker=`` has none, because it names its own broker."""
+    # The call's keyword arguments. One with a false constant, such as delay=0, does not use its feature.
     keywords = {
         keyword.arg
         for keyword in call.keywords
@@ -68,6 +76,7 @@ def _features_of_call(call: ast.Call, function_name: str) -> Iterator[str]:
     if function_name in ("cancel", "reschedule") and keywords & {"message_id", "unique_key"}:
         yield _UNIQUE_MESSAGES
         yield CANCEL_AND_RESCHEDULE
+    # These method names are common, as in `file.seek()`, so they count only on an object whose name ends in "app".
     if function_name in ("request", "seek") and ast.unparse(call.func).removesuffix(f".{function_name}").endswith(
         "app"
     ):
@@ -75,11 +84,11 @@ def _features_of_call(call: ast.Call, function_name: str) -> Iterator[str]:
 
 
 class FeatureUses:
-    """Searches the source of an app for calls that use such features. It goes by names, so it can miss some, or mistake
-    others for them.
+    """Searches the source of an app for the calls that use such features.
 
-    It reads the loaded modules of the working directory and of the packages of `modules`. `locations`: the
-    ``file:line`` of each use, by feature.
+    It compares only the names of functions and keywords, so it can miss a use, or mistake an unrelated call for one. It
+    reads the loaded modules of the working directory and of the packages of `modules`. `locations` maps each feature to
+    the ``file:line`` of its uses.
     """
 
     def __init__(self, modules: Iterable[str]) -> None:
@@ -100,21 +109,26 @@ class FeatureUses:
                     self._scan_module(ast.parse(path.read_bytes()), path.name)
 
     def _scan_module(self, tree: ast.AST, file: str) -> None:
+        """Record the features that each function of a module uses, and the names that it calls."""
         functions = [node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
+        # `ast.walk` yields outer functions first, so a node ends up with its innermost function.
         enclosing_function = {node: function.name for function in functions for node in ast.walk(function)}
         for call in ast.walk(tree):
             if isinstance(call, ast.Call):
                 name = call.func.attr if isinstance(call.func, ast.Attribute) else getattr(call.func, "id", "")
-                function = enclosing_function.get(call, "")
+                function = enclosing_function.get(call, "")  # "" for a call at the top level
                 self._callees[function].add(name)
                 for feature in _features_of_call(call, name):
                     self.locations[feature].append(f"{file}:{call.lineno}")
                     self._direct_uses[function].setdefault(feature, self.locations[feature][-1])
 
     def used_by(self, function: str) -> dict[str, str]:
-        """Return the features that a function uses, also through those that it calls, each with one location."""
+        """Return the features that a function uses, directly or through the functions that it calls, each with one
+        location.
+        """
         reached = [function]
         uses = dict[str, str]()
+        # A breadth-first search of the call graph: the list grows during the loop. The nearest use of a feature wins.
         for name in reached:
             uses = self._direct_uses[name] | uses
             reached += sorted(self._callees[name] - {"", *reached})

@@ -1,4 +1,8 @@
-"""``streamfw fire``: runs periodic work now."""
+"""``streamfw fire``: triggers one run of a schedule (a periodic task) now, outside its timetable.
+
+Such a run is called a firing. It is a message that `App.fire` publishes, and that one of the app's running processes
+handles. This command does not run the task itself.
+"""
 
 from __future__ import annotations
 
@@ -32,10 +36,11 @@ def fire(
     if broker is not None:
         loaded_app.use(broker)
     try:
-        store = loaded_app.broker(loaded_app.build().schedule(schedule).broker)
-    except ValueError as error:
+        schedule_broker = loaded_app.broker(loaded_app.build().schedule(schedule).broker)
+    except ValueError as error:  # the app has no such schedule
         raise CommandError(str(error)) from None
-    require_data(not_memory(store, "nobody would get the firing from"))
+    # Refuse an in-memory broker, and a database that does not exist yet. No running process reads either.
+    require_data(not_memory(schedule_broker, "nobody would get the firing from"))
     if (message_id := asyncio.run(loaded_app.fire(schedule))) is None:
         raise CommandError(f"{schedule!r} was not fired: it has overlap='skip', and an earlier firing is unfinished")
     print(message_id)

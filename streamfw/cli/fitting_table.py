@@ -1,8 +1,13 @@
-"""A table that fits its terminal without breaking a word.
+"""A rich table that fits its terminal without breaking a word, so that ids and names can be copied.
 
-A table that is too wide first loses some padding, and then wraps its cells between words. If even its longest words do
-not fit side by side, each row becomes a short paragraph. A table that people watch keeps its columns instead. There a
-long word runs into the next column, and the row continues on the next line, as in the output of ``df``.
+It uses the first of these layouts that applies:
+
+- The normal table, if it fits.
+- The same table with less padding, whose cells wrap between words (`_fit`). This needs room for the longest words of
+  all columns side by side.
+- With `keeps_columns`, for tables that people watch: columns with one space between them (`_render_tight`). A long word
+  runs into the next column, and the row continues on the next line, as in the output of ``df``.
+- One short paragraph per row (`_render_paragraphs`).
 """
 
 from __future__ import annotations
@@ -55,20 +60,26 @@ class FittingTable(Table):
             return False
 
         widths = [min(column_width, available) for column_width in widths]
+        # Take one character at a time from the column that exceeds its longest word by the most.
         while sum(widths) > available:
             most_slack = max(range(len(widths)), key=lambda index: widths[index] - longest_words[index])
             widths[most_slack] -= 1
-        self.padding = (0, 1, 0, 0)
+        self.padding = (0, 1, 0, 0)  # top, right, bottom, left
         for column, fitted in zip(self.columns, widths, strict=True):
             column.width = fitted
         return True
 
     def _tight_widths(self, width: int) -> list[int] | None:
-        """Return widths at which only the words of texts are too long. None if even numbers and headers do not fit."""
+        """Return the column widths for `_render_tight`, or None if even the numbers and headers do not fit into
+        `width`.
+
+        Each column starts as wide as its longest word. Then the widest text columns shrink, at most to the length of
+        their headers. Columns of numbers, which are right-aligned, never shrink.
+        """
         words = [" ".join(map(str, (column.header, *column.cells))).split() for column in self.columns]
         widths = [max(map(cell_len, column_words)) for column_words in words]
         text_columns = [index for index, column in enumerate(self.columns) if column.justify == "left"]
-        while sum(widths) + len(widths) > width:
+        while sum(widths) + len(widths) > width:  # each column has one space before it
             shrinkable = [index for index in text_columns if widths[index] > len(str(self.columns[index].header))]
             if not shrinkable:
                 return None
@@ -90,14 +101,16 @@ class FittingTable(Table):
             wrap(str(cell), column_width, break_long_words=False, break_on_hyphens=False)
             for cell, column_width in zip(row, widths, strict=True)
         ]
-        for parts in zip_longest(*wrapped, fillvalue=""):
+        for parts in zip_longest(*wrapped, fillvalue=""):  # `parts` has one wrapped line of each cell
             line = ""
             for index, part in enumerate(parts):
                 if not part:
                     continue
                 text = part.rjust(widths[index]) if self.columns[index].justify == "right" else part
+                # The column's offset, with one space before each column. A word that would pass the right edge starts
+                # earlier.
                 start = min(1 + index + sum(widths[:index]), width - cell_len(text))
-                if line and cell_len(line) >= start:
+                if line and cell_len(line) >= start:  # the previous word reaches into this column
                     yield line
                     line = ""
                 line += " " * (start - cell_len(line)) + text

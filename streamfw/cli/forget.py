@@ -1,4 +1,13 @@
-"""``streamfw forget``: removes a group that is no longer used, or what waits at a misspelt name."""
+"""``streamfw forget``: removes a group that is no longer used, or what waits at a misspelt name.
+
+A broker keeps collecting messages for a consumer group after the group's code is gone. The command finds the group,
+refuses if a process still reads it, asks the user, and lets `_GroupRemover` remove it. With ``--unread`` it does so for
+every group that no process has read for some days.
+
+Messages that were published to a name without any group wait for a first group. They are addressed by the empty group
+name. A `Place` is a broker with the app's subscriptions to it. The store is the database that supplies the features
+that the broker lacks, such as pauses and delays.
+"""
 
 from __future__ import annotations
 
@@ -51,10 +60,10 @@ def forget(
     if (name is None) == (unread is None):
         raise CommandError("a NAME or --unread DAYS is needed")
     if name is None:
-        _forget_unread(broker, app, group, (unread or 0.0) * 86400, yes)
+        _forget_unread(broker, app, group, (unread or 0.0) * 86400, yes)  # days to seconds
         return
     place = place_of(name, broker, app)
-    not_memory(place.broker, f"{name!r} is empty on")
+    not_memory(place.broker, f"{name!r} is empty on")  # raises for an in-memory broker
 
     async def inspect_group(connection: Connection) -> tuple[str, int | None]:
         """Return the group to forget and the number of its messages, if the broker knows it. Refuse a group in use."""
@@ -63,6 +72,7 @@ def forget(
             raise CommandError(
                 f"dead letters wait at {name!r}: discard them with {suggest_command('dlq', 'purge', name, '--all')}"
             )
+        # A subscriber may read one of the user's own tables as its queue. `routes` knows the names of such tables.
         routes = routes_of(place.broker)
         if routes and (reader := routes.reader_of(name)) is not None and reader.group == subscription.group:
             raise CommandError(
@@ -71,14 +81,13 @@ def forget(
             )
         try:
             depths = await Administration.of(connection).queues([subscription])
-        except Unsupported:
+        except Unsupported:  # this broker cannot count, so it is unknown whether the group is in use
             return subscription.group, None
         (depth,) = [queue for queue in depths if (queue.name, queue.group) == (name, subscription.group)]
         if depth.consumers or depth.in_work:
             raise CommandError(
                 f"group {subscription.group!r} still reads {name!r}; stop its processes first. To empty its queue and "
-                "keep "
-                f"the group, run {suggest_command('purge', name, '--group', subscription.group)}"
+                f"keep the group, run {suggest_command('purge', name, '--group', subscription.group)}"
             )
         return subscription.group, (depth.waiting or 0) + (depth.delayed or 0)
 
@@ -94,17 +103,20 @@ def forget(
 
 
 def _warn_of_outbox(name: str, count: int | None) -> None:
+    """Warn if messages would be discarded from an outbox, where they wait to be forwarded to another broker."""
     if count and is_outbox(name):
         say(f"{name} is an outbox: {OUTBOX_LOSS}.", "yellow")
 
 
 class _GroupRemover:
-    """Removes groups of one broker, with what the app's store has of them: pauses, jobs and delayed messages."""
+    """Removes groups of one broker, together with their pauses, jobs and delayed messages in the app's store."""
 
     def __init__(self, place: Place, url: str | None, app: str | None) -> None:
         self._place = place
         built = build_if_app_or_store(url, app)
         self._built = built
+        # --broker may name a broker that the app has moved away from. The delayed messages in the store then go to the
+        # new broker, and must stay. Without `publish_paths`, a purge does not look for them.
         if built is not None and url is not None:  # after a move, the new broker gets the delayed messages
             self._built = replace(built, publish_paths={})
         brokers = {place.broker_name: place.broker} if built is None else built.brokers
@@ -113,6 +125,7 @@ class _GroupRemover:
         self._pause_store = None if pause_store is None or missing_data(brokers[pause_store]) else brokers[pause_store]
 
     def _pause_of(self, subscription: Subscription) -> GroupPause:
+        """Return the record that the pause store has for this group if the group is paused."""
         return pausing.pause_of(subscription, self._place.broker_name, self._place.broker)
 
     def without_paused(self, queues: Sequence[QueueStatus]) -> list[QueueStatus]:
@@ -134,6 +147,8 @@ class _GroupRemover:
         subscription = next(declared, Subscription(name, group))
 
         async def purge_and_withdraw(connection: Connection) -> int:
+            # A `Shared` subscription names the store of its group. Listing the queues makes that store known to the
+            # connection. The result is not needed.
             if any(isinstance(other.source, Shared) for other in subscriptions):  # they name the stores of their groups
                 await Administration.of(connection).queues(subscriptions)
             return await self._purge(connection, subscription) + await Administration.of(connection).withdraw(
@@ -141,7 +156,9 @@ class _GroupRemover:
             )
 
         discarded = on_broker(self._place.broker, purge_and_withdraw)
-        # With --broker, the app may have moved, and its pause with it.
+        # Remove the group's pause if this broker stores it. A pause in a separate store is removed only without
+        # --broker (see `publish_paths` above), because the app may have moved to another broker, where it is still
+        # paused.
         if self._pause_store is self._place.broker or (self._pause_store and self._built and self._built.publish_paths):
             groups = {self._pause_of(subscription): subscription}
             try:
@@ -153,7 +170,8 @@ class _GroupRemover:
     async def _purge(self, connection: Connection, subscription: Subscription) -> int:
         """Purge a group before it is withdrawn, and return the number of its discarded messages.
 
-        Only a purge cancels jobs and reaches the store. Return 0 if a purge is not needed or not possible.
+        Withdrawing alone would neither cancel the messages' jobs nor remove delayed messages from the store. Return 0
+        if a purge is not needed or not possible.
         """
         built = self._built
         if (
@@ -164,6 +182,7 @@ class _GroupRemover:
             return 0
         if self._place.broker_name != "default" and subscription not in self._place.subscriptions:
             return 0  # a purge would take it for a queue of the default broker
+        # `discarding.refusal` returns the reason why this queue cannot be purged, or None.
         if is_outbox(subscription.name) or discarding.refusal(connection, subscription):
             return 0
         try:
@@ -190,6 +209,7 @@ def _forget_unread(url: str | None, app: str | None, group: str | None, unread_s
                 if group in (None, queue.group)
             ]
             idle = [queue for queue in queues if queue.group and not queue.consumers]
+            # `unread` is in seconds.
             return [queue for queue in idle if queue.unread is not None and queue.unread >= unread_seconds]
 
         remover = _GroupRemover(place, url, app)

@@ -1,5 +1,9 @@
-"""Selects the dead letters of one group for ``streamfw dlq --group``, on every broker whose letters name
-their group.
+"""Selects the dead letters of one group for ``streamfw dlq --group``, on every broker whose letters name their group.
+
+The dead letters of several consumer groups can wait at one name, and a header of each letter names the group that
+failed. If two groups fail on the same message, their letters have the same id. Most brokers requeue and purge by id
+alone, so they would take the other group's letter too. `_GroupDeadLetters` refuses that case. A broker that can tell
+such letters apart offers `of_group`, which is used instead.
 """
 
 from __future__ import annotations
@@ -18,7 +22,7 @@ from .output import CommandError
 
 @runtime_checkable
 class _SelectsByGroup(Protocol):
-    """The dead letters of a broker that can distinguish those of several groups, even if they have the same id."""
+    """`DeadLetters` that can select one group's letters, even if another group's letters have the same ids."""
 
     def of_group(self, group: str) -> DeadLetters: ...
 
@@ -38,7 +42,11 @@ def letters_of_group(dead_letters: DeadLetters, group: str | None) -> DeadLetter
 
 
 class _GroupDeadLetters(DeadLetters):
-    """The dead letters of one group, selected by the letters' headers."""
+    """The dead letters of one group, selected by the letters' headers.
+
+    It wraps the broker's `DeadLetters`, and filters the result of each method. The methods with an underscore belong to
+    that interface too.
+    """
 
     def __init__(self, all_letters: DeadLetters, group: str) -> None:
         self._all_letters = all_letters
@@ -73,7 +81,7 @@ class _GroupDeadLetters(DeadLetters):
         return [letter for letter in letters if group_of(letter) == self._group]
 
     async def _unambiguous_ids(self, message_ids: Sequence[str] | None) -> Sequence[str]:
-        """Return those of `message_ids` (None: all) that this group's letters have.
+        """Return the ids of this group's letters, limited to `message_ids` unless that is None.
 
         Raises `CommandError` if a letter of another group has one of them, because the broker would take that letter
         too.

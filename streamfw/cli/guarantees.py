@@ -1,6 +1,14 @@
-"""The guarantees of a built subscriber, for ``streamfw check``: those of its broker, and those from a store.
+"""Collects the guarantees that ``streamfw check`` prints for a subscriber.
 
-Guarantees are a mapping from a subject, such as "delivery" or "order", to the text that is printed for it.
+Guarantees are a mapping from a subject, such as "delivery" or "order", to the text that is printed for it. The broker's
+capabilities give the basic ones. The subscriber's "own" guarantees add to them or replace them. They come from its
+options, its middleware and the app's store, which is a database that supplies the features that the broker lacks.
+
+The texts mention these parts of streamfw:
+
+- An inbox records the ids of handled messages ("marks"), so that duplicates are skipped.
+- An outbox stores what a handler publishes in its transaction, and a relay forwards it to the broker.
+- `Tracked` is a middleware that publishes a message again if it is not handled.
 """
 
 from __future__ import annotations
@@ -33,14 +41,16 @@ _ORDER_WITH_TRACKED = (
 
 
 def guarantees_of(subscriber: BuiltSubscriber, broker: Broker, store: str | None) -> dict[str, str]:
-    """Return the guarantees by their subjects. `store`: that of the app."""
+    """Return the guarantees by their subjects. `store` is the name of the app's store."""
     return _merge_with_broker_guarantees(subscriber, broker, dict(_own_guarantees(subscriber, broker, store)))
 
 
 def _merge_with_broker_guarantees(subscriber: BuiltSubscriber, broker: Broker, own: dict[str, str]) -> dict[str, str]:
     """Return the broker's guarantees and the subscriber's `own`, which replace those of the same subject."""
+    # `standing` says which of streamfw's usual promises do not hold on this broker, and why.
     standing = standing_of(broker, subscriber.subscription)
     of_broker = guarantees(subscriber.capabilities, broker.process_local, subscriber.subscription, standing=standing)
+    # `title_of` gives the name that is printed.
     return {title_of(subject): text for subject, text in (*of_broker, *own.items())}
 
 
@@ -66,7 +76,7 @@ def group_by_handlers(rows_by_handler: Iterable[tuple[str, Iterable[Row]]]) -> d
 
     The rows that most handlers have come first.
     """
-    handlers_by_row: dict[Row, dict[str, None]] = {}
+    handlers_by_row: dict[Row, dict[str, None]] = {}  # the inner dict is an ordered set
     for handler, own_rows in rows_by_handler:
         for row in own_rows:
             handlers_by_row.setdefault(row, {})[handler] = None
@@ -77,11 +87,13 @@ def group_by_handlers(rows_by_handler: Iterable[tuple[str, Iterable[Row]]]) -> d
 
 
 def _own_guarantees(subscriber: BuiltSubscriber, broker: Broker, app_store: str | None) -> Iterator[tuple[str, str]]:
-    """Yield the guarantees that a subscriber has from a store, beside those of its broker."""
+    """Yield (subject, text) for each guarantee that does not come from the broker's capabilities."""
+    # The subscriber reads a table of the user's as its queue.
     if isinstance(subscriber.subscription.source, QueueTable):
         yield from table_guarantees(subscriber.subscription.source, subscriber.subscription)
     if subscriber.from_store:
         yield "from the store", ", ".join(subscriber.from_store)
+    # A rate limit that all processes share.
     if any(limit.is_shared_rate for limit in limits_of(subscriber.declaration.limit)):
         is_stored = (
             broker.offers(RateStore)
@@ -96,14 +108,17 @@ def _own_guarantees(subscriber: BuiltSubscriber, broker: Broker, app_store: str 
 
 
 def _transaction_guarantees(subscriber: BuiltSubscriber, app_store: str | None) -> Iterator[tuple[str, str]]:
+    """Yield the guarantees of the handler's transaction, and the notes on shared commits, ORMs and borrowed pools."""
     plan = subscriber.transaction
-    if plan.requires_inbox:
+    if plan.requires_inbox:  # the transaction runs in the store, and the build adds an inbox to it
         yield "transactions", _TRANSACTION_IN_STORE.format(plan.database)
-    elif plan.database is not None and not plan.settles:
+    elif plan.database is not None and not plan.settles:  # the commit does not acknowledge the message
         text = f"in {plan.database!r}: the handler's writes are committed first, then its message is settled"
         if plan.deduplication is None:
             text += _NO_INBOX_WARNING.format(plan.database)
         yield "transactions", text
+    # The commit also acknowledges the message, in a database other than the app's store. A "positional" broker is a log
+    # that acknowledges by offset.
     elif plan.settles and app_store not in (None, plan.database) and subscriber.capabilities.settlement != "positional":
         text = f"in {plan.database!r}, not in the store: the handler's writes and the acknowledgement are one commit"
         if plan.deduplication != "inbox":
@@ -125,6 +140,7 @@ def _transaction_guarantees(subscriber: BuiltSubscriber, app_store: str | None) 
 
 
 def _middleware_guarantees(subscriber: BuiltSubscriber) -> Iterator[tuple[str, str]]:
+    """Yield the guarantees that the middleware `Tracked` and `Inbox` add."""
     is_tracked = any(isinstance(layer, Tracked) for layer in subscriber.using.middleware)
     if is_tracked and subscriber.capabilities.at_most_once:
         yield "delivery", "at least once for what is published with Tracked, until one process has handled it"

@@ -1,4 +1,11 @@
-"""``streamfw jobs``: lists jobs, and shows and cancels one by its id."""
+"""``streamfw jobs``: lists jobs, and shows and cancels one by its id.
+
+A job is a message whose state, progress and result are recorded in a database, the job store. A set is a batch of jobs,
+its members. The set's final message (``then``) is published after the members. Django's tasks are jobs too, and are
+shown under the name of their task.
+
+Each command finds the database with `_job_store`, and runs one coroutine on a connection to it with `on_broker`.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +59,7 @@ def list_(
     as_json: AsJson = False,
 ) -> None:
     """List jobs, the newest first. A set appears as its members and its final message."""
+    # Looking the state up in `STATES` gives it the literal type that `list_jobs` takes.
     valid_state = next((known_state for known_state in STATES if known_state == state), None)
     if valid_state != state:
         raise CommandError(f"--state {state!r}: the states are {', '.join(STATES)}.{meant(state or '', STATES)}")
@@ -75,7 +83,7 @@ def list_(
             display_name = one_line(page.tasks.get(job.id, job.name))
             output.add_row(job.id, display_name, job.state, str(job.attempt or ""), created, _short_status(job))
         console().print(output)
-    elif page.older is None:
+    elif page.older is None:  # `older` is the cursor of the next page, if there is one
         description = " ".join(
             filter(None, ["older" if before else "", state, "jobs", name and f"with the name {name!r}"])
         )
@@ -117,6 +125,7 @@ def show(id: IdArgument, broker: BrokerUrl = None, app: AppOption = None, as_jso
     output = table("", "")
     output.show_header = False
     related = [(label, job_id) for label, job_id in (("set", details.set), ("then", details.job.then)) if job_id]
+    # `facts` are (label, text) rows about the job. `listed` has the members of a set.
     for row in (*details.facts(), *related, *details.listed.items()):
         output.add_row(*row)
     console().print(output)
@@ -126,6 +135,7 @@ def show(id: IdArgument, broker: BrokerUrl = None, app: AppOption = None, as_jso
             print(quoted_lines(details.input_text()))
             say(f"These are the first {len(details.input):,} bytes. --json shows all.")
         else:
+            # `format_body` takes a message, so the input and the result are wrapped in one.
             print(format_body(Message(name="", body=details.input), after_headings=True))
     for heading, traceback in details.attempts():
         say(heading, "bold")
@@ -148,6 +158,7 @@ def cancel(id: IdArgument, broker: BrokerUrl = None, app: AppOption = None, as_j
     store = _job_store(broker, app)
 
     async def cancel_and_read(connection: Connection) -> tuple[bool, JobView | None]:
+        # `Ledger` reads and changes the records of jobs.
         return await Ledger.of(connection).cancel(id), await look_up_job(connection, id)
 
     cancelled, details = on_broker(store, cancel_and_read)
@@ -160,8 +171,10 @@ def cancel(id: IdArgument, broker: BrokerUrl = None, app: AppOption = None, as_j
 
 
 def release_sets(url: str | None, app: str | None, purged: Sequence[Message]) -> None:
-    """Start the retention time (`keep`) of the sets of jobs whose final messages were among these purged
-    dead letters.
+    """Let the records of sets expire, if their final messages were among these purged dead letters.
+
+    ``streamfw dlq purge`` calls this. A set's retention time (`keep`) does not start while its final message is a dead
+    letter, which might still be requeued.
     """
     if any(letter.message_id.endswith(FINAL_SUFFIX) for letter in purged):
         try:

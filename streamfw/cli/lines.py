@@ -1,4 +1,9 @@
-"""Streams JSON Lines from a file or a pipe, in UTF-8 or UTF-16 and with any line ends."""
+"""Streams JSON Lines from a file or a pipe, in UTF-8 or UTF-16 and with any line ends.
+
+``streamfw publish --lines`` sends each line as one message. The input may be a pipe that never ends, so it is read in
+chunks: `_read_chunk` reads bytes, `_as_utf8` normalises the encoding and the line ends, and `json_lines` splits and
+validates the lines.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +19,7 @@ from streamfw.errors import CommandError
 from streamfw.util.daemon_thread import in_daemon_thread
 
 _CHUNK_BYTES: Final = 256 * 1024
-_validate_json: Final = msgspec.json.Decoder(msgspec.Raw).decode
+_validate_json: Final = msgspec.json.Decoder(msgspec.Raw).decode  # checks the syntax without building the value
 
 
 class BadLine(CommandError):
@@ -33,7 +38,7 @@ async def json_lines(
     `on_read` is called with the number of bytes after each read. Raises `BadLine`.
     """
     line_number = 0
-    partial_line = bytearray()
+    partial_line = bytearray()  # the start of a line whose end has not arrived yet
     async for data in _as_utf8(file, on_read):
         *lines, tail = data.split(b"\n")
         if lines:
@@ -46,11 +51,13 @@ async def json_lines(
         # An overlong line is refused before its end arrives.
         for line in [*lines, bytes(partial_line)] if len(partial_line) > max_line_bytes else lines:
             line_number += 1
+            # An overlong line is not stripped, so that it stays too long. Concatenated files have a BOM at the start of
+            # a later line.
             body = line if len(line) > max_line_bytes else line.removeprefix(codecs.BOM_UTF8).strip()
             if line_number < first_line or not body:
                 continue
             if problem := _line_problem(body, max_line_bytes):
-                yield batch
+                yield batch  # the valid lines before the bad one
                 raise BadLine(line_number, problem)
             batch.append((line_number, body))
         yield batch
@@ -74,11 +81,15 @@ def _line_problem(body: bytes, max_line_bytes: int) -> str | None:
 
 
 async def _as_utf8(file: BinaryIO, on_read: Callable[[int], None]) -> AsyncIterator[bytes]:
-    """Yield the content in chunks, with "\\n" behind each line. Invalid text stays invalid."""
+    r"""Yield the content in chunks, with "\\n" behind each line.
+
+    The chunks are in UTF-8. Invalid text stays invalid, so that `_line_problem` can report its line.
+    """
     data = await _read_chunk(file)
     if len(data) == 1:  # a byte order mark has two bytes
         data += await _read_chunk(file)
     is_utf16 = data[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)  # from PowerShell's ">"
+    # Both error handlers carry invalid input through decoding and encoding instead of raising.
     errors = "surrogatepass" if is_utf16 else "surrogateescape"
     decoder = codecs.getincrementaldecoder("utf-16" if is_utf16 else "utf-8-sig")(errors)
     text_decoder = io.IncrementalNewlineDecoder(decoder, translate=True)
@@ -86,11 +97,16 @@ async def _as_utf8(file: BinaryIO, on_read: Callable[[int], None]) -> AsyncItera
         yield text_decoder.decode(data).encode(errors=errors)
         on_read(len(data))
         data = await _read_chunk(file)
-    yield b"\xff\n" if decoder.getstate()[0] else b"\n"  # it may end inside a character
+    # End the last line. If the decoder still holds bytes, the input has ended inside a character. The byte 0xff, which
+    # UTF-8 never has, then makes that line invalid.
+    yield b"\xff\n" if decoder.getstate()[0] else b"\n"
 
 
 async def _read_chunk(file: BinaryIO) -> bytes:
-    """Read in a thread, so that heartbeats continue while a pipe is quiet. An executor would delay Ctrl-C."""
+    """Read in a daemon thread, so that the broker's heartbeats continue while a pipe is quiet.
+
+    Python waits for an executor's threads at exit, so an executor would delay Ctrl-C.
+    """
     try:
         return await asyncio.wrap_future(in_daemon_thread(lambda: file.read(_CHUNK_BYTES)))
     except (OSError, ValueError) as error:

@@ -1,4 +1,8 @@
-"""Formats messages for the terminal and as JSON, for ``streamfw peek``, ``dlq`` and ``jobs``."""
+"""Formats messages for the terminal and as JSON, for ``streamfw peek``, ``dlq`` and ``jobs``.
+
+Any program may have written a message, so its text is untrusted. `printable` and `one_line` escape control characters,
+and `quoted_lines` prefixes each line so that it cannot pass for the command's own output.
+"""
 
 from __future__ import annotations
 
@@ -34,12 +38,14 @@ def _as_record(message: Message) -> dict[str, Any]:
         "name": message.name,
         "published": _iso_timestamp(message),
         "key": message.key,
+        # `OF_LETTERS` are the headers that a message gets as a dead letter. They are not listed as headers, and the
+        # main ones become fields below.
         "headers": [_header_record(name, value) for name, value in message.headers.pairs if name not in OF_LETTERS],
         **_json_field("body", message.body),
     }
-    if task := task_of(message):
+    if task := task_of(message):  # the name of a Django task
         record["task"] = task
-    if ORIGIN in message.headers:
+    if ORIGIN in message.headers:  # only a dead letter has this header
         record |= {
             "error": text_of(message, ERROR),
             "error_type": text_of(message, ERROR_TYPE),
@@ -75,7 +81,10 @@ def _iso_timestamp(message: Message) -> str | None:
 
 
 def show_message(message: Message, facts: Sequence[tuple[str, str]], hidden: Sequence[str] = ()) -> None:
-    """Print a message: its id, these facts, its key, its headers without the `hidden` ones, its traceback and body."""
+    """Print a message: its id, a table, its traceback and its body.
+
+    The table has the (label, text) rows of `facts`, then the key, and the headers that are not `hidden`.
+    """
     say(one_line(message.message_id), "bold")
     output = table("", "")
     output.show_header = False
@@ -90,8 +99,8 @@ def show_message(message: Message, facts: Sequence[tuple[str, str]], hidden: Seq
 def format_body(message: Message, after_headings: bool = False) -> str:
     """Return a message's body as text for the terminal.
 
-    JSON and a single line are not quoted. Any other text is, because its lines could pass for fields or messages. With
-    `after_headings` a single line is quoted too, because it could pass for a heading.
+    JSON and a single line are printed as they are. Any other text is quoted line by line, because its lines could pass
+    for fields or messages. With `after_headings` a single line is quoted too, because it could pass for a heading.
     """
     body: object = message.body
     if not isinstance(body, bytes):

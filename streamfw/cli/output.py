@@ -1,4 +1,11 @@
-"""The output of commands: results on stdout, errors on stderr. Data is never read as markup."""
+"""The helpers with which all commands print: results go to stdout, and warnings and errors to stderr.
+
+Output often quotes names, ids and errors that other programs have written. So text is never read as rich's markup, and
+`one_line` and `printable` escape its control characters.
+
+The module also has the options that most commands share (`BrokerUrl`, `AppOption`, `AsJson`), and the decorator
+`reporting`, which turns a command's errors into a message and an exit code.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +79,7 @@ AppOption: TypeAlias = Annotated[
 ]
 AsJson: TypeAlias = Annotated[bool, typer.Option("--json", help="Print JSON, for programs.")]
 
-# Pipes and CI logs wrap long lines better than we can.
+# The width if the output is not a terminal. It is large, because pipes and CI logs wrap long lines better than we can.
 _NON_TERMINAL_WIDTH = 200
 
 
@@ -101,7 +108,10 @@ def warn(text: str) -> None:
 
 
 def warn_of_placeholders(settings: object, *path: str) -> None:
-    """Print `placeholder_warnings`, for settings that no running app reads."""
+    """Warn of each setting below `path` that looks like ``${VARIABLE}``, because settings are not expanded.
+
+    A running app gives these warnings itself. This is for commands that use a setting without running an app.
+    """
     for text in placeholder_warnings(settings, *path):
         warn(text)
 
@@ -111,6 +121,8 @@ def say_json(value: object) -> None:
     encoded = msgspec.json.encode(value)
     text = indent_json(encoded) or encoded.decode()
     supports_unicode = "utf" in (sys.stdout.encoding or "").lower()
+    # Find each run of characters outside printable ASCII. Keep it if the terminal can show it safely. Otherwise let
+    # `json.dumps` escape it, and cut off the quotes that this adds.
     print(
         re.sub(
             r"[^\n -~]+",
@@ -146,7 +158,7 @@ def table(*columns: str, title: str | None = None, right: Sequence[str] = ()) ->
 
 
 def cell(text: str) -> Text:
-    """Return foreign text as a cell in one line, because a second line would look like another row."""
+    """Return untrusted text as a cell in one line, because a second line would look like another row."""
     return Text(one_line(text))
 
 
@@ -172,7 +184,10 @@ def source_of(one: BuiltSubscriber) -> str:
 
 
 def show_errors(errors: Sequence[BaseException], heading: str = "") -> None:
-    """Print errors on stderr: one as it is, several numbered below `heading`."""
+    """Print errors on stderr. Without `heading`, print the first error alone. With one, print all, numbered below it.
+
+    `complete_commands` adds the current ``--app`` and ``--broker`` to any command that an error suggests.
+    """
     lines = [
         Text.assemble(
             ("error: ", "bold red"), _indent_continuation(heading or complete_commands(text_with_location(errors[0])))
@@ -188,7 +203,7 @@ def show_errors(errors: Sequence[BaseException], heading: str = "") -> None:
 
 
 def _indent_continuation(error: str) -> str:
-    """Indent the further lines of an error, so that none looks like a new error. An error may quote foreign text."""
+    """Indent the further lines of an error, so that none looks like a new error. An error may quote untrusted text."""
     return re.sub(r"\n(?=[^ \n])", "\n    ", printable(error))
 
 
@@ -205,7 +220,11 @@ def errors_of(group: ExceptionGroup[Exception]) -> list[Exception]:
 
 
 def reporting(command: Callable[P, T]) -> Callable[P, T]:
-    """Return a command that reports `StreamError` without a traceback, with exit code 1."""
+    """Decorate a command, so that it prints a `StreamError` without a traceback, and exits with 1.
+
+    An `ExceptionGroup` is treated alike if it has only such errors. While the command runs, the commands that it
+    suggests get its own ``--app`` and ``--broker``.
+    """
 
     @wraps(command)
     def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -218,7 +237,8 @@ def reporting(command: Callable[P, T]) -> Callable[P, T]:
                 errors = errors_of(group)
                 if not all(isinstance(error, StreamError) for error in errors):
                     raise
-                # The message of an `App.build` error already lists its errors.
+                # The message of an `App.build` error lists its errors after a colon. Use only the part before it as the
+                # heading.
                 show_errors(errors, f"{group.message.partition(':')[0].strip()}:")
         raise typer.Exit(1)
 

@@ -1,6 +1,11 @@
 """``streamfw pause`` and ``streamfw resume``: stop and continue groups in all their processes.
 
-A pause is a row in a database, the pause store: the broker itself if it is one, or else the app's store.
+A pause is a row in a database, the pause store: the broker itself if it is a database, or else the database that the
+app's setting `store` names. The app's processes poll these rows.
+
+Both commands first find the consumer groups that are meant, as one `_PauseTarget` per broker. With an app, they are the
+groups that the app declares (`_targets_of_app`). Without one, they are the groups that the broker lists
+(`_target_of_broker`). Then the commands write or delete the rows.
 """
 
 from __future__ import annotations
@@ -56,7 +61,7 @@ class _PauseTarget(NamedTuple):
 
     broker: Broker
     pause_store: Broker
-    pauses: dict[GroupPause, Subscription]
+    pauses: dict[GroupPause, Subscription]  # the row of each group -> its subscription; all have the same queue name
 
     def describe(self, groups: Sequence[str]) -> str:
         return f"{next(iter(self.pauses)).name} for {', '.join(sorted(groups))} on {self.broker.describe()}"
@@ -77,7 +82,7 @@ def set_paused(name: str, url: str | None, app: str | None, group: str | None, *
 def _pause(targets: Sequence[_PauseTarget]) -> None:
     for target in targets:
         on_broker(target.pause_store, partial(pausing.pause_groups, groups=target.pauses))
-    asyncio.run(pausing.wait_until_noticed())
+    asyncio.run(pausing.wait_until_noticed())  # sleeps a little longer than the processes' polling interval
     for target in targets:
         say(f"Paused: {target.describe([pause.group for pause in target.pauses])}.")
     say(f"Running handlers finish. To continue, run {suggest_command('resume', next(iter(targets[0].pauses)).name)}")
@@ -94,7 +99,11 @@ def _resume(targets: Sequence[_PauseTarget]) -> None:
 
 
 def _targets_of_app(built: Built, name: str, group: str | None, has_url: bool) -> list[_PauseTarget]:
-    """Return the app's groups at each broker from which it reads `name`."""
+    """Return the app's groups at each broker from which it reads `name`.
+
+    `has_url` says that ``--broker`` was given, which limits the search to that broker. Raises `CommandError` if the app
+    does not read the name there, or not as `group`.
+    """
     by_broker = _subscriptions_by_broker(built, name)
     if not by_broker:
         raise CommandError(_explain_unknown_name(built, name))
@@ -119,6 +128,10 @@ def _targets_of_app(built: Built, name: str, group: str | None, has_url: bool) -
 
 
 def _subscriptions_by_broker(built: Built, name: str) -> dict[str, list[Subscription]]:
+    """Return the app's subscriptions to `name`, by the name of their broker.
+
+    They include the subscriptions that a template, which is a subscriber with placeholders in its name, would have.
+    """
     by_broker = {}
     for broker in built.brokers:
         subscriptions = [*subscriptions_of(built, broker), *subscriptions_for(built, broker, name)]
@@ -128,7 +141,11 @@ def _subscriptions_by_broker(built: Built, name: str) -> dict[str, list[Subscrip
 
 
 def _brokers_at_url(built: Built, brokers: Sequence[str]) -> list[str]:
-    """Return the brokers that ``--broker`` means. It has replaced the default one, but may be the URL of another."""
+    """Return the names among `brokers` that ``--broker`` means.
+
+    The option has replaced the URL of the default broker. If another of these brokers has the same address, the user
+    means that one.
+    """
     address = built.brokers["default"].address()
     at_address = [broker for broker in brokers if same_broker(built.brokers[broker].address(), address)]
     others = [broker for broker in at_address if broker != "default"]
@@ -151,17 +168,21 @@ def _explain_unknown_name(built: Built, name: str) -> str:
                 f"{shlex.quote(subscriber.subscription.name)}"
             )
     names = sorted({subscription.name for broker in built.brokers for subscription in subscriptions_of(built, broker)})
-    return f"the app does not subscribe to {name!r}{near(name, names)}"
+    return f"the app does not subscribe to {name!r}{near(name, names)}"  # `near` adds "did you mean ..?"
 
 
 def _target_of_broker(url: str | None, name: str, group: str | None) -> _PauseTarget:
-    """Return the groups that the broker lists at `name`. Without `url`, the store may have that name instead."""
+    """Return the groups that the broker lists at `name`.
+
+    Without `url`, the app's store is searched next, because it can have queues too.
+    """
     brokers = {"default": broker_of_command(url)}
     store = None
     if (built := build_if_app_or_store(url, None)) is not None:
         brokers = built.brokers
         store = built.store
-    other_names: set[str] = set()
+    other_names: set[str] = set()  # for the suggestion if the name is misspelt
+    # The default broker, and then the store if there is one. `dict.fromkeys` drops the duplicate otherwise.
     for broker in dict.fromkeys(["default", store if store and url is None else "default"]):
         pause_store = _require_pause_store(name, broker, brokers, store)
         listed = _listed_groups(brokers[broker], name, group)
@@ -189,14 +210,18 @@ def _listed_groups(broker: Broker, name: str, group: str | None) -> set[tuple[st
     )
     if listed is None:
         raise CommandError(f"{broker.describe()} does not list its groups: give --app MODULE:APP or --group")
-    # No handler knows a listener's group.
+    # Leave out broadcasts. Each listening process has a group of its own there, which no handler declares.
     return {(listed_name, listed_group) for listed_name, listed_group in listed if not is_broadcast(listed_name)}
 
 
 def _paused_groups(broker_name: str, broker: Broker, pause_store: Broker) -> set[tuple[str, str]]:
-    """Return each name and group with a pause at a broker. Such a group may be gone, or unknown without the app."""
+    """Return the (name, group) of each stored pause that concerns this broker.
+
+    Such a group may be gone, or unknown without the app.
+    """
     paused = set()
     for stored in on_broker(pause_store, pausing.stored_pauses):
+        # One store can hold the pauses of several brokers. Compare the row with the row that this broker would have.
         if stored.is_like(pausing.pause_of(Subscription(stored.name, stored.group), broker_name, broker)):
             paused.add((stored.name, stored.group))
     return paused

@@ -1,4 +1,11 @@
-"""``streamfw peek``: shows waiting messages and leaves them where they are."""
+"""``streamfw peek``: shows waiting messages and leaves them where they are.
+
+It joins up to three sources, in this order: the messages that wait for a retry, the messages in the broker's queue, and
+the delayed messages in the app's store. The store is a database that holds such messages for a broker until they are
+due.
+
+`resolve_subscription` picks the consumer group. ``streamfw purge``, ``discard`` and ``forget`` use it too.
+"""
 
 from __future__ import annotations
 
@@ -45,14 +52,14 @@ def peek(
 
     Before RabbitMQ 4.3, each look counts towards a quorum queue's delivery limit.
     """
-    place = place_of(name, broker, app)
-    not_memory(place.broker, f"{name!r} is empty on")
+    place = place_of(name, broker, app)  # the broker that has this name, and the app's subscriptions there
+    not_memory(place.broker, f"{name!r} is empty on")  # raises for an in-memory broker
     built = build_if_app_or_store(broker, app)
 
     async def read_oldest(connection: Connection, limit: int) -> Sequence[Message]:
         subscription = await resolve_subscription(connection, place, name, group)
         retries: Sequence[Message] = ()
-        if isinstance(connection, Retrying) and subscription.group:
+        if isinstance(connection, Retrying) and subscription.group:  # only some brokers can list their retries
             retries = await connection.retries(subscription, limit)
         waiting = await Administration.of(connection).peek(subscription, limit)
         retry_ids = {message.message_id for message in retries}
@@ -62,13 +69,14 @@ def peek(
         return messages[:limit]
 
     async def read_matching(connection: Connection) -> Sequence[Message]:
+        # Without --task, read the oldest messages. With it, filter a small number first, and more only if needed.
         if not task:
             return await read_oldest(connection, limit)
         calls: list[Message] = []
         for search_limit in _TASK_SEARCH_LIMITS:
             messages = await read_oldest(connection, search_limit)
             calls = [message for message in messages if task_of(message) == task]
-            if len(calls) >= limit or len(messages) < search_limit:
+            if len(calls) >= limit or len(messages) < search_limit:  # enough matches, or the whole queue was read
                 return calls[:limit]
         warn(
             f"only the first {_TASK_SEARCH_LIMITS[-1]:,} messages were searched: `streamfw jobs list --task` finds all"
@@ -96,20 +104,27 @@ def peek(
 async def _peek_store(connection: Connection, subscription: Subscription, built: Built, broker: str) -> list[Message]:
     """Return the delayed and unique messages that wait in the app's store."""
     async with AsyncExitStack() as stack:
-        surroundings = RemovalContext(connection, subscription, built, stack)
-        if surroundings.broker != broker or any(map(missing_data, built.brokers.values())):
+        # Nothing is removed here. The context finds and connects to the store in the same way as for a purge.
+        context = RemovalContext(connection, subscription, built, stack)
+        # Give up if the context has chosen another broker, or if connecting would create a database.
+        if context.broker != broker or any(map(missing_data, built.brokers.values())):
             return []
         try:
-            return await peek_stored(surroundings)
+            return await peek_stored(context)
         except BrokerError as error:
             warn(f"delayed messages in the store are not shown: {error}")
             return []
 
 
 def _retry_fields(message: Message) -> dict[str, str | int]:
+    """Return the next attempt, its time and the last error of a message that waits for a retry.
+
+    Others have no such fields.
+    """
     if not isinstance(message, RetryingMessage):
         return {}
-    due = datetime.fromtimestamp(min(max(message.due, 0.0), 2.0**35), UTC)  # a delay may be longer than any date
+    # A delay may end after any valid date, so the time is capped at 2**35 seconds, which is in the year 3058.
+    due = datetime.fromtimestamp(min(max(message.due, 0.0), 2.0**35), UTC)
     return {"attempt": message.attempt, "due": due.isoformat(timespec="seconds"), "error": message.error}
 
 
@@ -117,10 +132,12 @@ async def resolve_subscription(connection: Connection, place: Place, name: str, 
     """Return the subscription of `group` to `name`.
 
     If `group` is None, take the name's only group. A name without groups gives the empty group, which stands for the
-    messages that wait for the first one. Raises `CommandError` for an unknown name, or if there are several groups.
+    messages that wait for a first group. Raises `CommandError` for an unknown name, or if there are several groups.
     """
     declared = {(subscription.name, subscription.group): subscription for subscription in place.subscriptions}
     to_query = list(place.subscriptions)
+    # RabbitMQ reports only the queues that it is asked for. So also ask for a group that the app does not declare, if
+    # the app reads this name without a source object such as an exchange binding.
     if (
         group
         and (name, group) not in declared
@@ -134,6 +151,7 @@ async def resolve_subscription(connection: Connection, place: Place, name: str, 
     except Unsupported:
         groups = []
     if group is None:
+        # Prefer real groups to the empty one.
         groups = groups if len(groups) < 2 else [group_name for group_name in groups if group_name]
         if len(groups) > 1:
             raise CommandError(f"{name!r} has the groups {', '.join(groups)}: choose one with --group")

@@ -1,4 +1,11 @@
-"""``streamfw publish``: sends one message, several copies of it, or one for each line of a file."""
+"""``streamfw publish``: sends one message, several copies of it, or one for each line of a file.
+
+`publish` builds one `Outgoing` message from the options, and chooses where to send it: to the broker, or to the app's
+store, a database in which a delayed message waits until it is due. Then `_publish_copies` or `_publish_lines` sends
+batches over a plain connection. No app runs, so no middleware or codec is involved.
+
+The remaining functions warn of likely mistakes: a misspelt name, or a body that is meant to be JSON and is not.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +44,7 @@ from .output import AppOption, BrokerUrl, CommandError, console, counted, report
 
 _BATCH_SIZE = 1000  # messages per call of Connection.publish
 _DEFAULT_MAX_BODY = 512 * 1024 * 1024  # bytes of a body, if the broker names no limit
+# Sends a batch. It returns an error or None for each message, or an empty sequence if all were accepted.
 Publish = Callable[[Sequence[Outgoing]], Awaitable[Sequence[PublishError | None]]]
 # The start of a body that is meant to have fields: JSON or name=value, but not the padding of Base64.
 _LOOKS_STRUCTURED = re.compile(rb"[\s']*([{[]|[A-Za-z_]\w*=[^=\s])")
@@ -78,19 +86,24 @@ def publish(
         key=key,
         headers=Headers([_parse_header(option) for option in header or ()]),
         delay=delay,
+        # A broadcast reaches only the processes that listen now. It is not kept for a later group, and it is no error
+        # if no process listens.
         kept=not is_broadcast(name),
         allow_unroutable=is_broadcast(name),
     )
     _add_time_headers(message, expires)
     check_sizes(message)
     place = place_of(name, broker, app)
+    # `not_memory` raises for an in-memory broker, and otherwise returns the broker.
     max_body = not_memory(place.broker, f"nobody would get {name!r} from").capabilities.max_body or _DEFAULT_MAX_BODY
     if app is not None and all(name != subscription.name for subscription in place.subscriptions):
         _warn_of_wrong_name(name, built_of(broker, app))
     target, delay_outbox = _choose_broker(message, place, broker, app)
     if path := missing_data(target):
         _print_to_stderr(f"There is no database at {path} yet; publishing creates it.")
+    # This broker's JSON messages carry a content-type header.
     sets_json_type = place.broker.capabilities.json_content_type
+    # With --lines, `message` is the template of each line's message. Otherwise the whole input becomes its body.
     if from_file:
         with _open_input(body) as file:
             if lines:
@@ -129,6 +142,8 @@ def _check_combination(from_file: bool, message_id: str | None, count: int, line
 
 def _warn_of_wrong_name(name: str, built: Built) -> None:
     """Warn of a handler's name or a misspelt one. It is no error, because another app may subscribe to that name."""
+    # Collect all that the app may read: its subscribers, those that run in other processes, and the subscriptions that
+    # its templates (subscribers with placeholders in their name) would have for this name.
     subscriptions = [subscriber.subscription for subscriber in built.subscribers] + [
         subscriber.subscription for subscriber in built.left_out
     ]
@@ -188,9 +203,12 @@ def _is_utf8(body: bytes) -> bool:
 
 
 def _detect_wrong_encoding(body: bytes) -> str | None:
-    """Return the encoding of a body that is JSON, or meant to have fields, unless it is UTF-8."""
+    """Return the name of the body's encoding, if the body is JSON or is meant to have fields, but is not in UTF-8.
+
+    Return None for UTF-8 and for binary data.
+    """
     encoding = json.detect_encoding(body)
-    if encoding.startswith("utf-8"):
+    if encoding.startswith("utf-8"):  # also the answer for any 8-bit encoding
         if _LOOKS_STRUCTURED.match(body) and not _is_utf8(body) and _is_json(body.decode("latin-1").encode()):
             return "a code page such as Windows-1252"
         return None
@@ -198,9 +216,10 @@ def _detect_wrong_encoding(body: bytes) -> str | None:
         as_utf8 = body.decode(encoding).encode()
     except UnicodeError:
         return None
+    # `detect_encoding` returns these two names only for a byte order mark, and otherwise a name such as "utf-16-le".
     has_bom = encoding in ("utf-16", "utf-32")  # without one, a binary number could pass for a digit
     if _LOOKS_STRUCTURED.match(as_utf8) or (has_bom and _is_json(as_utf8)):
-        return encoding[:6].upper()
+        return encoding[:6].upper()  # "UTF-16" or "UTF-32", without the byte order
     return None
 
 
@@ -211,6 +230,7 @@ def _choose_broker(
 
     A delayed message waits in the store, unless `url` names a broker that can delay it.
     """
+    # `read()[0]` is the configured `Settings`.
     if message.delay and (app or read()[0].store) and (url is None or place.broker.capabilities.delay is None):
         built = built_of(url, app)
         if (waiting := built.publish_paths[place.broker_name].waiting) is not None and waiting.takes(message):
@@ -225,6 +245,7 @@ async def _open_publisher(broker: Broker, delay_outbox: WaitingMessages | None) 
 
         async def publish(messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
             results = await connection.publish(messages)
+            # Apply `allow_unroutable`. `in_code=False` words the errors for a user of the command line.
             return resolve_all_unroutable(messages, results, in_code=False)
 
         yield publish if delay_outbox is None else partial(delay_outbox.publish, connection)
@@ -268,8 +289,7 @@ def _read_body(file: BinaryIO, max_body: int) -> bytes:
         body += data
     raise CommandError(
         f"not published: TooLarge: the input has more than {max_body:,} bytes, the broker's max_body; --lines sends "
-        "one "
-        "message for each line"
+        "one message for each line"
     )
 
 
@@ -286,7 +306,7 @@ async def _publish_lines(
     However it ends, it prints how far it got, so that the user can continue.
     """
     accepted = 0
-    next_line = first_line
+    next_line = first_line  # all lines before it have been accepted
     bar = Progress(console=console(stderr=True), transient=True, redirect_stdout=False, disable=not sys.stderr.isatty())
     task = bar.add_task("Publishing", total=_file_size(file) or None)
     async with _open_publisher(broker, delay_outbox) as send:
@@ -296,6 +316,7 @@ async def _publish_lines(
                     for start in range(0, len(lines), _BATCH_SIZE):
                         line_numbers, bodies = zip(*lines[start : start + _BATCH_SIZE], strict=True)
                         messages = [_copy_with_body(template, body) for body in bodies]
+                        # An empty result means that all were accepted.
                         results = await send(messages) or [None] * len(messages)
                         if not sys.stdout.isatty():  # the ids would scroll the bar away
                             _print_accepted(messages, results)
@@ -315,8 +336,9 @@ async def _publish_lines(
 
 
 def _raise_first_refusal(line_numbers: Sequence[int], results: Sequence[PublishError | None]) -> None:
-    """Raise `BadLine` for the first line that the broker has refused, with the number of later ones that
-    it accepted.
+    """Raise `BadLine` for the first line of a batch that the broker has refused, if there is one.
+
+    The error also says how many later lines of the batch the broker has accepted.
     """
     for index, error in enumerate(results):
         if error is not None:

@@ -1,4 +1,12 @@
-"""``streamfw purge`` and ``streamfw discard``: remove messages of a group that stays subscribed."""
+"""``streamfw purge`` and ``streamfw discard``: remove messages of a group that stays subscribed.
+
+`purge` removes all waiting messages of one consumer group, and `discard` removes one message by its id. Both resolve
+their options to a `_TargetQueue`, check that the broker can do it, and ask the user. The package `streamfw.discarding`
+does the removal, and also cancels the messages' jobs (their status records).
+
+Its result, `Removed`, has the `count` of removed messages, the number of `jobs`, and the number of messages that stay
+because a running process has `claimed` them.
+"""
 
 from __future__ import annotations
 
@@ -94,6 +102,8 @@ def discard(
     if json:
         return
     if dead_letter:
+        # `listed_at` is where an operator finds the dead letters. It differs from `dead_letter` if they first pass
+        # through the subscriber's `on_dead_letter`.
         dead_letter_name = subscription.listed_at or ""
         jobs = _jobs_clause(removed, "marked as dead")
         say(f"{counted(removed.count, 'message')} moved to {subscription.dead_letter}{jobs}.")
@@ -123,13 +133,16 @@ def _jobs_clause(removed: discarding.Removed, past_verb: str) -> str:
 
 def _print_notes(removed: discarding.Removed) -> None:
     for note in removed.notes:
-        say(complete_commands(note), "yellow")
+        say(complete_commands(note), "yellow")  # adds --app and --broker to suggested commands
 
 
 def _refuse_foreign_group(
     subscription: Subscription, app_subscriptions: Sequence[Subscription], app: str | None
 ) -> None:
-    """Raise `CommandError` if the app reads the name, but the only group there is another one."""
+    """Raise `CommandError` if the group that was chosen by default is not the app's, although the app reads this name.
+
+    Otherwise the command would remove another service's messages.
+    """
     app_groups = sorted({declared.group for declared in app_subscriptions if declared.name == subscription.name})
     if app_groups and subscription.group and subscription.group not in app_groups:
         raise CommandError(
@@ -140,13 +153,19 @@ def _refuse_foreign_group(
 
 
 class _TargetQueue:
-    """The queue that a command names. `built`: the app, or one without handlers if a store is configured."""
+    """The queue of one group that a command names. Creating it connects to the broker to find the group.
+
+    - `built`: the built app. Without ``--app`` it is an app without handlers if a store is configured, and else None.
+    - `subscription`: the name and the group. The group is empty for messages that wait for a first group.
+    - `group_text`: the group in words, for questions and errors.
+    """
 
     def __init__(self, name: str, url: str | None, app: str | None, group: str | None, force: bool) -> None:
         self.built = build_if_app_or_store(url, app, whole=True)
         place = place_of(name, url, app)
         self._place = place
-        self.broker = not_memory(place.broker, f"{name!r} is empty on")
+        self.broker = not_memory(place.broker, f"{name!r} is empty on")  # raises for an in-memory broker
+        # An outbox has messages that still wait to be forwarded to their broker, so it needs --force.
         if not force and (refusal := outbox_refusal(name)):
             raise CommandError(refusal)
         self.subscription = on_broker(
@@ -154,6 +173,7 @@ class _TargetQueue:
         )
         if group is None:
             _refuse_foreign_group(self.subscription, place.subscriptions, app)
+        # The app does not declare this group, so assume the default name.
         if self.subscription not in place.subscriptions:
             self.subscription.dead_letter = f"{name}.dead"
         self.group_text = f"group {self.subscription.group!r}" if self.subscription.group else "its first group"
@@ -168,7 +188,7 @@ class _TargetQueue:
             raise CommandError(refusal)
 
     async def count_unclaimed(self, connection: Connection) -> int | None:
-        """Return the number of messages that no process has, if the broker knows it."""
+        """Return the number of messages that no process has claimed, or None if the broker cannot count them."""
         admin = Administration.of(connection)
         subscription = self.subscription
         try:

@@ -1,6 +1,12 @@
 """``streamfw status --remaining``: the messages that an app would leave behind if it moved off its default broker.
 
-They are in the app's queues, in queues at its former names, among its dead letters, and in the store's outbox.
+An operator runs it until it finds nothing, and then switches the app to the new broker. The messages may be in the
+app's queues, in queues at names that it used to read, among its dead letters, and in the outbox. The outbox is in the
+store, a database beside the broker, and a relay forwards its rows to the broker.
+
+The answer errs on the safe side: a queue whose size the broker does not report counts as remaining. A `Place` is a
+broker with the app's subscriptions to it. A template is a subscriber with placeholders in its name, whose queues can
+only be found by listing the broker's.
 """
 
 from __future__ import annotations
@@ -43,8 +49,10 @@ def find_remaining(url: str | None, app: str) -> tuple[str, list[RemainingQueue]
     built = built_of(url, app, whole=True)
     broker = not_memory(built.brokers["default"], "nothing waits on")
     for name in ("default", built.store or "default"):
-        require_data(built.brokers[name])
+        require_data(built.brokers[name])  # raises if connecting would create the database
+    # So `places[0]` is the default broker.
     places = [_place_of_broker(built, name) for name in ("default", *built.brokers)]
+    # Tell each place the app's groups and subscriptions, by which the queues at its former names are recognised.
     set_declarations(places, load_app(app).settings.name, built)
     remaining = asyncio.run(_read_remaining(built, places[0]))
     if not remaining:
@@ -80,7 +88,7 @@ async def _read_remaining(built: Built, place: Place | None = None) -> list[Rema
 async def _warn_of_unchecked_queues(place: Place, connection: Connection) -> None:
     """Warn of queues that the app may have left behind, although they are not known to be the app's."""
     try:
-        await Administration.of(connection).queues()
+        await Administration.of(connection).queues()  # only tests whether the broker can list all its queues
     except Unsupported:
         if place.of_templates is not None:
             advice = "look for those of templates with the server's tools"
@@ -89,7 +97,7 @@ async def _warn_of_unchecked_queues(place: Place, connection: Connection) -> Non
     if not place.subscriptions:
         return
     for queue in await read_left_behind(connection, place):
-        if queue.left_behind_by:
+        if queue.left_behind_by:  # set if the queue looks like a former one of this app
             counts = ", ".join(_format_counts(queue))
             warn(f"{queue.name} has {counts} for the group {queue.group!r}, which this app may have had before")
 
@@ -108,6 +116,8 @@ def _moving_subscriptions(built: Built) -> list[Subscription]:
     ]
     if not _default_is_store(built):
         return [subscriber.subscription for subscriber in subscribers]
+    # The database remains the app's store. So schedules, the user's own tables that are read as queues, and the dead
+    # letters of those tables are still read after the move.
     table_dead_letters = {
         subscriber.subscription.listed_at
         for subscriber in subscribers
@@ -121,11 +131,15 @@ def _moving_subscriptions(built: Built) -> list[Subscription]:
 
 
 def _stays_with_store(subscriber: BuiltSubscriber) -> bool:
+    """Return whether a subscriber keeps reading from the store's database: it is a schedule, or reads a table of the
+    user's.
+    """
     return subscriber.declaration.schedule is not None or isinstance(subscriber.subscription.source, QueueTable)
 
 
 async def _remaining_on_broker(built: Built, place: Place | None, connection: Connection) -> list[RemainingQueue]:
     """Return the app's queues on the default broker that are not known to be empty."""
+    # One subscription for each (name, group).
     subscriptions = list(
         {
             (subscription.name, subscription.group): subscription for subscription in _moving_subscriptions(built)
@@ -139,6 +153,7 @@ async def _remaining_on_broker(built: Built, place: Place | None, connection: Co
             raise
         return []
     if place is not None:
+        # Add the subscriptions that the app's templates have for the listed names.
         place.adopt(queue.name for queue in queues)
         subscriptions += place.adopted
     former_queues = _queues_at_former_names(built, place, queues)
@@ -149,18 +164,20 @@ async def _remaining_on_broker(built: Built, place: Place | None, connection: Co
 
     remaining = []
     for queue in queues:
+        # A queue counts in one of four cases. First: it is at a name that the app no longer reads.
         if queue in former_queues and (counts := ", ".join(_format_counts(queue))):
             remaining.append(
                 RemainingQueue(queue.name, queue.group, f"{counts}, and the app has no subscriber for them")
             )
         subscription = reader_of(built.brokers["default"], queue, subscriptions)
-        if subscription is not None:
+        if subscription is not None:  # second: the app reads it
             phrases = await _subscribed_counts(built, administration, queue, subscription)
+        # Not read by the app, and another group's or at a foreign name.
         elif queue.group or queue.name not in own_names:
             continue
-        elif queue.name in dead_letter_names:
+        elif queue.name in dead_letter_names:  # third: it has the app's dead letters
             phrases = _dead_letter_counts(queue)
-        else:
+        else:  # fourth: its messages wait for a first group at one of the app's names
             phrases = list(_format_counts(queue))
         if phrases:
             remaining.append(RemainingQueue(queue.name, queue.group, ", ".join(phrases)))
@@ -177,6 +194,8 @@ def _queues_at_former_names(built: Built, place: Place | None, queues: Sequence[
 def _names_of_app(built: Built, subscriptions: Sequence[Subscription]) -> set[str]:
     """Return the names at which messages that wait for a first group count as the app's."""
     names = {subscription.name for subscription in subscriptions}
+    # Add the names to which the app publishes, unless the broker is a log such as Kafka, which keeps messages until its
+    # retention removes them.
     if subscriptions and not keeps_topics(built.brokers["default"]):
         names |= {name for broker, name in map(built.place_of, built.publishers) if broker == "default"}
     return names
@@ -185,7 +204,9 @@ def _names_of_app(built: Built, subscriptions: Sequence[Subscription]) -> set[st
 async def _subscribed_counts(
     built: Built, administration: Administration, queue: QueueStatus, subscription: Subscription
 ) -> list[str]:
-    """Return the counts of a queue that the app reads, and name those that the broker does not report."""
+    """Return the phrases for a queue that the app reads: its counts, and a remark for each count that the
+    broker lacks.
+    """
     if queue.delayed is None:
         queue = msgspec.structs.replace(queue, delayed=await administration.count_delayed(subscription))
     phrases = list(_format_counts(queue))
@@ -206,11 +227,16 @@ def _dead_letter_counts(queue: QueueStatus) -> list[str]:
 
 
 def _is_log(built: Built, subscription: Subscription) -> bool:
+    """Return whether the subscription reads a log, in which a group has an offset instead of a queue of its own."""
     return built.brokers["default"].capabilities_of(subscription).settlement == "positional"
 
 
 async def _remaining_in_outbox(built: Built, store: Connection) -> list[RemainingQueue]:
-    """Return the rows that a relay may be sending to the broker. Delayed ones follow the app by an alias."""
+    """Return the outbox queues with due rows, which a relay may be sending to the broker.
+
+    Delayed rows do not count. The setting `outbox_aliases` lets the relay send them to the new broker.
+    """
+    # Rows for the default broker are in a queue that all apps of this store share, or in queues for this app's target.
     common_queue = queue_of("default")
     origin = built.publish_paths["default"].origin
     own_queue_prefix = common_queue if origin is None else queue_of_target(common_queue, origin)

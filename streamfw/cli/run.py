@@ -1,4 +1,13 @@
-"""``streamfw run``: runs an app in this process, or in several processes under a parent."""
+"""``streamfw run``: runs an app in this process, or in several processes under a parent.
+
+The command has three modes:
+
+- By default it runs the app in this process.
+- With ``--workers``, ``--supervise`` or ``--reload`` this process is the parent (the supervisor). It does not load the
+  app, and starts ``streamfw run`` again for each worker process.
+- With the hidden option ``--lifeline`` this process is such a worker. The lifeline is a socket to the parent, which
+  asks for reports over it, and closes it to make the worker drain (stop gracefully).
+"""
 
 from __future__ import annotations
 
@@ -84,7 +93,7 @@ def run(
     With --reload, running handlers finish before the new code starts. After an error, the next change restarts the app.
     """
     app = app_name_or_default(app)
-    if lifeline is not None:
+    if lifeline is not None:  # this process is a worker
         worker_lifeline = Lifeline(lifeline)
         loaded_app = _load_and_check(app, config, broker, only, until_empty)
         _prepare_worker(loaded_app, worker_lifeline, paused or ())
@@ -93,10 +102,11 @@ def run(
         raise CommandError("--reload-dir says what --reload watches; give that, too")
     if reload and until_empty:
         raise CommandError("--reload waits for changes, and --until-empty ends: give only one of them")
-    if not (reload or supervise or workers > 1):
+    if not (reload or supervise or workers > 1):  # a single process without a parent
         raise typer.Exit(
             run_app(_load_and_check(app, config, broker, only, until_empty), wait, http=http, until_empty=until_empty)
         )
+    # From here on, this process is the parent.
     if under_django_tests():
         raise CommandError("under Django's tests, worker processes would reach the real databases: use a test app")
     if os.name != "posix":
@@ -107,6 +117,7 @@ def run(
     if until_empty:
         arguments.append("--until-empty")
     if reload:
+        # A change of the configuration file also restarts the app.
         config_path = config or Path(strip_quotes(os.environ.get(CONFIG_VARIABLE, "")) or "streamfw.toml")
         raise typer.Exit(reload_processes(arguments, workers, reload_dir or [Path()], config_path, port))
     raise typer.Exit(supervise_processes(arguments, workers, port))
@@ -121,7 +132,7 @@ def _load_and_check(
         app.use(broker, origin="--broker")
     if only:
         app.settings.only = only
-    built = app.build()  # so that mistakes look as in ``streamfw check``
+    built = app.build()  # so that errors in the app are printed as ``streamfw check`` prints them
     if until_empty and (reasons := "; ".join(describe_uncountable_subscribers(built))):
         raise CommandError(
             f"--until-empty cannot tell when all is done: {reasons}. Choose other subscribers with --only"
@@ -150,9 +161,10 @@ def _prepare_worker(app: App, lifeline: Lifeline, paused: Sequence[str]) -> None
     app.configure_logging(process=True)
     built = app.build()
     for name in paused:
-        with contextlib.suppress(ValueError):  # new code may not have it any more
+        with contextlib.suppress(ValueError):  # after a restart with new code, the subscriber may be gone
             for subscriber in subscribers_named(built, name):
                 subscriber.paused_here = True
+    # Warn of an in-memory broker that is configured (`origins`) or read, because the workers cannot share it.
     for name, broker in built.brokers.items():
         is_used = name in built.origins or any(subscriber.broker == name for subscriber in built.declared())
         if is_used and broker.process_local:

@@ -2,6 +2,13 @@
 
 ``streamfw check --broker`` shows them. `current` is the app as it is configured, and `target` the app on the other
 broker.
+
+For example, `publish_unique` without a delay deduplicates on a broker that has unique messages. On a broker without
+them the call still succeeds through the store, but the message leaves the store at once, so nothing is deduplicated.
+
+The store is a database that supplies the features that the broker lacks. Its outbox holds messages until a relay
+forwards them to the broker. Its inbox records the ids of handled messages ("marks"), so that duplicates are skipped.
+`FeatureUses` has the places in the app's source that use each feature.
 """
 
 from __future__ import annotations
@@ -56,6 +63,7 @@ def semantic_changes(
     current: BrokerSetup, target: BrokerSetup, subscribers: Sequence[BuiltSubscriber], uses: FeatureUses
 ) -> list[SemanticChange]:
     """Return what would change its meaning without an error. `subscribers`: those of the default broker."""
+    # The handlers that run in a transaction with an inbox, or in one whose commit also acknowledges the message.
     transactional = [
         handler_of(subscriber)
         for subscriber in subscribers
@@ -102,8 +110,8 @@ def _transaction_changes(
     """Yield the changes that come from an outbox or another database. `transactional`: the names of such handlers."""
     repeated_id_subject = "a repeated message id"
     repeated_id_locations = [*transactional, *uses.locations[OWN_MESSAGE_ID]]
-    publishers = [*transactional, *uses.locations["using="]]
-    if target.has_outbox and not current.has_outbox:
+    publishers = [*transactional, *uses.locations["using="]]  # the code that may publish inside a transaction
+    if target.has_outbox and not current.has_outbox:  # the move introduces an outbox and an inbox
         if transactional:
             yield SemanticChange(
                 repeated_id_subject,
@@ -117,7 +125,7 @@ def _transaction_changes(
             "later plain publish may overtake it, and the broker's refusal no longer reaches the caller",
             publishers,
         )
-    elif current.has_outbox and not target.has_outbox and transactional:
+    elif current.has_outbox and not target.has_outbox and transactional:  # the move removes the inbox
         yield SemanticChange(
             repeated_id_subject,
             "is handled again by a transactional subscriber: add Inbox() to go on skipping it",
@@ -125,6 +133,7 @@ def _transaction_changes(
         )
     current_database = current.database
     target_database = target.database
+    # The database that has the app's transactions changes.
     if (
         current_database is not None
         and target_database is not None
@@ -133,20 +142,22 @@ def _transaction_changes(
         yield SemanticChange(
             "the app's database",
             f"becomes {target_database.describe()}. Transactional handlers write there, and inbox marks, job records "
-            "and the "
-            "times of schedules begin empty: set `store` to keep the present one",
+            "and the times of schedules begin empty: set `store` to keep the present one",
             publishers,
         )
 
 
 def _routing_changes(current: Broker, target: Broker) -> Iterator[SemanticChange]:
     """Yield the changes in which messages a queue or topic keeps, and for which groups."""
+    # `kept`: messages wait at a name that has no group yet.
     if current.capabilities.kept and not target.capabilities.kept:
         yield SemanticChange(
             "a name without a group",
             "keeps no messages. A plain publish raises Unroutable, and a stored one waits in the outbox: run "
             "`streamfw create-groups` for every app that reads it",
         )
+    # streamfw promises that a new group gets only new messages. A log such as Kafka declares an exception to that
+    # promise. `standing_of` returns a broker's exceptions, and its `unknown` is set if they are not known.
     current_standing, target_standing = (standing_of(broker, Subscription("any")) for broker in (current, target))
     was_log, is_log = (NEW_GROUP_PROMISE in standing.exceptions for standing in (current_standing, target_standing))
     if is_log and not was_log:
@@ -155,6 +166,7 @@ def _routing_changes(current: Broker, target: Broker) -> Iterator[SemanticChange
         )
     elif was_log and not is_log and target_standing.unknown is None:
         yield SemanticChange("a group that is added later", "gets only new messages")
+    # The broker option `routes` sends the messages of a name into a table of the user's.
     current_routes = current.routes.given if isinstance(current, RoutesTables) else {}
     target_routes = target.routes.given if isinstance(target, RoutesTables) else {}
     if lost_routes := [name for name in current_routes if name not in target_routes]:

@@ -1,4 +1,10 @@
-"""Prints the tables of ``streamfw status``: queues, dead letters and processes."""
+"""Prints the tables of ``streamfw status``: queues, dead letters and processes.
+
+Each row is a dict from a column's header to its text, and columns that are empty in all rows are left out.
+
+An outbox is an internal queue in a database, whose messages a relay forwards to another broker. Healthy outbox queues
+would only clutter the table, so they are summed up in one line below it.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +26,13 @@ _TEXT_COLUMNS: Final = ("name", "group", "state", "host", "version", "queues")  
 
 
 class QueueReading(NamedTuple):
-    """A queue, the diagnosis of its group if it has one, and the subscribers that know their rates."""
+    """One queue of one consumer group, as ``streamfw status`` has read it.
+
+    - `depth`: the broker's counts.
+    - `diagnosis`: the group's state with its reason. None for a queue without a group.
+    - `rated_subscribers`: the queue's subscribers in the processes that report their rates of handled and failed
+      messages.
+    """
 
     depth: Depth
     diagnosis: Diagnosis | None
@@ -29,6 +41,7 @@ class QueueReading(NamedTuple):
     @property
     def is_outbox(self) -> bool:
         """Whether a relay reads the queue."""
+        # `outbox_wait` returns None for a name that is not an outbox queue.
         return self.depth.group == RELAY_GROUP and outbox_wait(self.depth.name) is not None
 
     @property
@@ -36,13 +49,14 @@ class QueueReading(NamedTuple):
         """Whether a relay reads the queue, and nothing about it needs attention."""
         if not self.is_outbox or self.diagnosis is None or finding_of(self.depth, self.diagnosis) is not None:
             return False
+        # No relay is known to run, which matters only if messages wait.
         if self.diagnosis.state in ("unknown", "stopped"):
             return not self.depth.backlog
         return self.diagnosis.state in ("idle", "standby", "working", "busy")
 
 
 def show_queues(readings: Sequence[QueueReading]) -> None:
-    """Print the queues below their brokers, those of the user first."""
+    """Print the queues and the dead letters of each broker. The user's queues come before the outbox queues."""
     readings = sorted(
         readings, key=lambda reading: (reading.depth.dead_letters, reading.is_outbox, not reading.depth.group)
     )
@@ -54,6 +68,7 @@ def show_queues(readings: Sequence[QueueReading]) -> None:
             f"Dead letters on {broker}", [_queue_row(reading) for reading in rows if reading.depth.dead_letters]
         )
         if outbox := [reading.depth for reading in of_broker if reading.is_healthy_outbox]:
+            # Some outbox queues are in the table above.
             has_outbox_rows = any(outbox_wait(reading.depth.name) for reading in rows)
             if has_outbox_rows and _describe_outbox(outbox) == "empty":
                 continue
@@ -86,10 +101,11 @@ def _queue_row(reading: QueueReading) -> dict[str, str]:
         "failed /s": _format_rate(failed_rate) if failed_rate else "",
         "state": "" if reading.diagnosis is None else reading.diagnosis.state,
     }
-    if depth.refused_name:
+    if depth.refused_name:  # outbox rows that the target broker has refused
         cells |= {"name": depth.refused_name, "group": "(outbox)", "state": "refused"}
-    if depth.unstarted and depth.in_work:
+    if depth.unstarted and depth.in_work:  # fetched by a process, but their handlers have not started
         cells["in work"] += f" ({min(depth.unstarted, depth.in_work):,} wait)"
+    # Change data capture has no queue. Show the rows that it still has to copy, or the size of its unread log.
     if depth.log is not None and depth.log.rows_to_copy:
         cells["waiting"] = counted(depth.log.rows_to_copy, "row")
     elif depth.log is not None and depth.log.behind is not None:
@@ -104,6 +120,7 @@ def _format_rate(per_second: float) -> str:
 def show_processes(processes: ProcessReports) -> None:
     """Print the processes, if any are known."""
     rows = [_process_row(name, report) for name, reports in processes.reports.items() for report in reports]
+    # A silent process has stopped reporting, so its number of busy workers is out of date.
     rows += [_process_row("", process.report) | {"busy": "", "state": "silent"} for process in processes.silent]
     _show_table("Processes", rows)
 

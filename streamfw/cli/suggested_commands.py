@@ -1,6 +1,10 @@
 """Adds ``--app`` and ``--broker`` to the commands that errors and hints suggest.
 
 A suggested command then works on the same broker as the command that has printed it.
+
+For example, ``streamfw dlq --app shop:app`` suggests ``streamfw dlq list orders.dead --app shop:app``. The code that
+writes a hint does not know the command line, so `suggesting_options` keeps the two options in a context variable while
+a command runs. `with_program_name` replaces the word ``streamfw`` by the name under which the program was started.
 """
 
 from __future__ import annotations
@@ -16,8 +20,10 @@ from typing import Final
 from streamfw.errors import redact
 from streamfw.util.program import program_name, with_program_name
 
+# Option -> its value, quoted for a shell.
 _current_options: Final[ContextVar[Mapping[str, str]]] = ContextVar("options")
 _LOGGERS: Final = ("streamfw", "streamfw.postgres", "streamfw.mysql", "streamfw.kafka")  # those with hints
+# A command in backticks. The four excluded commands are left as they are.
 _SUGGESTED_COMMAND: Final = re.compile(r"`(streamfw (?!run|check|capture|asyncapi)[a-z][^`\n]*)`")
 
 
@@ -29,6 +35,7 @@ def suggesting_options(app: object, broker: object) -> Generator[None, None, Non
     """
     options = {"--app": shlex.quote(app)} if isinstance(app, str) else {}
     if isinstance(broker, str):
+        # `redact` hides a URL's secrets.
         options["--broker"] = shlex.quote(broker) if redact(broker) == broker else "URL"
     token = _current_options.set(options)
     for name in _LOGGERS:
@@ -42,8 +49,12 @@ def suggesting_options(app: object, broker: object) -> Generator[None, None, Non
 
 
 def _complete_log_record(record: logging.LogRecord) -> bool:
-    """Complete the commands in a log record, and keep the record. ``streamfw run`` logs the error that ends its app."""
-    with suppress(Exception):  # `logging` reports an argument that has no text
+    """Complete the commands in a log record.
+
+    As a logging filter, it returns True to keep the record. It is needed because ``streamfw run`` logs the error that
+    ends its app. Records below ERROR get only the program's name.
+    """
+    with suppress(Exception):  # if the record cannot be formatted, `logging` reports that itself
         if "`streamfw " in (text := record.getMessage()):
             record.msg = complete_commands(text) if record.levelno >= logging.ERROR else with_program_name(text)
             record.args = ()
@@ -65,7 +76,7 @@ def _with_options(command: str) -> str:
     for option, value in _current_options.get({}).items():
         if option == "--app" and "create-groups" in command.split():  # its app is an argument
             continue
-        command = command.replace(f" {option} MODULE:APP", "")
+        command = command.replace(f" {option} MODULE:APP", "")  # a placeholder gives way to the real value
         if option not in command.split():
             command += f" {option} {value}"
     return command

@@ -24,6 +24,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def _without_flag_types(parameters: list[Any]) -> list[Any]:
+    """Give each flag an empty metavar, so that the help shows no type beside it. Return the same list."""
     for parameter in parameters:
         if getattr(parameter, "is_flag", False) and parameter.metavar is None:
             parameter.metavar = ""
@@ -53,6 +54,8 @@ def _restore_help(argument: TyperArgument, function: Callable[..., Any]) -> None
 
 
 class _Command(TyperCommand):
+    """A command with the corrections that the module lists."""
+
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         for parameter in self.params:
@@ -68,6 +71,7 @@ class _Command(TyperCommand):
 
     def invoke(self, ctx: Any) -> Any:
         """Copy the options of the group into this command's, refuse NaN, and run the command."""
+        # `ctx.parent` is the group's context. A value of None or False means that the option was not given.
         for name, value in ctx.parent.params.items() if ctx.parent else ():
             if value is None or value is False:
                 continue
@@ -84,6 +88,8 @@ class _Command(TyperCommand):
 
 
 class _Group(TyperGroup):
+    """A group of commands whose usage errors show no passwords, and whose flags show no type."""
+
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         with _safe_usage_errors():
             return super().resolve_command(ctx, args)

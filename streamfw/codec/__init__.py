@@ -1,4 +1,5 @@
-"""Codecs convert bodies to values and back. Their decoders and encoders are created once, at build.
+"""Codecs convert bodies to values and back. Their decoders and encoders are created once, when the app is built. The
+built-in codecs use msgspec, and pydantic for the types that only pydantic understands.
 
 A codec of your own is a class with a content type and two methods:
 
@@ -68,9 +69,10 @@ def without_bom(error: Exception, decode: Callable[..., Any], body: Any, key: st
 
     Checking only after a failure costs other bodies nothing.
     """
+    # The error of any JSON library mentions "JSON" in its class or its text. Other formats may begin with these bytes.
     if not (isinstance(body, bytes) and body.startswith(BOM_UTF8) and "JSON" in f"{type(error).__name__} {error}"):
         raise error
-    return decode(body[3:], key) if isinstance(decode, KeyedDecoder) else decode(body[3:])
+    return decode(body[3:], key) if isinstance(decode, KeyedDecoder) else decode(body[3:])  # the BOM has three bytes
 
 
 def decoded(decode: Callable[..., Any], body: Any, key: str | None = None) -> Any:
@@ -82,30 +84,36 @@ def decoded(decode: Callable[..., Any], body: Any, key: str | None = None) -> An
 
 
 def undecoded(error: Exception, body: Any) -> DecodeError | CodecUnavailable:
-    """Return the error for a body that does not fit the handler's annotation."""
+    """Return the error to raise after a decoder has failed with `error` on `body`.
+
+    It is a `DecodeError`, with a hint if the cause is a common mistake. `CodecUnavailable` stays what it is, because it
+    says nothing about the body.
+    """
     if isinstance(error, CodecUnavailable):
         return CodecUnavailable(str(error))
     if isinstance(body, Tombstone):
         return DecodeError("there is no body: it is a tombstone, and the handler's annotation has no None")
     text = pydantic_bodies.describe_decode_error(error)
     is_not_json = (type(error) is msgspec.DecodeError and "MessagePack" not in text) or text.startswith("Invalid JSON")
-    if framing := framing_of(body):
+    if framing := framing_of(body):  # the body begins with the header of a schema registry
         text = (
             f"it seems to have the framing of {framing}, and needs a codec for that schema "
             f"(docs/how-to/avro.md): {text}"
         )
-    elif is_not_json and bytes(body[:1]) not in b'{["':
+    elif is_not_json and bytes(body[:1]) not in b'{["':  # probably plain text
         text += '; text in JSON has quotes, "like this"; a parameter annotated as bytes takes the body as it is'
         text += '; fields are written {"name": "value"}'
+    # The handler expects a scalar or a list, and the body is an object.
     elif re.fullmatch(r"Expected `[\w| ]+`, got `object`", text):
         text += "; the parameter takes the whole body, not one of its fields: annotate it with a class that has them"
         if text.startswith("Expected `array"):
             text += ". To get several messages in a list, add batch=Batch(size) to the subscriber"
+    # The handler expects an object, and the body is a list.
     elif re.fullmatch(r"Expected `object( \| null)?`, got `array`", text):
         text += "; a list is published as one message: for one message per element, use publish_many"
     else:
         text += double_encoding_hint(text, body)
-    return DecodeError(f"the body cannot be decoded: {text}"[:1024])
+    return DecodeError(f"the body cannot be decoded: {text}"[:1024])  # the decoder's text may be very long
 
 
 class JsonCodec:
@@ -120,13 +128,15 @@ class JsonCodec:
     def decoder(self, annotation: Any) -> Callable[[bytes], Any]:
         if annotation is bytes:
             return bytes
+        # pydantic decodes alone if the annotation has parts of pydantic and none that need msgspec. Otherwise msgspec
+        # decodes, and passes any parts of pydantic to a hook.
         parts = pydantic_bodies.find_pydantic_parts(annotation)
         if parts is not None and not parts.msgspec_parts:
             return pydantic_bodies.json_decoder(annotation)
         return _msgspec_decoder(msgspec.json.Decoder, annotation, parts, "JSON")
 
     def encode(self, value: Any) -> bytes:
-        return _json_encoders[value.__class__](value)
+        return _json_encoders[value.__class__](value)  # the encoder is chosen once per class, see `_EncoderCache`
 
 
 class MsgpackCodec:
@@ -143,6 +153,7 @@ class MsgpackCodec:
             return bytes
         parts = pydantic_bodies.find_pydantic_parts(annotation)
         if parts is not None and not parts.msgspec_parts:
+            # pydantic cannot read MessagePack, so msgspec decodes to builtins, which pydantic validates.
             decode = msgspec.msgpack.Decoder().decode
             validate = pydantic_bodies.lenient_validator(annotation)
             return lambda body: validate(decode(body))
@@ -171,8 +182,12 @@ class RawCodec:
 def _msgspec_decoder(
     decoder_class: Callable[..., Any], annotation: Any, parts: pydantic_bodies.AnnotationParts | None, format_name: str
 ) -> Callable[[bytes], Any]:
-    """Return the decode function of a new msgspec decoder. `parts`: those that pydantic validates, if there are any."""
-    # Also without freezegun, because msgspec remembers the annotations of a class as it first saw them.
+    """Return the decode function of a new msgspec decoder.
+
+    `parts` is the result of `find_pydantic_parts`, or None if msgspec understands the whole annotation.
+    """
+    # `decode_date` handles the fake date classes of freezegun. It is installed even while no time is frozen, because
+    # msgspec remembers the annotations of a class as it first saw them.
     decoder = decoder_class(
         annotation, dec_hook=decode_date if parts is None else pydantic_bodies.pydantic_dec_hook(parts)
     )
@@ -182,7 +197,7 @@ def _msgspec_decoder(
 
 
 def encoding_mistake(codec: Codec, types: Sequence[Any]) -> str | None:
-    """Return why this codec cannot encode values of these types, or None. Foreign codecs are not checked."""
+    """Return why this codec cannot encode values of these types, or None. The user's own codecs are not checked."""
     if isinstance(codec, RawCodec):
         types = [cls for cls in types if cls not in (Any, bytes, bytearray, memoryview, type(None))]
         return f"a raw body is bytes, not {types[0]!r}" if types else None
@@ -200,7 +215,7 @@ def encoding_mistake(codec: Codec, types: Sequence[Any]) -> str | None:
 def _refuse_unsupported_types(annotation: Any, format_name: str, handled_by_hook: Collection[Any] = ()) -> None:
     """Raise `TypeError` if `annotation` contains a type that no body can become.
 
-    A hook creates those in `handled_by_hook`.
+    The types in `handled_by_hook` are allowed, because the decoder's hook creates them.
     """
     if unsupported := [
         cls for cls in _custom_types(annotation) if cls not in handled_by_hook and not is_date_class(cls)
@@ -210,8 +225,11 @@ def _refuse_unsupported_types(annotation: Any, format_name: str, handled_by_hook
 
 
 def _custom_types(annotation: Any) -> list[Any]:
-    """Return the types in `annotation` that msgspec leaves to a hook. Without a hook it would refuse every body, so the
-    build reports it. Usually a marker such as `State` is missing."""
+    """Return the types in `annotation` that msgspec cannot decode without a hook.
+
+    Such a type would make every body fail, so the build reports it. The usual cause is a handler's parameter that lacks
+    a marker such as `State`, and is therefore taken for the body.
+    """
     from msgspec import inspect
 
     custom_types: list[Any] = []
@@ -224,6 +242,7 @@ def _custom_types(annotation: Any) -> list[Any]:
         if not isinstance(info, inspect.Type | inspect.Field) or id(info) in seen:
             continue
         seen.add(id(info))
+        # msgspec's descriptions of types are Structs. Their fields hold the nested types, singly or in tuples.
         for name in info.__struct_fields__:
             value = getattr(info, name)
             pending.extend(value if isinstance(value, tuple) else (value,))
@@ -249,7 +268,9 @@ class _EncoderCache(dict[type, Callable[[Any], bytes]]):
     def __missing__(self, cls: type) -> Callable[[Any], bytes]:
         encode: Callable[[Any], bytes]
         if issubclass(cls, bytes):
-            encode = bytes if cls is bytes else _unchanged  # a tombstone is recognised by identity
+            # Bytes are the finished body. A subclass is not copied, because a tombstone (Kafka's null value) is a
+            # subclass of bytes that is recognised by its identity.
+            encode = bytes if cls is bytes else _unchanged
         elif (parts := pydantic_bodies.find_pydantic_parts(cls)) is None or parts.msgspec_parts:
             encode = self._encode
         else:
@@ -268,18 +289,23 @@ def _plain_str(text: str) -> str:
 
 
 def _json_enc_hook(value: Any) -> Any:
-    """Convert a nested value that msgspec cannot encode: a subclass of `str`, a fake date, lazy text, or pydantic's."""
+    """Convert a nested value that msgspec cannot encode: a subclass of `str`, a fake date of freezegun, a lazily
+    translated text of Django, or a value of a pydantic type.
+    """
     if isinstance(value, str):
         return _plain_str(value)
     if (date := real_date(value)) is not None:
         return date
     encode = _json_encoders[type(value)]
+    # The cache has chosen msgspec, which has just given up, so this is no type of pydantic. It is a lazy text, or
+    # cannot be encoded.
     if encode is _encode_json:
         return translate_lazy_text(value)
-    return msgspec.Raw(encode(value))
+    return msgspec.Raw(encode(value))  # embeds pydantic's JSON as it is
 
 
 def _pydantic_msgpack_encoder(cls: type) -> Callable[[Any], bytes]:
+    """Return a function that encodes values of a pydantic class: pydantic makes builtins, and msgspec packs them."""
     dump = pydantic_bodies.builtins_encoder(cls)
 
     def encode(value: Any) -> bytes:
@@ -287,7 +313,7 @@ def _pydantic_msgpack_encoder(cls: type) -> Callable[[Any], bytes]:
         try:
             return _encode_msgpack(builtins)
         except ValueError:
-            pydantic_bodies.refuse_secrets(builtins)  # with the field's name
+            pydantic_bodies.refuse_secrets(builtins)  # if a secret is the cause, raise an error that names its field
             raise
 
     return encode

@@ -1,6 +1,10 @@
 """Encodes and decodes dates while a test has frozen the time with freezegun.
 
 freezegun replaces `date` and `datetime` in every module by subclasses, its fakes. msgspec knows only the real classes.
+
+So msgspec would refuse a fake value, and an annotation that was evaluated while the time was frozen. `encode_date` and
+`decode_date` are msgspec hooks that convert between the two. The module does not import freezegun. Note that `dt.date`
+and `dt.datetime` below are the fakes while the time is frozen.
 """
 
 from __future__ import annotations
@@ -12,6 +16,7 @@ import msgspec
 
 def _real_class(cls: type) -> type:
     """Return the class that a fake of freezegun stands for, and any other class as it is."""
+    # A fake's first base is the real class.
     return cls.__mro__[1] if getattr(cls, "__module__", None) == "freezegun.api" else cls
 
 
@@ -21,7 +26,9 @@ def is_date_class(cls: type) -> bool:
 
 
 def current_class(cls: type) -> type:
-    """Return the class that the name of a date class has now, real or fake, and any other class as it is."""
+    """For a date class, return the class that the module `datetime` has under its name now: the fake while the time is
+    frozen, and else the real one. Return any other class as it is.
+    """
     return getattr(dt, _real_class(cls).__name__) if is_date_class(cls) else cls
 
 
@@ -44,8 +51,10 @@ def encode_date(value: object) -> dt.date:
 
 
 def decode_date(cls: type, value: object) -> object:
-    """Decode a value whose annotation is a fake. It is a `dec_hook`, so msgspec refuses any other value that it
-    returns unchanged."""
+    """Decode a value whose annotation `cls` is a fake date class. It is a `dec_hook` of msgspec.
+
+    For any other class the value is returned unchanged, and msgspec then refuses it as being of the wrong type.
+    """
     if not is_date_class(cls):
         return value
     try:

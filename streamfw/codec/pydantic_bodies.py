@@ -2,6 +2,15 @@
 
 msgspec is faster, so it handles everything that it can. `find_pydantic_parts` searches an annotation for parts that
 only pydantic understands. pydantic is imported only if there are any.
+
+The codecs act on the result in one of three ways:
+
+- No part of pydantic: msgspec does all the work.
+- Parts of pydantic, and none that only msgspec understands: pydantic does all the work (`json_decoder`,
+  `lenient_validator`, `json_encoder`).
+- Both, as in a Struct with a model inside: msgspec decodes, and calls pydantic for its types (`pydantic_dec_hook`).
+
+The first section below inspects annotations. It recognises pydantic's classes by their attributes, to avoid the import.
 """
 
 from __future__ import annotations
@@ -66,7 +75,7 @@ class AnnotationParts(NamedTuple):
 def find_pydantic_parts(annotation: Any) -> AnnotationParts | None:
     """Return the parts of an annotation by library, or None if msgspec understands all of it."""
     if not any(package in sys.modules for package in _PYDANTIC_PACKAGES):
-        return None  # an annotation with pydantic has imported it
+        return None  # if the annotation used pydantic, the program would have imported it
     parts = AnnotationParts(set(), [], [])
     for part in _walk_annotation(annotation):
         if isinstance(part, msgspec.Meta) or _is_struct(part):
@@ -86,7 +95,7 @@ def classes_for_msgspec(annotation: object) -> list[type]:
 
 
 def models_in(annotation: object) -> list[Any]:
-    """Return the models and dataclasses in an annotation that have `fields_of`, also those in their own fields."""
+    """Return the models and dataclasses in an annotation for which `fields_of` finds fields, including nested ones."""
     models: list[Any] = []
     pending = [annotation]
     while pending:
@@ -108,6 +117,7 @@ def fields_of(cls: type) -> Mapping[str, FieldInfo]:
     hints = typing.get_type_hints(cls, include_extras=True)
     aliased_fields = {}
     for field in dataclasses.fields(cls):
+        # pydantic's `Field(..)` may be the field's default, or be in its `Annotated`.
         markers = [field.default, *split_markers(hints[field.name])[1]]
         if any(isinstance(marker, FieldInfo) and marker.serialization_alias for marker in markers):
             default = field.default if isinstance(field.default, FieldInfo) else field
@@ -121,7 +131,9 @@ def config_of(model: type) -> Mapping[str, object]:
 
 
 def takes_any_input(model: Any) -> bool:
-    """Return whether a model may fill its fields from other names: it is a root model, or has an early validator."""
+    """Return whether a model may fill its fields from other names: it is a root model, or has a model validator that
+    gets the raw input (mode "before" or "wrap").
+    """
     validators = model.__pydantic_decorators__.model_validators.values()
     has_early_validator = any(validator.info.mode != "after" for validator in validators)
     return has_early_validator or getattr(model, "__pydantic_root_model__", False)
@@ -144,7 +156,7 @@ def _walk_annotation(annotation: Any) -> Iterator[Any]:
         if get_origin(part) is typing.Annotated:
             yield from part.__metadata__
             pending.append(part.__origin__)
-        elif get_origin(part) is typing.Literal:
+        elif get_origin(part) is typing.Literal:  # its arguments are values, not types
             continue
         elif hasattr(part, "__value__"):  # type Name = ...
             pending.append(part.__value__)
@@ -157,6 +169,7 @@ def _walk_annotation(annotation: Any) -> Iterator[Any]:
 
 def _field_annotations(cls: type) -> Sequence[Any]:
     """Return the annotations of a class that msgspec handles. pydantic handles its own classes."""
+    # `_fields` identifies a NamedTuple.
     if _has_pydantic_schema(cls) or not (
         _is_struct(cls) or dataclasses.is_dataclass(cls) or typing.is_typeddict(cls) or hasattr(cls, "_fields")
     ):
@@ -195,7 +208,11 @@ def type_adapter(annotation: Any) -> TypeAdapter[Any]:
 
 
 def _naming_undefined(theirs: TypeAdapter[Any], validate: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Let the error name a type that a model lacks. The build cannot refuse it, because it may be defined later."""
+    """Wrap `validate`, so that its error names the undefined type if a model has an unresolved forward reference.
+
+    `theirs` is pydantic's adapter of the annotation. The build cannot refuse such a model, because the type may be
+    defined later.
+    """
     if theirs.pydantic_complete:
         return validate
     from pydantic import PydanticUndefinedAnnotation, PydanticUserError
@@ -204,6 +221,7 @@ def _naming_undefined(theirs: TypeAdapter[Any], validate: Callable[[Any], Any]) 
         try:
             return validate(value)
         except PydanticUserError:
+            # pydantic's error only says that the model is not fully defined. A rebuild tells which name is missing.
             try:
                 theirs.rebuild()
             except PydanticUndefinedAnnotation as error:
@@ -214,9 +232,10 @@ def _naming_undefined(theirs: TypeAdapter[Any], validate: Callable[[Any], Any]) 
 
 
 def lenient_validator(annotation: Any) -> Callable[[Any], Any]:
-    """Return pydantic's validator of builtins. Raises `TypeError` if there is none.
+    """Return a function that validates builtins, such as dicts and texts, in pydantic's lax mode.
 
-    Bodies and rows have fewer types than Python, so a strict model could not have a UUID.
+    The mode is lax even for a strict model. Bodies and rows have fewer types than Python, so a strict model could never
+    get a UUID, which arrives as text. Raises `TypeError` if pydantic does not support the annotation.
     """
     theirs = type_adapter(annotation)
     return _naming_undefined(theirs, partial(theirs.validate_python, strict=False))
@@ -225,8 +244,9 @@ def lenient_validator(annotation: Any) -> Callable[[Any], Any]:
 def json_decoder(annotation: Any) -> Callable[[bytes], Any]:
     """Return pydantic's decoder of JSON. Raises `TypeError` if there is none.
 
-    Its cache of short strings takes only the keys of objects, unless a model sets ``cache_strings``. Values such as ids
-    would keep replacing each other there, which costs more than creating them.
+    pydantic caches short strings while it parses. Where that is safe, a second validator is built that caches only the
+    keys of objects, unless a model sets ``cache_strings`` itself. Values such as ids would keep replacing each other
+    there, which costs more than creating them.
     """
     adapter = type_adapter(annotation)
     from pydantic_core import SchemaValidator
@@ -234,6 +254,7 @@ def json_decoder(annotation: Any) -> Callable[[bytes], Any]:
     is_plain = type(adapter.validator) is SchemaValidator  # no plugin watches it, and the model is complete
     if not is_plain or any("cache_strings" in config_of(model) for model in models_in(annotation)):
         return _naming_undefined(adapter, adapter.validate_json)
+    # A model's own validator has the model's configuration, which the second validator must copy.
     is_of_model = adapter.validator is getattr(annotation, "__pydantic_validator__", None)
     config = _core_config(annotation, adapter.core_schema) if is_of_model else {}
     if config is None:
@@ -244,12 +265,13 @@ def json_decoder(annotation: Any) -> Callable[[bytes], Any]:
 def _core_config(model: type, schema: CoreSchema) -> CoreConfig | None:
     """Return the configuration of a model's validator, or None if a second validator could behave differently.
 
-    pydantic reuses the first validator inside the second. If the model is recursive or has changed its schema, the
-    functions around it would then run twice. A model with such a function is built again instead, from inner models
-    that may have changed since.
+    `schema` is the model's core schema. A second validator is safe only if the model is the outermost node of that
+    schema. Otherwise validator functions may surround the model. pydantic reuses the model's first validator inside the
+    second, so those functions would run twice if the model is recursive or has changed its schema. For other models
+    with such a function, pydantic builds the validator again, from inner models that may have changed since.
     """
     part: Any = schema
-    if part["type"] == "definitions":
+    if part["type"] == "definitions":  # a wrapper that holds shared or recursive definitions
         part = part["schema"]
     config: CoreConfig | None = part.get("config") if part.get("cls") is model else None
     return config
@@ -263,8 +285,7 @@ def pydantic_dec_hook(parts: AnnotationParts) -> Callable[[type, Any], Any]:
     if parts.pydantic_constraints:
         raise TypeError(
             f"{parts.pydantic_constraints[0]!r} is pydantic's, and {_type_name(parts.msgspec_parts[0])} is msgspec's, "
-            "which would not enforce it: "
-            "write msgspec.Meta(..), or make it a dataclass or a pydantic model"
+            "which would not enforce it: write msgspec.Meta(..), or make it a dataclass or a pydantic model"
         )
     validators = {cls: lenient_validator(cls) for cls in parts.pydantic_types}
 
@@ -302,10 +323,11 @@ def json_encoder(cls: type) -> Callable[[Any], bytes]:
         except ValueError as error:
             # Lazy texts are looked for only after a failure, so that other values pay nothing for them.
             builtins = adapter.dump_python(value, by_alias=True, warnings=False)
+            # "__proxy__" is the class of Django's lazily translated texts. Only that failure is tried again.
             if (problem := _describe_non_utf8(builtins)) is not None or "__proxy__" not in str(error):
                 raise ValueError(problem or str(error)) from error
             body = adapter.serializer.to_json(value, by_alias=True, fallback=translate_lazy_text, warnings=False)
-        if mask in body:
+        if mask in body:  # a cheap test first; the asterisks may also be ordinary text
             refuse_secrets(adapter.dump_python(value, by_alias=True, warnings=False))
         return body
 
@@ -319,7 +341,7 @@ def builtins_encoder(cls: type) -> Callable[[Any], Any]:
 
 
 def has_fields(cls: type) -> bool:
-    """Return whether it is a class of pydantic with fields: a model or a dataclass."""
+    """Return whether `cls` is a class of pydantic with fields: a model or a dataclass."""
     return hasattr(cls, "__pydantic_validator__")
 
 

@@ -2,6 +2,13 @@
 
 A source turns each column into a value that JSON has, or into the class that its field names. `RowType` builds the row
 from those, so that the log of Postgres and the events of Debezium give equal rows.
+
+In change data capture, a handler gets the changed rows of a table, for example as ``Change[Order]``. `RowType` inspects
+``Order`` once, whether it is a Struct, a pydantic model, a dataclass, a TypedDict or a plain dict. It tells a source
+which columns the type wants, and which classes each field accepts (`AcceptedTypes`), so that the source can choose a
+conversion for each column.
+
+The functions at the end convert numbers and JSON columns without losing digits.
 """
 
 from __future__ import annotations
@@ -34,13 +41,18 @@ from . import pydantic_bodies
 from .frozen_time import current_class, decode_date
 from .type_hints import without_none
 
+# It is flat: ``list[int] | None`` gives {list, int}.
 AcceptedTypes: TypeAlias = frozenset[type]
 """The classes that a field and its elements accept. `list` stands for any sequence, and `dict` for any object."""
 ANY_TYPE: Final[AcceptedTypes] = frozenset()  # no restriction
 
 
 class _TextOrList(frozenset[type]):
-    """The classes of a field such as ``str | list[str]``. They equal those of ``list[str]``, which takes no text."""
+    """The accepted classes of a field that takes both a text and a list, such as ``str | list[str]``.
+
+    Its set, {str, list}, equals the set of ``list[str]``, which takes no text. So the subclass itself carries that
+    fact.
+    """
 
 
 def takes_text(accepted: AcceptedTypes) -> bool:
@@ -61,11 +73,16 @@ class RowType:
     """The type of the rows in a handler's annotation: ``Order``, ``Change[Order]``, or either with ``| None``.
 
     `build` makes a row from its values by column. Raises `TypeError` if rows cannot have this type.
+
+    - `type`: the row's type itself, such as ``Order``.
+    - `fields`: its fields, by the name of the column that fills each.
+    - `by_pydantic`: whether pydantic validates any part of it.
     """
 
     def __init__(self, annotation: Any) -> None:
         bare = _bare_type(annotation)
         self.in_change = (get_origin(bare) or bare) is Change  # the handler takes a `Change`, and not the row itself
+        # A `Change` without a type argument has dicts as rows.
         row = without_none((get_args(bare) or (dict[str, Any],))[0] if self.in_change else annotation)
         self.type = _bare_type(row)
         # The fields by column, and the classes for any other column (None: ignored).
@@ -85,8 +102,11 @@ class RowType:
         return self._other_columns if field is None else field.accepted
 
     def unfilled_fields(self, columns: set[str], former_columns: set[str]) -> list[str]:
-        """Return the fields that none of `columns` fills. A field that the type may compute counts only if one of the
-        `former_columns` columns has filled it."""
+        """Return the fields that none of `columns` fills, each by the name of its first possible column.
+
+        A field that the type's own code may compute needs no column. It counts only if one of `former_columns`, the
+        columns that the table had before, has filled it.
+        """
         unfilled: list[str] = []
         for name, field in self.fields.items():
             possible_columns = field.columns or (name,)
@@ -101,6 +121,7 @@ def _bare_type(annotation: Any) -> Any:
     annotation = without_none(annotation)
     if get_origin(annotation) in (Annotated, Required, NotRequired):
         return _bare_type(get_args(annotation)[0])
+    # Of a NewType, or of a `type` alias.
     inner = getattr(annotation, "__supertype__", None) or getattr(annotation, "__value__", None)
     return annotation if inner is None else _bare_type(inner)
 
@@ -116,10 +137,12 @@ def _fields_by_column(row_type: Any) -> tuple[dict[str, _RowField], AcceptedType
             field.encode_name: _RowField(_accepted_classes(field.type), field.required)
             for field in msgspec.structs.fields(row_type)
         }, None
+    # A type without fields, such as a dict, takes every column. ``dict[str, X]`` restricts the values to X.
     if not _has_fields(cls):
         return {}, _accepted_classes(get_args(row_type)[1]) if cls in (dict, Mapping) and get_args(
             row_type
         ) else ANY_TYPE
+    # What remains is a dataclass, a TypedDict or a class of attrs.
     required = {field.name for field in getattr(_msgspec_type_info(row_type), "fields", ()) if field.required}
     hints = get_type_hints(cls)
     init_fields = (
@@ -132,6 +155,7 @@ def _fields_by_column(row_type: Any) -> tuple[dict[str, _RowField], AcceptedType
 
 
 def _msgspec_type_info(row_type: Any) -> object:
+    """Return msgspec's description of a type, or None if the type has parts of pydantic."""
     from msgspec import inspect
 
     return None if pydantic_bodies.find_pydantic_parts(row_type) else inspect.type_info(row_type)
@@ -147,11 +171,14 @@ def _model_fields(model: Any) -> tuple[dict[str, _RowField], AcceptedTypes | Non
         accepted = _accepted_classes(field.annotation)
         if takes_any_input or _has_early_validator(model, name) or _parses_input(field.rebuild_annotation()):
             accepted = _TextOrList(accepted)  # the model's own code may split or parse a text
+        # An alias is a name, an `AliasPath` into a JSON column, or `AliasChoices` of both. The field gets an entry for
+        # each column that can fill it.
         alias = field.validation_alias or name
         choices = [*getattr(alias, "choices", [alias]), *([name] if by_name and alias != name else [])]
         columns = tuple(choice if isinstance(choice, str) else choice.path[0] for choice in choices)
         for choice in choices:
             if isinstance(choice, str):
+                # A column is required only if nothing else can fill the field.
                 required = field.is_required() and len(choices) == 1 and not takes_any_input
                 fields[choice] = _RowField(accepted, required, columns, takes_any_input)
             else:  # a path into a column
@@ -170,11 +197,12 @@ def _parses_input(annotation: Any, depth: int = 0) -> bool:
     """Return whether an annotation has metadata of pydantic that gets a value before pydantic checks it."""
     if type(annotation).__name__ in ("BeforeValidator", "WrapValidator", "PlainValidator", "Json"):
         return True
-    members = get_args(getattr(annotation, "__value__", annotation)) if depth < 8 else ()
+    members = get_args(getattr(annotation, "__value__", annotation)) if depth < 8 else ()  # an alias may contain itself
     return any(_parses_input(member, depth + 1) for member in members)
 
 
 def _has_fields(cls: Any) -> bool:
+    """Return whether a class has named fields: a dataclass, a Struct, a TypedDict, or a class of attrs or pydantic."""
     marker_attributes = ("__struct_fields__", "__required_keys__", "__attrs_attrs__", "__pydantic_validator__")
     return dataclasses.is_dataclass(cls) or any(hasattr(cls, attribute) for attribute in marker_attributes)
 
@@ -198,7 +226,7 @@ def _accepted_classes(annotation: Any, depth: int = 0) -> AcceptedTypes:
         return inner | {list}
     if cls.__module__ == "pydantic.types" and cls.__name__.endswith(("Date", "Datetime")):  # such as PastDate
         return frozenset({dt.date if cls.__name__.endswith("Date") else dt.datetime})
-    return frozenset({current_class(cls)})
+    return frozenset({current_class(cls)})  # the fake date class while freezegun has frozen the time
 
 
 def decimal_of(text: str) -> Decimal:
@@ -207,6 +235,7 @@ def decimal_of(text: str) -> Decimal:
     Raises `ValueError` for any other, because its digits could fill the memory.
     """
     try:
+        # Postgres's `numeric` has up to 16,383 digits after the point, and 131,072 before it.
         if -16_384 < (number := Decimal(text)).adjusted() < 131_072:
             return number
     except ArithmeticError:
@@ -215,7 +244,12 @@ def decimal_of(text: str) -> Decimal:
 
 
 def number_value(text: str, accepted: AcceptedTypes) -> str | int:
-    """Return a decimal number for a field. msgspec would make an `int` by way of a `float`, which rounds."""
+    """Convert the text of a decimal number for a field that accepts the classes `accepted`.
+
+    Usually the text is returned, and the row's validator converts it. For an `int` field the conversion happens here,
+    because msgspec would go by way of a `float`, which rounds. Raises `ValueError` for a fraction that the field cannot
+    take.
+    """
     if int not in accepted or str in accepted or Decimal in accepted:
         return text
     number = decimal_of(text)
@@ -237,7 +271,7 @@ def json_value(text: str | bytes, accepted: AcceptedTypes = ANY_TYPE) -> Any:
     except RecursionError:
         if accepted != {str}:
             raise ValueError("its JSON is nested too deeply for Python") from None
-        value = []
+        value = []  # any value that is no string, so that the JSON text is returned below
     except ArithmeticError:
         raise ValueError("its JSON has a number with an exponent of more than 18 digits") from None
     if len(accepted) == 1 and str in accepted and not isinstance(value, str | None):

@@ -14,8 +14,10 @@ def union_members(annotation: object) -> tuple[Any, ...]:
 
 
 def split_markers(hint: Any) -> tuple[Any, tuple[Any, ...]]:
-    """Return the type and the markers of an annotation. ``Annotated[T, m] | None`` means the same as ``Annotated[T |
-    None, m]``."""
+    """Split ``Annotated[T, m]`` into its type and its metadata, the "markers": ``(T, (m,))``.
+
+    ``Annotated[T, m] | None`` gives ``(T | None, (m,))``. Any other annotation is returned with no markers.
+    """
     if get_origin(hint) is Annotated:
         return get_args(hint)[0], get_args(hint)[1:]
     for member in union_members(hint):

@@ -9,4 +9,4 @@ from .settings import Settings, SubscriberSettings
 __all__ = ["Settings", "SubscriberSettings", "load", "make_broker"]
 
 
-keep_names(__name__)
+keep_names(__name__)  # keeps the deprecated names of this module importable

@@ -1,4 +1,11 @@
-"""Creates brokers from their URLs and options, and finds them by the URL's scheme."""
+"""Creates brokers from their URLs and options, and finds them by the URL's scheme.
+
+Each broker package registers its URL schemes as entry points in the group ``streamfw.brokers``. `make_broker` loads the
+class for a scheme, converts the configured options to the types of its keyword parameters, and calls it.
+
+A `path` is the dotted place in the configuration that an error names, such as ``brokers.default``. URLs and options
+hold passwords, so `_without_secrets` cleans every error text that a broker's constructor gives.
+"""
 
 from __future__ import annotations
 
@@ -55,13 +62,17 @@ FOREIGN_SCHEMES: Final = {
 
 
 def options_for(url: str, configured: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the configured options that still apply for `url`: all for the same type of broker, none for another."""
+    """Return the options of a broker's `configured` table that still apply if `url` replaces its URL.
+
+    All apply if both URLs name the same class of broker, and none otherwise.
+    """
     installed = schemes()
 
     def broker_class_path(address: object) -> str | None:
         with suppress(ValueError):  # `make_broker` reports it
             address = resolve_django_url(clean_url(str(address)))
         scheme = strip_quotes(str(address)).partition("://")[0].lower()
+        # Also tries "postgres" for "postgres+asyncpg".
         entry_point = installed.get(scheme) or installed.get(scheme.partition("+")[0])
         return None if entry_point is None else str(entry_point.value)
 
@@ -71,7 +82,10 @@ def options_for(url: str, configured: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def is_django(url: object) -> bool:
-    """Return whether this is ``django://``, with or without an alias."""
+    """Return whether this is ``django://``, with or without the alias of a database.
+
+    It stands for a database in Django's settings.
+    """
     return isinstance(url, str) and strip_quotes(url).lower().startswith("django://")
 
 
@@ -119,6 +133,7 @@ def make_broker(path: str, url: str, options: Mapping[str, Any] | None = None) -
     factory = _load_factory(path, scheme, installed[scheme])
     option_types = _option_types(factory)
     valid_options, errors = _convert_options(path, options or {}, option_types)
+    # The constructor runs even if some options are wrong, so that all mistakes are reported together.
     try:
         broker = factory(url, **valid_options)
     except ConfigError as error:
@@ -128,7 +143,7 @@ def make_broker(path: str, url: str, options: Mapping[str, Any] | None = None) -
             ConfigError(path, _without_secrets(mistake, url, valid_options, option_types)) for mistake in error.mistakes
         )
     except (ValueError, TypeError, StreamError) as error:
-        if not errors:  # otherwise it may only be a consequence
+        if not errors:  # otherwise this error may only follow from a wrong option that was left out
             errors.append(ConfigError(path, _without_secrets(str(error), url, valid_options, option_types)))
     if len(errors) == 1:
         # Without its cause, because parsers quote URLs, and a traceback would show that.
@@ -207,11 +222,13 @@ def _convert_options(
 
     An option that takes a function can also be given as ``<option>_function``, with the text ``module:function``.
     """
+    # "x_function" -> "x", for each option "x" that takes a function.
     function_options = {
         f"{name}_function": name for name, option_type in option_types.items() if takes_function(option_type)
     }
     all_types = {**dict.fromkeys(function_options, str), **option_types}
     values, mistakes = convert_options(f"{path}.", options, all_types, all_types)
+    # The "_function" options that were given, unless the broker has a real option of that name.
     for option in sorted(function_options.keys() & values.keys() - option_types.keys()):
         target = values.pop(option)
         try:
@@ -232,6 +249,7 @@ def _import_function(target: str) -> object:
     try:
         function: object = resolve_name(target)
     except Exception as error:
+        # Any other error is named only by its class, because its text may quote a secret.
         reason = (
             error if isinstance(error, ImportError | AttributeError) else type(error).__name__
         )  # it may quote a secret
@@ -241,7 +259,7 @@ def _import_function(target: str) -> object:
     return function
 
 
-# Their values occur in advice.
+# Options in a URL's query whose values are not hidden, because errors mention these values in their advice.
 _NON_SECRET_QUERY_OPTIONS: Final = ("ssl", "sslmode", "channel_binding", "gssencmode", "keepalives")
 _SECRET_NAME: Final = re.compile("pass|pwd|secret|token|credential|sasl", re.IGNORECASE)
 
@@ -249,10 +267,10 @@ _SECRET_NAME: Final = re.compile("pass|pwd|secret|token|credential|sasl", re.IGN
 def _without_secrets(text: str, url: str, options: Mapping[str, Any], known_options: Iterable[str]) -> str:
     """Return `text` without any part of `url` or `options` that may be a secret, however it is quoted.
 
-    In the URL's query, values count as secret if the option's name sounds secret or is not `known_options`, because it
-    may be misspelt. If an ``@`` follows, the whole query may be a part of a password.
+    In the URL's query, values count as secret if the option's name sounds secret or is not in `known_options`, because
+    it may be misspelt. If an ``@`` follows, the whole query may be a part of a password.
     """
-    userinfo, at, _ = url.partition("://")[2].rpartition("@")
+    userinfo, at, _ = url.partition("://")[2].rpartition("@")  # "user:password"
     query = url.partition("?")[2]
     query_options = [(name, value) for name, _, value in (part.partition("=") for part in query.split("&"))]
     passwords = [query if "@" in query else "", userinfo.partition(":")[2] if at else ""]
@@ -264,6 +282,7 @@ def _without_secrets(text: str, url: str, options: Mapping[str, Any], known_opti
         if is_secret(name) or not (name in known_options or name in _NON_SECRET_QUERY_OPTIONS)
     ]
     secrets += [value for name, value in options.items() if isinstance(value, str) and is_secret(name)]
+    # The longest first, so that replacing a short secret does not break up a longer one that contains it.
     for secret in sorted({*secrets, *map(unquote, secrets)} - {""}, key=len, reverse=True):
         # Short secrets are replaced only as whole words. Otherwise the text would become unreadable.
         pattern = rf"(?<!\w){re.escape(secret)}(?!\w)" if len(secret) < 6 else re.escape(secret)
@@ -273,4 +292,5 @@ def _without_secrets(text: str, url: str, options: Mapping[str, Any], known_opti
 
 def is_secret(option: str) -> bool:
     """Return whether the name of an option suggests that its value is a secret."""
+    # "sasl" only names a mechanism. The two suffixes name where a secret comes from, and not the secret.
     return option != "sasl" and not option.endswith(("_file", "_function")) and _SECRET_NAME.search(option) is not None

@@ -1,4 +1,8 @@
-"""Converts configured values to the types of their options."""
+"""Converts configured values to the types of their options.
+
+Values come from ``streamfw.toml``, where they have TOML's types, or from environment variables, where all are text. A
+wrong value does not raise. It is returned as a "mistake", so that the caller can report all of them at once.
+"""
 
 from __future__ import annotations
 
@@ -32,8 +36,9 @@ def convert_options(
         if isinstance(value, str) and _is_list(option_types[key]):
             value = [part.strip() for part in value.split(",")]
         elif isinstance(value, str):
-            value = normalize_spelling(option_types[key], value)
+            value = normalize_spelling(option_types[key], value)  # accepts other usual spellings of the value
         if takes_function(option_types[key]):  # msgspec has no such type
+            # A function, or another member of the union.
             if callable(value) or type(value) in get_args(option_types[key]):
                 values[key] = value
             else:
@@ -50,6 +55,9 @@ def convert_options(
 
 
 def _unknown_option_hint(prefix: str, option: str, value: object, known_names: list[str]) -> str:
+    """Return advice to append to "unknown option": what replaces an option of another library, or the closest known
+    name.
+    """
     if option in TIME_ZONE_REMEDIES and not prefix.startswith("brokers."):
         return f"; {TIME_ZONE_REMEDIES[option]}"
     if "attempts" in known_names and (advice := attempts_remedy(option, value)):

@@ -1,4 +1,8 @@
-"""Finds values such as ``${TOKEN}``, which other tools replace by a variable, and which are plain text here."""
+"""Finds values such as ``${TOKEN}``, which other tools replace by a variable, and which are plain text here.
+
+streamfw does not expand variables in its settings. A user who expects that would get the text ``${TOKEN}`` as a token
+or a password, so the app warns of such values.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,8 @@ _PLACEHOLDER: Final = re.compile(r"\$\{[A-Za-z_][^{}]*\}|(^|:)\$[A-Z_][A-Z0-9_]*
 
 
 def placeholder_warnings(settings: object, *path: str) -> Iterator[str]:
-    """Yield a warning for each such value in the settings at `path`.
+    """Yield a warning for each such value in `settings`, which is a Struct, a mapping or a single value. `path` has the
+    keys that lead to `settings`, such as ``"brokers", "default"``.
 
     No warning quotes its value, which may be a secret.
     """

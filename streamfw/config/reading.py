@@ -14,6 +14,10 @@ file overrides the defaults.
 
 ``STREAMFW_CONFIG`` names another file. Every wrong key or value is a `ConfigError` with its path and the variable that
 set it.
+
+`read` first merges all sources into one "tree", which is nested dicts as TOML gives them. A "table" is one of those
+dicts. `_ConfigReader` then converts the tree to `Settings`, and collects every mistake instead of stopping at the
+first.
 """
 
 from __future__ import annotations
@@ -49,7 +53,11 @@ _FOREIGN_URL_KEYS: Final = frozenset({"uri", "dsn", "urls", "ulr", "address", "h
 """Names that other libraries have for the URL of a broker."""
 
 _IDENTITY_OPTIONS: Final = ("name", "group", "schema")
-"""Options that messages are stored under. Cleaning one would move a running service away from its messages."""
+"""Options whose values are part of the names under which messages are stored.
+
+Quotes or spaces around them are an error, because silently stripping those would move a running service away from its
+messages.
+"""
 
 _defaults: dict[str, Any] = {}  # set by `use_defaults`
 _defaults_origin = ""
@@ -66,7 +74,11 @@ def use_defaults(tree: Mapping[str, Any], origin: str) -> None:
 
 
 def _merge_trees(base: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
-    """Return both, with tables merged. A value in `overrides` wins."""
+    """Return a new tree with the values of both trees.
+
+    Tables of the same name are merged. A value in `overrides` wins.
+    """
+    # Copies the nested tables.
     tree = {name: _merge_trees(value, {}) if isinstance(value, Mapping) else value for name, value in base.items()}
     for name, value in overrides.items():
         existing = tree.get(name)
@@ -100,10 +112,13 @@ def read(
     with reader.collecting_errors():
         in_file = read_toml(file, required=named_file is not None)
         reader.tree = _merge_trees(_defaults, in_file)
+        # Remember where the URL of each broker comes from, for messages to the user.
         reader.origins = dict.fromkeys(_brokers_with_url(_defaults), _defaults_origin)
         reader.origins |= dict.fromkeys(_brokers_with_url(in_file), str(file))
     _drop_foreign_broker_options(reader.tree, environ)
     for key, value in sorted(environ.items()):
+        # Skip the variables that Kubernetes has set. For a service with a longer name, its SERVICE_HOST must exist too,
+        # so that a real setting whose name ends in PORT is not skipped.
         match = _KUBERNETES_VARIABLE.fullmatch(key)
         if match and (not match["service"] or f"{ENV_PREFIX}{match['service']}SERVICE_HOST" in environ):
             continue
@@ -116,7 +131,8 @@ def read(
 def read_options(
     path: Path, option_types: Mapping[str, Any], brokers: Iterable[str], environ: Mapping[str, str]
 ) -> tuple[dict[str, Any], list[ConfigError]]:
-    """Read another file by the same rules, and return its valid options and its mistakes.
+    """Read a file other than ``streamfw.toml``, such as that of a capture, by the same rules, and return its valid
+    options and its mistakes.
 
     A Struct in `option_types` is a table. Each of `brokers` is a URL, or a table with one, and is returned as a table.
     All variables in `environ` override the file. Raises `ConfigError` if it is unreadable.
@@ -126,15 +142,18 @@ def read_options(
     tree = read_toml(path, required=True)
     reader.tree = tree
     brokers_by_variable = {f"{ENV_PREFIX}{name.upper()}": name for name in brokers}
+    # Turn the short form ``name = "URL"`` into a table. A variable with the broker's name sets its URL, too.
     for name in brokers_by_variable.values():
         tree[name] = tree[name] if isinstance(tree.get(name), dict) else {"url": tree.get(name)}
     for variable, value in sorted(environ.items()):
         with reader.collecting_errors():
             reader.set_variable(f"{variable}__URL" if variable in brokers_by_variable else variable, value)
+    # Take the brokers out of the tree. Their options are checked when the brokers are created.
     for variable, name in brokers_by_variable.items():
         options[name] = tree.pop(name)
         if not isinstance(options[name].get("url"), str):
             reader.record_error(name, f'the URL is missing: write {name} = "..", or set {variable}')
+    # Convert the nested tables key by key first, so that each mistake gets its own path.
     for name, option_type in option_types.items():
         if isinstance(tree.get(name), dict) and hasattr(option_type, "__struct_fields__"):
             tree[name] = reader.convert(f"{name}.", tree[name], _field_types(option_type), _field_types(option_type))
@@ -165,8 +184,8 @@ def _clean_env_value(variable: str, option: str, value: str) -> str:
         raise ConfigError(
             variable,
             f"{value!r} has quotes, spaces or a line end around it, and is another {option} than "
-            f"{strip_quotes(value)!r}; "
-            "remove them, or write it into streamfw.toml if messages are stored under it already",
+            f"{strip_quotes(value)!r}; remove them, or write it into streamfw.toml if messages are stored under it "
+            "already",
         )
     return strip_quotes(value)
 
@@ -182,6 +201,7 @@ class _ConfigReader:
 
     @contextmanager
     def collecting_errors(self) -> Iterator[None]:
+        """Record a `ConfigError` of the block in `errors`, and continue after the block."""
         try:
             yield
         except ConfigError as error:
@@ -214,6 +234,7 @@ class _ConfigReader:
         """Return the settings that the tree describes, without its wrong values. Their mistakes go to `errors`."""
         option_types = _field_types(Settings)
         top_level = {name: value for name, value in self.tree.items() if name not in ("brokers", "subscribers")}
+        # The top level. First catch two common mistakes that deserve better advice than "unknown option".
         for name in ("url", "broker", "broker_url"):
             if isinstance(top_level.get(name), str):
                 del top_level[name]
@@ -231,6 +252,7 @@ class _ConfigReader:
                 option_types,
             )
         )
+        # The brokers. Only the URL is checked here, because the other options depend on the broker's class.
         for name, table in self.subtables("brokers"):
             url = table.get("url", "")
             if table.pop("store", None) is not None:
@@ -265,12 +287,15 @@ class _ConfigReader:
         for key, table in tables.items():
             if isinstance(table, dict):
                 yield key, table
+            # The value is not a table. Guess what was meant. Here: a subscriber's option without the handler's name.
             elif name == "subscribers" and key in _field_types(SubscriberSettings):
                 self.record_misplaced(f"{name}.{key}", "subscribers.HANDLER", key)
-            elif name == "brokers" and key in _FOREIGN_URL_KEYS:
+            elif name == "brokers" and key in _FOREIGN_URL_KEYS:  # such as brokers.dsn
                 self.record_misplaced(f"{name}.{key}", "brokers.default", "url")
+            # A broker's option without the broker's name.
             elif name == "brokers" and (key.endswith("url") or "://" not in str(table)):
                 self.record_misplaced(f"{name}.{key}", "brokers.default", key)
+            # A URL in STREAMFW_BROKERS__NAME, which lacks __URL.
             elif name == "brokers" and f"{name}.{key}" in self.variables:
                 self.record_misplaced(f"{name}.{key}", f"brokers.{key}", "url")
             else:
@@ -288,6 +313,7 @@ class _ConfigReader:
     def convert(
         self, prefix: str, table: Mapping[str, Any], option_types: Mapping[str, Any], known_names: Iterable[str]
     ) -> dict[str, Any]:
+        """Return the valid options of a table, converted to their types, and record the mistakes in the others."""
         values, mistakes = convert_options(prefix, table, option_types, known_names)
         for path, message in mistakes:
             self.record_error(path, message)
@@ -301,7 +327,7 @@ class _ConfigReader:
                 self.record_error(path, f"{count} is below 1")
         for path in ("drain_timeout", "stall_timeout", "wait", "watchdog"):
             value = getattr(settings, path)
-            if value is not None and not 0 <= value < 10**9:
+            if value is not None and not 0 <= value < 10**9:  # also refuses NaN and infinity
                 self.record_error(path, f"{value} is no number of seconds, zero or more")
 
 

@@ -1,4 +1,8 @@
-"""The settings of an app and of its subscribers."""
+"""The settings of an app and of its subscribers.
+
+`streamfw.config.reading` fills these classes from ``streamfw.toml`` and the environment. A field's name is its key in
+the file.
+"""
 
 from __future__ import annotations
 

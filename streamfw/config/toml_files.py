@@ -1,4 +1,8 @@
-"""Reads TOML files, in UTF-8 with or without a BOM or in UTF-16, within limits."""
+"""Reads TOML files, in UTF-8 with or without a BOM or in UTF-16, within limits.
+
+The limits on size and nesting make a wrong or hostile file fail with a `ConfigError`, instead of using up time, memory
+or the stack.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,9 @@ from streamfw.errors import ConfigError
 MAX_FILE_BYTES: Final = 1024 * 1024
 MAX_DEPTH: Final = 32
 # tomllib needs quadratic time and memory for the parts of a dotted key, so such a key is found before it runs.
+# One part of a key: bare, in double quotes or in single quotes. The possessive quantifiers prevent backtracking.
 _KEY_PART: Final = r"""(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')"""
+# `MAX_DEPTH` parts with their dots, at the start of a line, in a [table] header, or in an inline table.
 _DEEP_KEY: Final = rf"(?m)(?:^|[{{,])[ \t\[]*+(?:{_KEY_PART}[ \t]*+\.[ \t]*+){{{MAX_DEPTH}}}"
 
 
@@ -31,11 +37,11 @@ def read_toml(path: Path, required: bool) -> dict[str, Any]:
     import tomllib
 
     try:
-        text = data.decode("utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig")
+        text = data.decode("utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig")  # the BOMs of UTF-16
         if not re.search(_DEEP_KEY, text) and _depth(tree := tomllib.loads(text)) <= MAX_DEPTH:
             return tree
     except RecursionError:
-        pass
+        pass  # too deep for the parser; reported below
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise ConfigError(str(path), f"is not TOML: line {line} is not UTF-8; save the file as UTF-8") from None
@@ -45,6 +51,7 @@ def read_toml(path: Path, required: bool) -> dict[str, Any]:
 
 
 def _depth(value: object) -> int:
+    """Return how many levels of tables and arrays a value has."""
     if not isinstance(value, dict | list):
         return 0
     return 1 + max(map(_depth, value.values() if isinstance(value, dict) else value), default=0)

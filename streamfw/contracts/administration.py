@@ -2,7 +2,9 @@
 
 `Administration` gives the status of queues, their waiting messages and their `DeadLetters`. The other contracts are
 optional: `Retrying`, `Discarding`, `Pausing`, `MessageHistory` and `Details`. A back end implements them on its
-connection. A name is a queue or a topic, and a letter is a dead letter.
+connection. A name is a queue or a topic, a group is a consumer group, and a letter is a dead letter. A message that is
+published before any group has subscribed to its name waits for the "first group", and is listed under the empty group
+name.
 """
 
 from __future__ import annotations
@@ -24,10 +26,11 @@ from .subscription import Subscription
 
 
 class LogStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The position of a group in the log of a database, which does not count messages.
+    """The position of a group that reads a database's write-ahead log (change data capture). Such a log is measured in
+    bytes, not in messages.
 
     - `behind`: bytes of the log that the group has not confirmed, also those of other tables. None: it has no position.
-    - `unreplayed`: how many of them have not reached the standby that the group reads.
+    - `unreplayed`: how many of those bytes have not reached the standby that the group reads.
     - `obstacle`: why that standby does not catch up.
     - `fault`: why nothing can be read. `gap`: why changes may be missed, until an operator accepts that.
     - `copying`: a snapshot of the table is unfinished. About `rows_to_copy` of its `rows` are left, if that is known.
@@ -46,7 +49,7 @@ class LogStatus(msgspec.Struct, frozen=True, kw_only=True):
 class QueueStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The messages of one name for one group. None: the broker does not know.
 
-    - `group`: empty for messages that wait for the first group of this name. Dead letters usually do.
+    - `group`: empty for messages that wait for the first group of this name. Dead letters usually have no group either.
     - `waiting`: messages that are due, including those behind an earlier message of their key. `delayed`: those whose
       delay, or delay before a retry, has not ended.
     - `in_work`: messages that consumers have taken and not settled.
@@ -107,6 +110,7 @@ class DeadLetters(ABC):
 
         A broker that can only `list` has to read all of them at once.
         """
+        # `list` cannot continue at an offset. So list ten times as many in each round, and yield only the new letters.
         limit = LETTERS_PER_PAGE
         yielded = 0
         while True:
@@ -119,7 +123,7 @@ class DeadLetters(ABC):
 
     async def _oldest(self, limit: int, is_wanted: Callable[[Message], bool]) -> Sequence[Message]:
         """Like `list`, for the wanted letters. A broker overrides this if its pages are not in the order of `list`."""
-        wanted: builtins.list[Message] = []
+        wanted: builtins.list[Message] = []  # in this class, `list` is the method
         async with aclosing(self._pages()) as pages:
             async for page in pages:
                 wanted.extend(filter(is_wanted, page))
@@ -144,7 +148,9 @@ class Administration(Contract):
         """
 
     async def count_delayed(self, subscription: Subscription) -> int | None:
-        """Return a group's delayed messages and retries, if `queues` leaves them out because counting them is slow."""
+        """Return the number of a group's delayed messages and retries, if `queues` leaves them out because counting
+        them is slow.
+        """
         return None
 
     def allow_estimates(self) -> None:
@@ -171,8 +177,12 @@ class Administration(Contract):
 
 
 class RetryingMessage(Message, gc=False, kw_only=True):
-    """A message that waits for its next `attempt`, until `due` (seconds since 1970). `error` is its last one, or empty.
-    `holds_key`: the later messages of its key wait too."""
+    """A message that waits for its next `attempt`.
+
+    - `error`: the error of its last attempt, or empty.
+    - `due`: the time of the next attempt, in seconds since 1970.
+    - `holds_key`: the later messages of its key wait too.
+    """
 
     error: str = ""
     due: float = 0.0
@@ -199,9 +209,9 @@ class Removal(msgspec.Struct, frozen=True, kw_only=True):
     """The messages of one group that an operator removes.
 
     - `message_id`: only those with this id. None: all that exist when the removal begins.
-    - `prefix`: only those whose ids begin with this text. Only a broker that can be an app's store gets one.
+    - `prefix`: only those whose ids begin with this text. It is used only on a broker that can be an app's store.
     - `letter`: they become dead letters with this outcome, at `Subscription.dead_letter`. Only with a `message_id`.
-    - `claimed`: also those that a worker has by a lease. Only with a `message_id`.
+    - `claimed`: also the messages that a worker has claimed with a lease. Only with a `message_id`.
     - `needs_ids`: if False, a broker may count messages instead of reading their ids.
     """
 
@@ -219,11 +229,11 @@ class Removal(msgspec.Struct, frozen=True, kw_only=True):
         return "discard one message" if self.letter is None else "make one message a dead letter"
 
     def takes(self, message_id: str) -> bool:
-        """Return whether the message with this id is meant."""
+        """Return whether the message with this id is to be removed."""
         return self.message_id in (None, message_id) and message_id.startswith(self.prefix)
 
     def outcome(self, last_error: str) -> DeadLetter:
-        """Return the `letter` for a message with this last error, which may be empty."""
+        """Return a copy of `letter` whose reason also gives the message's last error, unless that is empty."""
         assert self.letter is not None
         reason = self.letter.reason
         if last_error:
@@ -242,7 +252,7 @@ class Removal(msgspec.Struct, frozen=True, kw_only=True):
     ) -> Headers:
         """Return the headers of the dead letter of a message with so many `attempts`.
 
-        `place`: its position in a log.
+        `place` has the headers that give the message's position in a log.
         """
         outcome = self.outcome(last_error)
         origin = subscription.name, subscription.group, attempts

@@ -1,7 +1,11 @@
-"""Broadcasts: their names, and what a back end supplies for them.
+"""Broadcasts: their names, and what a back end (the package of a broker) supplies for them.
 
-A broadcast is a name with a reserved prefix, so a listener never counts as a group of a plain name. Its messages are
-published like any others, but not `Outgoing.kept`. Only `Broadcast` is public, so only our own back ends have them.
+A broadcast is fire-and-forget publish/subscribe: each process that listens at that moment gets each message, at most
+once. Such a process is a "listener".
+
+A broadcast is a name with a reserved prefix, so a listener never counts as a consumer group of a plain name. Its
+messages are published like any others, but with `Outgoing.kept` false, so that they do not wait for a later subscriber.
+Only `Broadcast` is public, so only streamfw's own back ends support broadcasts.
 """
 
 from __future__ import annotations
@@ -18,8 +22,9 @@ from .broker import Broker, Capabilities, Connection, Exemption, Source, Subscri
 
 BROADCAST_PREFIX: Final = "streamfw.broadcast."
 PREFIX_SLICE: Final = slice(len(BROADCAST_PREFIX))
-"""For code that runs per message: ``name[PREFIX] == BROADCAST_PREFIX`` needs no call."""
-_VALID_NAME: Final = re.compile(r"(?=.{1,64}$)[\w-]+(\.[\w-]+)*", re.ASCII)  # every broker accepts these
+"""For code that runs per message: ``name[PREFIX_SLICE] == BROADCAST_PREFIX`` needs no call."""
+# Words with single dots between them. The lookahead limits the length to 64. Every broker accepts such names.
+_VALID_NAME: Final = re.compile(r"(?=.{1,64}$)[\w-]+(\.[\w-]+)*", re.ASCII)
 
 
 def Broadcast(name: str) -> str:
@@ -30,7 +35,7 @@ def Broadcast(name: str) -> str:
 
     Raises `ValueError` unless `name` has up to 64 ASCII letters, digits, ``_`` and ``-``, with single dots in between.
     """
-    value: object = enum_value(name)
+    value: object = enum_value(name)  # a member of an enum stands for its value
     bare_name = value.removeprefix(BROADCAST_PREFIX) if isinstance(value, str) else ""
     if not _VALID_NAME.fullmatch(bare_name):
         raise ValueError(
@@ -59,7 +64,10 @@ class Broadcasts(Protocol):
 
 
 class ListenerGroups(ABC):
-    """For a connection that stores a group for each source of a broadcast."""
+    """For a connection that stores a consumer group for each listener.
+
+    Such groups outlive their processes, and must be removed.
+    """
 
     @abstractmethod
     async def remove_listeners(self, group: str, unread: float) -> None:
@@ -81,7 +89,8 @@ def effective_broker(name: str, broker: Broker) -> Broker:
 
 
 class _BroadcastView(Broker):
-    """Stands in for a broker to describe the guarantees of broadcasts, and never connects.
+    """Stands in for a broker wherever the capabilities and guarantees of a broadcast's subscriber are checked or shown.
+    It never connects.
 
     The handlers of broadcasts read a buffer in the process, which is the same on every broker.
     """

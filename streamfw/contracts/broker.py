@@ -31,6 +31,12 @@ Theory of operation
     To write a broker, implement `Broker`, `Connection` and `Source`, declare its exceptions to the `PROMISES`, and run
     `streamfw.testing.conformance`. ``docs/project/writing-a-broker.md`` explains an example. Everything beyond messages
     is an optional `Contract`.
+
+Terms of this module: a *delivery* is a message as a source hands it over. To *settle* it is to tell the broker its
+outcome, such as an acknowledgement, a retry or a dead letter. To *claim* messages is to take them so that no other
+process gets them, and to *release* them is to give them back without counting an attempt. A *lane* is the fetched
+deliveries of one key or partition, which run one after another. A *mistake* is an error in the code or the
+configuration that `App.build` reports.
 """
 
 from __future__ import annotations
@@ -120,8 +126,8 @@ class Capabilities(ReleasedFlags, frozen=True, kw_only=True):
     - `settlement`: what the return of `Source.settle` means. ``immediate``: durable. ``grouped``: durable when the
       claim of the message ends. ``positional``: durable when the position is committed. ``sent``: on its way.
     - `retry`: takes back a single message and delivers it again later. Otherwise the runtime keeps the message and
-      retries in the process. It also does that for delays below `retry_after` seconds, and for messages of a lane,
-      unless later ones may pass them (`overtaking`).
+      retries in the process. It also does that for delays below `retry_after` seconds, and for messages of a lane (the
+      deliveries of one key or partition, which run one after another), unless later ones may pass them (`overtaking`).
     - `longest_pause`: seconds that a message may wait in the process for a retry, because a server may take it back
       afterwards. None: no limit. `App.build()` refuses longer delays, and a longer `Retry` is shortened.
     - `delay`: how many seconds after its due time a message of ``publish(delay=)`` or a `Retry` may come. It does not
@@ -207,7 +213,8 @@ class Health(msgspec.Struct, frozen=True):
 
 
 class Source(ABC):
-    """An open subscription. One pump uses it; see the module's theory of operation.
+    """An open subscription. Only the pump calls it, which is the loop that fetches, runs and settles the deliveries of
+    one subscriber. The module's docstring gives the order of the calls.
 
     `forgot` is a callback that the app sets for reply queues (`REPLY_PREFIX`). A source that does not store replies
     calls it, with the reason, if replies to earlier requests were lost. The source of a broadcast may report a gap in
@@ -346,6 +353,7 @@ class Source(ABC):
         return {}
 
 
+# The decorator adds the optional methods of earlier releases, for brokers that were written for those.
 @released_methods
 class Connection(ABC):
     """An open connection to a broker, for the life of an app. It publishes and opens sources.
@@ -400,7 +408,7 @@ class Connection(ABC):
         """
         await self.expect([other for other in among if other.name == subscription.name])
         source = await self.open(subscription)
-        await to_its_end(source.close())
+        await to_its_end(source.close())  # closes it even if this task is cancelled meanwhile
         return None
 
     @abstractmethod
@@ -420,6 +428,7 @@ async def _close_with_tasks(connection: Connection) -> None:
         await supervisor_of(connection).close(timeout=5.0)
 
 
+# Both decorators keep brokers working that were written for earlier releases.
 @released_hooks
 @released_broker
 class Broker(ABC):
@@ -467,6 +476,7 @@ class Broker(ABC):
     def offers(self, contract: type[Contract]) -> bool:
         """Return whether this broker or its connections implement an optional contract."""
         implemented = isinstance(self, contract) or issubclass(self.connection_type or object, contract)
+        # A broker of an earlier release may offer or withdraw a contract by a flag in its capabilities.
         return offers_by_released_flags(self, self.capabilities, contract.__name__, implemented)
 
     def capabilities_of(self, subscription: Subscription) -> Capabilities:
@@ -534,6 +544,7 @@ class Broker(ABC):
         source = subscription.source
         if isinstance(source, NamesQueue):
             return source.queue_of(subscription.group)
+        # `place_of` supports the source objects of earlier releases. For any other, it returns its last argument.
         return place_of(source, subscription.group, (subscription.name, subscription.group))
 
     def decoder(self, subscription: Subscription, annotation: object) -> Callable[[Any], Any] | None:

@@ -1,6 +1,8 @@
 """The contract by which an inbox saves work when several processes receive the same messages.
 
-A process *follows* while other processes handle those messages first. `streamfw.inbox.following` has the rules.
+An inbox skips duplicates by storing a *mark* for each handled message. Some sources, such as a reader of the Postgres
+log, can give every message to every process (fan-out). One process then handles a message, and the others only find its
+mark. A process *follows* while other processes handle the messages first. `streamfw.inbox.following` has the rules.
 """
 
 from __future__ import annotations
@@ -15,7 +17,9 @@ __all__ = ["Followable"]
 
 
 class MayFanOut:
-    """Base of a source object whose options can give each message to several processes."""
+    """Base of a source object (a broker's description of what to subscribe to) whose options can give each message to
+    several processes.
+    """
 
     __slots__ = ()
 
@@ -40,6 +44,9 @@ class Followable(Contract):
         """Return the unsettled messages from this one on, also those that were not fetched yet."""
 
     def before_settling(self, message: Message, mark: Callable[[], Awaitable[bool]]) -> bool:
-        """Return True if `message` comes from this source and other processes receive it too. The source must then
-        call `mark`, and settle the message only after `mark` has returned True."""
+        """Return True if `message` comes from this source and other processes receive it too.
+
+        The source must then call `mark`, and settle the message only after `mark` has returned True. `mark` is the
+        inbox's function that sees to the message's mark.
+        """
         return False

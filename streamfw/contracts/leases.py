@@ -14,7 +14,10 @@ RowId: TypeAlias = Hashable
 
 
 class Claim:
-    """The state that all deliveries of one claim share: the token, and when the lease ends (`until`, monotonic clock).
+    """The state that all deliveries of one claim share.
+
+    - `token`: identifies the claim, so that a settlement can prove that its process still owns the row.
+    - `until`: when the lease ends, by the monotonic clock.
 
     `until` is counted from before the claim was sent, so it is earlier than the end of the lease in the database.
     Renewed rows get a new `Claim`, so a row that could not be renewed keeps its old `until`.
@@ -32,8 +35,9 @@ class Claim:
 class LeasedDelivery(Delivery, gc=False, kw_only=True):
     """A claimed row.
 
-    - `recovered`: how often the row's lease has ended without a settlement; see `streamfw.brokerkit.leases.isolation`.
-    - `stored_headers`: the headers as a standard table has stored them. Middleware cannot change this copy.
+    - `recovered`: how often the row's lease has ended without a settlement, as after a crash of its process. See
+      `streamfw.brokerkit.leases.isolation`.
+    - `stored_headers`: the headers as streamfw's own queue table has stored them. Middleware cannot change this copy.
 
     ``gc=False`` is safe: a delivery refers only to text, bytes, numbers and its claim, and a claim refers to no row.
     """

@@ -1,7 +1,13 @@
-"""Keeps brokers working that were written for earlier releases.
+"""Keeps third-party brokers working that were written for earlier releases.
 
-Features such as marks and schedules used to be methods of `Connection` and `Broker`, offered by flags of
-`Capabilities`. Each is an optional `Contract` now. "Released" in a name means that an earlier release had it.
+In those releases, features such as the inbox's marks and schedules were methods of `Connection` and `Broker`, and a
+broker offered them by flags of `Capabilities`. Each feature is an optional `Contract` now, which a broker offers by
+deriving from it. Two things bridge the difference:
+
+- `ReleasedFlags` keeps the old flags, and `offers_by_released_flags` lets them count in `Broker.offers`.
+- `released_methods` and `released_hooks` put the old default methods back on the two base classes.
+
+"Released" in a name means that an earlier release had it.
 """
 
 from __future__ import annotations
@@ -14,6 +20,7 @@ import msgspec
 from streamfw.deprecated.members import C, for_each_subclass
 from streamfw.errors import Unsupported
 
+# The class name of a contract -> the old flag that offered it.
 _FLAG_BY_CONTRACT: Final = {
     "Transactions": "store",
     "MarkStore": "store",
@@ -40,12 +47,19 @@ def released_flags(cls: C) -> C:
     broker_class.capabilities = msgspec.structs.replace(
         broker_class.capabilities, store=True, schedules=True, unique=True
     )
-    broker_class._had_flags = True
+    broker_class._had_flags = True  # from now on, a flag that is False withdraws its contract
     return cls
 
 
 def offers_by_released_flags(broker: object, flags: ReleasedFlags, contract: str, implemented: bool) -> bool:
-    """Return whether a broker offers a contract. That is `implemented`, unless it has set or cleared the old flag."""
+    """Return whether a broker offers the contract with the class name `contract`. `implemented`: it derives from that
+    class.
+
+    - A contract without an old flag is offered if it is implemented.
+    - A flag that is set offers its contracts.
+    - A flag that is not set withdraws them only in a class that `released_flags` has decorated, or in a subclass. Any
+      other broker has simply never heard of the flag.
+    """
     if contract not in _FLAG_BY_CONTRACT:
         return implemented
     return getattr(flags, _FLAG_BY_CONTRACT[contract]) or (implemented and not hasattr(broker, "_had_flags"))
@@ -112,11 +126,16 @@ class _BrokerDefaults:
 def _with_defaults(base: C, defaults: type) -> C:
     """Add the public methods of `defaults` to `base`, as a last resort.
 
-    In a subclass, the same method of any other base class wins, whatever the order of the bases.
+    In a subclass, the same method of any other base class wins, whatever the order of the bases. Without that,
+    ``class X(Connection, ScheduleStore)`` would find the default on `Connection` before the real method.
     """
     methods = {name: method for name, method in vars(defaults).items() if not name.startswith("_")}
 
     def adapt(cls: type) -> None:
+        """Where `cls` would find a default or nothing, give it the first real method among its bases.
+
+        `base` gets the defaults.
+        """
         for name, default in methods.items():
             if getattr(cls, name, default) is default:
                 overrides = [
@@ -125,7 +144,7 @@ def _with_defaults(base: C, defaults: type) -> C:
                 if overrides or cls is base:
                     setattr(cls, name, overrides[0] if overrides else default)
 
-    return for_each_subclass(base, adapt)
+    return for_each_subclass(base, adapt)  # calls `adapt` now for `base`, and later for each new subclass
 
 
 def released_methods(base: C) -> C:

@@ -1,7 +1,14 @@
 """`Limit`, and the contracts by which brokers and stores enforce limits over several processes.
 
 A *permit* is the right to run one handler under a limit. A *rate* limits how many handlers start in a period.
-`streamfw.features.limits` has the rules.
+`streamfw.features.limits` has the rules, and this module has only the interfaces.
+
+A limit over several processes is enforced in one of three ways:
+
+- The subscriber's source divides the permits among the processes (`Permits`).
+- Each process reserves permits in a database as it needs them (`PermitStore`, which answers a `PermitClaim` with a
+  `PermitGrant`).
+- For a rate, each process reserves starts in a database (`RateStore`, which answers a `RateClaim` with a `RateGrant`).
 """
 
 from __future__ import annotations
@@ -32,7 +39,8 @@ __all__ = [
 ]
 
 LimitKind: TypeAlias = Literal["group", "key"]
-TASK_LOCKS: Final = "the locks of tasks"  # the name of their `NamedLimit`, under which permits are stored
+# The name of the `NamedLimit` that makes the locks of Django's tasks. Their permits are stored under it.
+TASK_LOCKS: Final = "the locks of tasks"
 
 
 class Limit(msgspec.Struct, frozen=True, repr_omit_defaults=True):
@@ -56,6 +64,7 @@ class Limit(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     def __post_init__(self) -> None:
         unwrap_enum_fields(self, "by", "store")
         are_numbers = isinstance(self.count, int | float) and isinstance(self.per, int | float | None)
+        # Written so that NaN fails too.
         if not are_numbers or not self.count >= 1 or (self.per is not None and not 0 < self.per < 10**9):
             advice = "; ten per minute is Limit(10, per=60)" if not are_numbers else ""
             raise ValueError(f"{self!r}: a count of at least 1, and more than 0 seconds, are needed{advice}")
@@ -88,8 +97,11 @@ class Limit(msgspec.Struct, frozen=True, repr_omit_defaults=True):
 
 
 class NamedLimit(Limit, frozen=True, kw_only=True):
-    """A limit that all its subscribers keep in their own database under `name`, whatever their names and apps are.
-    Their sources do not divide it. A limit of one per key makes each key a lock; see `Locks`."""
+    """A limit whose permits are stored under `name` in the subscribers' own database.
+
+    So all subscribers with this limit count together, whatever their names and apps are. Their sources do not divide
+    it. A limit of one per key makes each key a lock; see `Locks`.
+    """
 
     name: str
 
@@ -98,10 +110,13 @@ class NamedLimit(Limit, frozen=True, kw_only=True):
 
 
 class Locks(Protocol):
-    """The locks of a subscriber, for a source that can leave their waiters in its table. Such a source sets:
+    """The locks of a subscriber, for a source that can leave a message in its table while its key is locked.
 
-    - `are_claimed`: its claims call `reserve`. So a message that cannot start after all is simply released.
-    - `awaited`: the keys whose messages its last claim has skipped.
+    A lock is the only permit of a key under a `NamedLimit`. Such a source sets:
+
+    - `are_claimed`: the source calls `reserve` while it claims rows. So a message that cannot start after all is simply
+      released to the table.
+    - `awaited`: the locked keys whose messages its last claim has skipped.
     """
 
     are_claimed: bool

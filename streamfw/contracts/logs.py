@@ -1,8 +1,16 @@
 """The contract of a log from which the workers of many processes claim single messages, as `Shared` does.
 
-An *address* is a partition and an offset in one integer. A *key hash* has the partition in its low 15 bits. Its other
-bits are zero for messages without a key. Journals (`streamfw.contracts.store.journals`) store both, so their layout
-must not change. All I/O raises `BrokerError`.
+A log such as a Kafka topic usually gives each partition to one process. `Shared` makes it a work queue instead. Each
+process has a *reader*. The readers agree on who has which record through a *journal*, a sequence of rows in a database
+(`streamfw.contracts.store.journals`).
+
+A reader uses a `ReadableLog` in two steps. `survey` *scans* new records, which yields only their addresses and key
+hashes. `read` then fetches the records that the reader has claimed. All I/O raises `BrokerError`.
+
+- An *address* is one integer with the partition in its high bits, and the offset in its low 48 bits.
+- A *key hash* has the partition in its low 15 bits. Its other bits are zero for messages without a key.
+
+Journals store both, so their layout must not change.
 """
 
 from __future__ import annotations
@@ -26,7 +34,7 @@ from streamfw.contracts.subscription import Subscription
 from streamfw.errors import ArgumentError, BrokerRefused, BrokerUnavailable
 from streamfw.message import ORIGIN_OFFSET, ORIGIN_PARTITION, Headers, Message
 
-PARTITIONS: Final = 1 << 15
+PARTITIONS: Final = 1 << 15  # the most partitions, so that an address fits into 63 bits
 OFFSET_BITS: Final = 48
 OFFSET_MASK: Final = (1 << OFFSET_BITS) - 1
 
@@ -37,7 +45,8 @@ ONLY_FOR: Final = "streamfw-only-for"
 
 If the dead letter is requeued, the other groups skip it.
 """
-# Names the origin of a position in a text, for a group that was forgotten.
+# In a text that says where a group's position comes from, these words stand for a group that ``streamfw forget`` has
+# removed.
 WHERE_FORGOTTEN: Final = "the place at which it was forgotten"
 
 
@@ -45,7 +54,7 @@ def key_hash(key: bytes | None, partition: int) -> int:
     """Compute the key hash of a record, for a log that does not store key hashes."""
     if key is None:
         return partition
-    # The hash of the key fills the bits above the partition's 15.
+    # The hash of the key fills the bits above the partition's 15. `& -PARTITIONS` clears those 15 bits.
     return int.from_bytes(blake2b(key, digest_size=8).digest(), signed=True) & -PARTITIONS | partition
 
 
@@ -71,10 +80,14 @@ def only_for(name: str, group: str) -> str:
 
 
 def is_for(record: Message, group: str) -> bool:
-    """Return False if the record is a requeued dead letter of another group. Remove its header `ONLY_FOR` if that
-    header names the record's own log."""
+    """Return False if the record is a requeued dead letter of another group.
+
+    A requeue appends the letter to the log, where every group reads it. Remove its header `ONLY_FOR` if that header
+    names the record's own log.
+    """
     with suppress(ArgumentError):  # the runtime reports unreadable headers
         label = record.headers.raw(ONLY_FOR) or b""
+        # The header is the JSON of [log, group]. One that names another log has only travelled along, and is ignored.
         if label.startswith(f"[{json.dumps(record.name)}, ".encode()):
             record.raw_headers = Headers.of(tuple(pair for pair in record.headers.pairs if pair[0] != ONLY_FOR))
             return label == only_for(record.name, group).encode()
@@ -82,8 +95,11 @@ def is_for(record: Message, group: str) -> bool:
 
 
 class Progress(NamedTuple):
-    """The finished messages of a partition. All messages before `first` are finished. `digits` has one digit for each
-    later message, and that digit is 0 if the message is finished."""
+    """The finished messages of a partition.
+
+    All messages before `first` are finished. `digits` has one digit for each later message, and that digit is 0 if the
+    message is finished.
+    """
 
     first: int
     digits: str = ""
@@ -94,15 +110,23 @@ class Removed(BrokerRefused):
 
 
 class Unreadable(BrokerUnavailable):
-    """One `partition` cannot be read, but the others may be readable. The next survey has the reason in `problem`."""
+    """One `partition` cannot be read, but the others may be readable.
+
+    The next `Survey` has the reason in its `problem`.
+    """
 
     partition: int
 
 
 class SharedDelivery(LeasedDelivery, gc=False, kw_only=True):
-    """A record of a log. `id` is its address. The log must set `may_ask` not only for a possible reply address, but
-    also if the record may have the header `ONLY_FOR`. Readers look for that header only if `may_ask` is set.
-    `first_claimed` is in seconds since 1970.
+    """A claimed record of a log.
+
+    - `id`: its address.
+    - `first_claimed`: in seconds since 1970.
+    - `reader`: the value of the header `ONLY_FOR` that its dead letter gets.
+
+    `may_ask` usually says that the headers may have a reply address. A log must also set it if the record may have the
+    header `ONLY_FOR`, because readers look for that header only if `may_ask` is set.
     """
 
     id: int
@@ -130,9 +154,12 @@ class SharedDelivery(LeasedDelivery, gc=False, kw_only=True):
 
 
 class Scan(msgspec.Struct, array_like=True, omit_defaults=True, gc=False, tag=1):
-    """The key hashes and the addresses of the records from address `first` to before `end`, both as `pack_int64s`
-    returns them. `addresses` is empty if the range has no gaps. `term` is a number by which the log can tell later
-    whether it still has these records, such as Kafka's leader epoch (-1: none). Earlier releases skip it.
+    """The key hashes and the addresses of the records from address `first` to before `end`.
+
+    - `hashes`, `addresses`: one integer per record, encoded by `pack_int64s`. `addresses` is empty if the range has no
+      gaps.
+    - `term`: a number by which the log can tell later whether it still has these records, such as Kafka's leader epoch,
+      or -1 for none. Earlier releases skip it.
 
     A reader writes a scan into its journal as it is, so the fields and the tag are a stored format.
     """
@@ -144,6 +171,7 @@ class Scan(msgspec.Struct, array_like=True, omit_defaults=True, gc=False, tag=1)
     term: int = -1
 
     def __post_init__(self) -> None:
+        # 8 bytes per record.
         expected_bytes = len(self.addresses) or (8 * (self.end - self.first) if self.hashes else 0)
         if len(self.hashes) != expected_bytes or expected_bytes % 8:
             raise ValueError("a scan needs one key hash per address")

@@ -1,4 +1,9 @@
-"""The base of the optional contracts of a back end."""
+"""The base of the optional contracts of a back end.
+
+A back end is the package of one broker. Every back end implements `Broker`, `Connection` and `Source`. Each further
+feature, such as pausing a queue or storing schedules, is an abstract class that derives from `Contract`. A caller
+writes ``Pausing.of(connection).pause(name)``.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +27,7 @@ class Contract(ABC):  # noqa: B024 - each contract has its own methods
 
         If it lacks the contract, either this call or the later call of a method raises `Unsupported`.
         """
+        # An object that only has the methods counts too, such as a connection that was written for an earlier release.
         if isinstance(back_end, cls) or all(hasattr(back_end, name) for name in cls.__abstractmethods__):
             return cast(Self, back_end)
         raise Unsupported(f"{type(back_end).__name__} does not implement {cls.__module__}.{cls.__name__}")

@@ -1,4 +1,8 @@
-"""Publishing to a broker that routes messages, as RabbitMQ's exchanges do."""
+"""Publishing to a broker that routes messages, as RabbitMQ's exchanges do.
+
+It has two parts. `routing_key_of` chooses the routing key of a message. `DeclaredTarget` and `DeclaresTargets` let a
+`Publisher` name an object such as an exchange, which the broker then declares when the app starts.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +11,10 @@ from typing import Final, Protocol, runtime_checkable
 from streamfw.message import Headers
 
 ROUTING_KEY: Final = "x-streamfw-routing-key"
-"""The header that takes ``routing_key=`` to the broker's connection, through any store. Earlier releases refuse to
-publish such a name on RabbitMQ, so their relays make a dead letter of the message instead of routing it by its key."""
+"""The header that carries ``routing_key=`` to the broker's connection, also if the message waits in an outbox on its
+way. Earlier releases refuse to publish a header with this name on RabbitMQ. So their relays, which forward the outbox,
+make a dead letter of the message instead of wrongly routing it by its key.
+"""
 _MAX_KEY_BYTES: Final = 255  # the limit of AMQP for a routing key
 
 
@@ -21,7 +27,9 @@ def is_routing_key(value: object) -> bool:
 
 
 def routing_key_of(name: str, key: str | None, headers: Headers) -> str:
-    """Return the routing key that a publish has given, or else its key if that can be one, or else its name."""
+    """Return the routing key of a message: the ``routing_key=`` of its publish, or else its `key` if AMQP can carry
+    that, or else its `name`.
+    """
     for header, value in headers.pairs:
         if header == ROUTING_KEY and value is not None:
             return value.decode(errors="replace")
@@ -44,4 +52,4 @@ class DeclaresTargets(Protocol):
     """A broker that declares each `DeclaredTarget` when an app starts. Other brokers use only the targets' names."""
 
     def _add_target(self, target: DeclaredTarget) -> str | None:
-        """Register a target at build. Return the text of its mistake, if it has one."""
+        """Register a target while the app is built. Return an error text if the target is invalid, and else None."""

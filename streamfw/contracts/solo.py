@@ -1,7 +1,14 @@
 """Lets the handlers of one subscriber run alone in the process, so that a crash can be blamed on their messages.
 
-A *suspect* is a message that may have crashed its process before. A source that has one calls `Solo.enter`, which
-pauses the pumps (the loops) of all other subscribers, and `Solo.leave` afterwards.
+A *suspect* is a message that may have crashed its process before: a possible poison message. If it ran beside other
+messages and the process crashed again, all of them would be suspects. So it runs "solo".
+
+A *pump* is the loop that fetches and runs the messages of one subscriber. Each pump of an app joins the app's `Solo` as
+a member. A source that has a suspect then takes these steps:
+
+- It calls `Solo.enter`, which pauses all other pumps, waits for their handlers, and makes their finished work durable.
+- It lets the suspect run.
+- It calls `Solo.leave`, which resumes the pumps.
 """
 
 from __future__ import annotations
@@ -25,13 +32,13 @@ class SoloMember(Protocol):
         """Continue, unless the source has paused the pump itself."""
 
     async def quiesce(self, seconds: float) -> bool:
-        """See `PumpControl.quiesce`."""
+        """Wait at most `seconds` until no handler runs and everything is settled. Return whether that is so."""
 
     def at_work(self) -> Sequence[object]:
-        """See `PumpControl.at_work`."""
+        """Return the deliveries whose handlers run, or have ended and are not settled yet."""
 
     async def commit_finished(self) -> None:
-        """See `Source.commit_finished`."""
+        """Make the settlements that its source has recorded durable."""
 
 
 class IsolatedSuspects(Protocol):
@@ -41,13 +48,14 @@ class IsolatedSuspects(Protocol):
 
 
 class Solo:
-    """The lock by which one pump runs alone. There is one per run of an app, over all its brokers.
+    """The lock by which one pump (the loop of one subscriber) runs alone. There is one per run of an app, over all its
+    brokers.
 
-    Reply queues are no members, because a suspect may need them.
+    Reply queues are not members, because a suspect (a message that may have crashed its process) may need a reply.
 
     - `owner`: the pump that has entered, or None.
-    - `alone`: set by the source that has entered, to learn of requests.
-    - `reason`: why it has entered, for the diagnosis.
+    - `alone`: the suspects that run now. Their source sets it, so that `note_request` can tell them of a request.
+    - `reason`: why the owner has entered, for the subscribers' diagnosis.
     """
 
     def __init__(self) -> None:
@@ -62,7 +70,7 @@ class Solo:
     def join(self, member: SoloMember) -> None:
         """Add a pump whose source is open."""
         self._members.append(member)
-        if self.holds(member):
+        if self.holds(member):  # another pump runs alone already
             member.pause_for_solo()
 
     def quit(self, member: SoloMember) -> None:
@@ -101,9 +109,9 @@ class Solo:
                 member.freeze_retries()
 
     def note_long_runners(self) -> None:
-        """Record the handlers that run now, because they have outlasted a wait.
+        """Remember the handlers that run now. A source calls this after it has waited for them in vain.
 
-        `has_long_runner` tells when they end.
+        `has_long_runner` then tells whether any of them still runs.
         """
         self._long_runners = {id(delivery): delivery for member in self._members for delivery in member.at_work()}
 
@@ -115,7 +123,7 @@ class Solo:
         return bool(self._long_runners)
 
     def holds(self, pump: object) -> bool:
-        """Return whether this pump is stopped for the suspects of another one."""
+        """Return whether this pump must stay paused, because another pump runs alone."""
         return self.owner is not None and self.owner is not pump
 
     async def wait_free(self, seconds: float) -> None:

@@ -1,4 +1,9 @@
-"""The contract of a source object that needs a store beside its own broker."""
+"""The contract of a source object that needs a store beside its own broker.
+
+A source object is a broker's description of what to subscribe to, such as `Topic`. A store is a database that keeps
+state for a broker. An example is `Shared`, which reads a Kafka topic, and keeps the claims of its readers in a
+database.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,13 @@
 
 A source gets a `Subscription` when it is opened. Its `PumpControl` lets the source steer the *pump*: the loop that
 fetches the subscriber's deliveries, runs their handlers and settles them.
+
+The pump *prefetches* deliveries into a queue, from which its *workers* (tasks) take them. To *settle* a delivery is to
+tell the broker its outcome. To *release* it is to give it back without counting an attempt, and it is *lost* if its
+claim has ended so that another process may have it. A *drain* is a graceful stop.
+
+A simple source needs none of `PumpControl`. It serves sources that move keys or partitions between processes. At such a
+rebalance, a source calls `hold`, then `quiesce` or `hand_over`, and then `release`.
 """
 
 from __future__ import annotations
@@ -31,10 +38,11 @@ class Waiting(NamedTuple):
     holds_key: bool = False
 
 
+# The decorators keep the methods' names of earlier releases working.
 @renamed_method("vouch", "claims_valid_for", look="check")
 @renamed_method("leaves_to_others", "defer_if_busy")
 class PumpControl(Protocol):
-    """The pump of a subscriber, as its source sees it. Costs a comparison per message.
+    """The pump of a subscriber, as its source sees it. These controls cost the pump one comparison per message.
 
     `hold` pauses the pump and `release` resumes it. A delivery has *begun* once its handler was called. *Room* is the
     capacity to fetch more deliveries. A *template* is a subscriber that stands for many subscriptions, which share its
@@ -44,9 +52,15 @@ class PumpControl(Protocol):
     solo: Solo
     """Stops the other subscribers of the app while a message runs that may have killed its process."""
     source: object
-    """The `Source` of this pump, or None until it is open. A feature asks it for an optional contract."""
+    """The `Source` of this pump, or None until it is open.
+
+    Features use it to find out whether the source implements an optional contract.
+    """
     on_crowded: Callable[[], None] | None
-    """Set by a source that can store waiting deliveries. Called when they leave no room to fetch others."""
+    """Set by a source that can store waiting deliveries.
+
+    The pump calls it when the deliveries that wait for a retry or a limit leave no room to fetch others.
+    """
     on_idle: Callable[[], object] | None
     """Set by a source that waits for `has_idle_worker`. Called once, when a worker becomes idle."""
 
@@ -70,13 +84,15 @@ class PumpControl(Protocol):
 
     @property
     def template_is_occupied(self) -> bool:
-        """True if the subscription shares the workers of a template, and slow handlers have all of them."""
+        """True if the subscription shares the workers of a template, and slow handlers occupy all those workers."""
 
     def reserve_workers(self, wake: Callable[[], object]) -> int:
-        """Return the most workers that the next fetch may bring messages for, if a crash would count for these.
+        """Return for how many workers the next fetch may bring messages. It is for a source on which a crash counts as
+        an attempt of each fetched message, and that therefore must not fetch ahead.
 
-        A plain subscriber gets all its workers. The subscription of a template gets one at its turn, and otherwise
-        none. It keeps its place while it asks at least once per second, and `wake` is called at its turn.
+        A plain subscriber gets the number of all its workers. The subscriptions of a template take turns: one gets 1 at
+        its turn, and otherwise 0. It keeps its place in the line while it asks at least once per second, and `wake` is
+        called at its turn.
         """
 
     def give_back_unbegun(self) -> None:
@@ -115,10 +131,11 @@ class PumpControl(Protocol):
         """
 
     def cancel_ordered(self, gone: Callable[[Delivery], bool]) -> None:
-        """With an order, cancel the handlers of matching deliveries, because another process may get their keys.
+        """If the subscriber is ordered, cancel the handlers of the deliveries that match `gone`, because another
+        process may get their keys.
 
-        No attempt is counted. A delivery that is not `lost` runs again, so call `hold` first. Until `release`, messages
-        that are still before their handlers then do not reach them either, also without an order.
+        No attempt is counted. A delivery that is not `lost` runs again, so call `hold` first. Until `release`, matching
+        messages that have not reached their handlers yet do not reach them. That holds for an unordered subscriber too.
         """
 
     async def hand_over(self, seconds: float, gone: Callable[[Delivery], bool] = ...) -> bool:
@@ -135,8 +152,9 @@ class PumpControl(Protocol):
         """Remove and return matching deliveries that wait for a retry or a limit, and all that are queued behind them.
         It also works during a drain, but then the deliveries behind may be left to `Source.close`.
 
-        Those that wait for a limit have no delay, because their next owner asks the limit again. `for_room` gives them
-        a short one, or they would come back at once.
+        Deliveries that wait for a limit are returned without a delay, because their next owner asks the limit again.
+        With `for_room`, which means that the source takes them only to make room, they get a short delay. Otherwise
+        they would come back at once.
         """
 
     def pause_left(self, delivery: Delivery) -> float:
@@ -164,7 +182,7 @@ class PumpControl(Protocol):
         """Return whether the calling code runs for one of this pump's handlers."""
 
     def fetch_failure(self) -> None:
-        """Call `Source.fetch` once even without room, because it will raise an error.
+        """Make the pump call `Source.fetch` once even without room, because the source has an error to raise there.
 
         A pump that is paused and full would otherwise never learn of that error.
         """
@@ -322,6 +340,7 @@ class Subscription:
         self.permits = permits
         self.running_per_key: int | None = None
         self.locks: Locks | None = None
+        # `completed_pump` accepts a pump of an earlier release, and takes the methods that it lacks from a `NoPump`.
         self.pump: PumpControl = NoPump() if pump is None else completed_pump(pump, NoPump)
 
     @property
@@ -333,13 +352,14 @@ class Subscription:
         return f"Subscription({self.name!r}, group={self.group!r})"
 
 
+# The decorators keep the methods' names of earlier releases working.
 @renamed_method("vouch", "claims_valid_for", look="check")
 @renamed_method("leaves_to_others", "defer_if_busy")
 class NoPump:
-    """A `PumpControl` that does nothing, for a source that runs without a runtime."""
+    """A `PumpControl` that does nothing, for a source that runs without a running app, as in a command or a test."""
 
     source: object = None
-    held = (0, 10_000)
+    held = (0, 10_000)  # no delivery waits, and that many may
     stuck_letters = 0
     results = (0, 0)
     has_idle_worker = True

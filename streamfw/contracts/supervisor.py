@@ -1,4 +1,5 @@
-"""The owner of background tasks.
+"""`Supervisor`, which owns the background tasks of an object, so that no task is left running and no error goes
+unnoticed.
 
 Theory of operation
     Each source, connection and component has one supervisor, which `supervisor_of` returns. A part of such an owner
@@ -31,7 +32,7 @@ from streamfw.util.cancellation import ended
 
 T = TypeVar("T")
 log = logging.getLogger("streamfw")
-_ATTRIBUTE: Final = "_streamfw_supervisor"
+_ATTRIBUTE: Final = "_streamfw_supervisor"  # the attribute in which `supervisor_of` keeps an owner's supervisor
 RECOVERY_SECONDS = 5.0  # time without an error, after which a step works although it has not returned
 
 
@@ -56,13 +57,16 @@ class Supervisor:
     """Starts and stops tasks. The name of a task is an activity for health and the log, such as "renewing leases"."""
 
     def __init__(self, parent: Supervisor | None = None) -> None:
+        # A task and its errors are recorded in all of these, so that an ancestor can report and cancel them too.
         self._self_and_ancestors: tuple[Supervisor, ...] = (
             (self,) if parent is None else (self, *parent._self_and_ancestors)
         )
         self.tasks: set[asyncio.Task[object]] = set()
         """The running tasks, including those of children."""
         self._repeated: dict[str, asyncio.Task[None]] = {}  # the tasks of `repeat`, by name
-        self._step_errors: dict[object, tuple[str, float]] = {}  # by task: the text, and until when health shows it
+        # For each repeated task whose step has failed: the error's text, and the monotonic time until which health
+        # shows it.
+        self._step_errors: dict[object, tuple[str, float]] = {}
         # The text and the error of the first spawned task that has failed.
         self._failure: tuple[str, BaseException] | None = None
         self._on_failure: Callable[[BaseException], None] | None = None
@@ -73,7 +77,10 @@ class Supervisor:
         return Supervisor(self)
 
     def on_failure(self, failed: Callable[[BaseException], None]) -> None:
-        """Call `failed` with the error of a spawned task, also if that has failed already."""
+        """Register a function that gets the error of a spawned task.
+
+        It is called at once if such a task has failed already.
+        """
         self._on_failure = failed
         if self._failure is not None:
             failed(self._failure[1])
@@ -127,21 +134,24 @@ class Supervisor:
         - `retry`: the seconds after an error. By default they grow from 0.1 to 5.
         - `limit`: the seconds after which a step is cancelled, and counts as `BrokerUnavailable`.
         - `wake`: ends the wait between two steps, except after an error. It is cleared before each step.
-        - `trouble`: a `Trouble` for each `BrokerError` and success. Leave it out if another part reports outages.
+        - `trouble`: an object that reports an outage in health and the log. It is told of each `BrokerError` and each
+          success. Leave it out if another part reports outages.
         """
 
         async def run() -> None:
             task = asyncio.current_task()
             assert task is not None
             seconds: StepResult = first
-            failures = 0
-            has_yielded = asyncio.Event()
-            has_yielded.set()
+            failures = 0  # in a row
+            loop_has_run = asyncio.Event()
+            loop_has_run.set()
             while seconds is not DONE:
-                # Yield to the event loop, because neither the step nor its wait may have done so.
-                await has_yielded.wait()
-                has_yielded.clear()
-                task.get_loop().call_soon(has_yielded.set)
+                # Make sure that the event loop runs between two steps, because neither the step nor its wait may have
+                # yielded to it. The callback sets the event in the loop's next iteration. If they have yielded, the
+                # event is already set, and this costs nothing.
+                await loop_has_run.wait()
+                loop_has_run.clear()
+                task.get_loop().call_soon(loop_has_run.set)
                 try:
                     await sleep_or_wake(pause if seconds is None else seconds, None if failures else wake)
                     if wake is not None:
@@ -154,7 +164,7 @@ class Supervisor:
                         raise  # otherwise the step has only awaited something that was cancelled
                     seconds = _backoff(failures) if retry is None else retry
                     failures += 1
-                    if not isinstance(error, BrokerError):
+                    if not isinstance(error, BrokerError):  # a bug, and not an outage: health shows it
                         self._record_step_error(name, task, error, seconds + RECOVERY_SECONDS)
                     elif trouble is not None:
                         trouble.failed(error)
@@ -202,6 +212,7 @@ class Supervisor:
     # -- stopping
 
     def _forget_task(self, task: asyncio.Task[object]) -> None:
+        """Remove a task that has ended from this supervisor and its ancestors."""
         if not task.cancelled():
             task.exception()  # retrieve it, or asyncio would log it
         name = task.get_name().removeprefix("streamfw ")
@@ -220,6 +231,7 @@ class Supervisor:
 
     async def cancel(self, timeout: float | None = None) -> None:
         """Cancel the present tasks except the calling one, and wait for them. Further tasks may start afterwards."""
+        # `ended` cancels the tasks, and waits until they have ended.
         await ended(self.tasks - {asyncio.current_task()}, timeout=timeout)
         self._failure = None
 
@@ -230,7 +242,10 @@ class Supervisor:
 
 
 def supervisor_of(owner: object) -> Supervisor:
-    """Return the supervisor of a source, connection or component. Their subclasses need not call a constructor."""
+    """Return the supervisor of a source, connection or component.
+
+    It is created on first use and stored on the object, so the subclasses of those need not call a base constructor.
+    """
     supervisor: Supervisor | None = getattr(owner, _ATTRIBUTE, None)
     return supervisor or vars(owner).setdefault(_ATTRIBUTE, Supervisor())
 
@@ -243,7 +258,7 @@ async def sleep_or_wake(seconds: float, wake: asyncio.Event | None = None) -> No
         return await asyncio.sleep(seconds)
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds if seconds < math.inf else None):
-            await (wake or asyncio.Event()).wait()
+            await (wake or asyncio.Event()).wait()  # without `wake`, sleep for ever
 
 
 async def with_timeout(seconds: float, response: Awaitable[T]) -> T:
@@ -253,7 +268,7 @@ async def with_timeout(seconds: float, response: Awaitable[T]) -> T:
         async with timeout:
             return await response
     except TimeoutError:
-        if timeout.expired():
+        if timeout.expired():  # otherwise the `TimeoutError` is the response's own
             raise BrokerUnavailable(f"no answer within {seconds:.3g} s") from None
         raise
 

@@ -1,11 +1,17 @@
-"""The contract for unique messages, and for changing messages that still wait.
+"""The contract for unique messages, and for cancelling or rescheduling messages that still wait.
 
-Each group has its own copy of a message, so the result is ``kept`` only if the old message waits for all groups. A
-replacement never overtakes an earlier message with its ``key=``. Cancelling a message ends its window, and rescheduling
-it moves its deadline.
+A unique message has a unique key, which deduplicates it. If an earlier message with that key still waits, the publish
+either keeps the earlier message or replaces it. With ``window=``, the key also keeps new messages out for a fixed time,
+the *window*. `placement` makes that decision for back ends that are written in Python. Postgres has the same rules in
+SQL.
 
-A message whose ``expires=`` has passed keeps no new one out. Nor does its window, if it has expired for every group. A
-message that is kept has its own deadline, because its body may go out of date. Postgres has the same rules in SQL.
+- Each consumer group has its own copy of a message, so the result is ``kept`` only if the old message waits for all
+  groups.
+- A replacement never overtakes an earlier message with the same ordering key (``key=``).
+- Cancelling a message ends its window, and rescheduling it moves its deadline.
+- A message whose ``expires=`` has passed keeps no new message out. Nor does its window, if the message has expired for
+  every group.
+- A message that is kept retains its own deadline, because its body may go out of date.
 """
 
 from __future__ import annotations
@@ -26,7 +32,8 @@ def placement(unique: Unique, message_id: str, known: str, waits: bool, serves_a
 
     - `known`: the id of the key's last message.
     - `waits`: that message waits for some group.
-    - `serves_all`: it waits for each group, and not for a retry, whose id an inbox may know.
+    - `serves_all`: it waits for each group, and in none of them for a retry. A retry does not count, because an inbox
+      may already know its id and skip it.
     - `in_window`: its ``window=`` is not over yet.
     """
     if unique.if_waiting == "replace" and waits:
@@ -36,6 +43,7 @@ def placement(unique: Unique, message_id: str, known: str, waits: bool, serves_a
 
 def has_expired(headers: Headers, now: float) -> bool:
     """Return whether the ``expires=`` of a waiting message has passed. `now`: seconds since 1970."""
+    # A message expires `EXPIRES` seconds after the time at which it was `DUE`.
     return _header_seconds(headers, DUE, now) + _header_seconds(headers, EXPIRES, math.inf) < now
 
 

@@ -2,6 +2,12 @@
 
 A *worker* is a task that runs a handler for one message or batch at a time. Its `WorkerState` tells timeouts, health,
 limits and the layers around the handler what the worker does now. `streamfw.engine.runtime` has the workers' loop.
+
+A *call* is one run of a handler, together with its middleware and its providers (the functions in ``Depends``). Those
+are the "layers". A worker's task is reused for call after call, to save the cost of a task per message. A cancellation
+may leave that task unusable, so `WorkerTask` records each one, and the pool of workers then replaces the task.
+
+A *drain* is a graceful stop of the app. A *handover* passes keys or partitions to another process.
 """
 
 from __future__ import annotations
@@ -53,7 +59,8 @@ must not run after all, because another process may own the message by now; see 
 StopReason: TypeAlias = Literal["cancelled", "spoiled", "timeout", "stubborn", "drain"]
 """A reason to stop a worker's task, which is then replaced after its call.
 
-- ``"cancelled"``: the handler may still undo that, as `asyncio.timeout` does. ``"spoiled"``: it cannot.
+- ``"cancelled"``: the task was cancelled, and the handler may still undo that with `uncancel`, as `asyncio.timeout`
+  does. ``"spoiled"``: the task was cancelled in a way that cannot be undone.
 - ``"timeout"``: the handler is overdue. ``"stubborn"``: it has also ignored its cancellation.
 - ``"drain"``: the app stops, or another process gets the message's key.
 """
@@ -74,7 +81,7 @@ class WorkerPoolView(Protocol):
         """Return whether `run_claim_check` is needed before this worker calls its handler. Thread-safe."""
 
     def run_claim_check(self, worker: WorkerState) -> None:
-        """Let the source mark its lost deliveries."""
+        """Let the source mark the deliveries whose leases have ended as lost."""
 
     def owns_messages(self, worker: WorkerState) -> bool:
         """Return whether this worker's messages certainly belong to this process. Thread-safe."""
@@ -83,7 +90,7 @@ class WorkerPoolView(Protocol):
         """Take the next message of a worker that is about to finish one."""
 
     def reschedule_timeouts(self) -> None:
-        """Compute the next timeout again, because a running call has got its own."""
+        """Compute the time of the next timeout again, because a running call has been given a timeout of its own."""
 
 
 class AbandonedThread(Protocol):
@@ -103,6 +110,9 @@ class WorkerState:
     `reserved` has the messages that the worker will start next. The pool reclaims them when it is paused or stops. The
     *clock* is the time that counts towards the handler's timeout. It is stopped while a call waits for a thread, a
     child process or a transaction.
+
+    The fields form three groups: those of the worker, those of the current call, and the time of that call. A call
+    begins with `start_call` and ends with `finish_call`. In between, the ``mark_`` methods move its `phase`.
     """
 
     task: WorkerTask
@@ -124,7 +134,9 @@ class WorkerState:
         self.in_thread = False  # whether the handler runs in a thread now
         self.abandoned_thread: AbandonedThread | None = None  # set once the worker no longer waits for that thread
         self._call_number = 0  # see `CALL_NUMBER`
-        self._calls_to_share = 1.0  # how many more calls set `CALL_NUMBER` in advance: 1, 0 or infinitely many
+        # How many more calls set `CALL_NUMBER` at their start: 1 before the first call, then 0, and infinity once
+        # another task or thread has called `own_messages`.
+        self._calls_to_share = 1.0
         self._has_shared_number = False  # whether the current call has set `CALL_NUMBER`
         # The time of the current call:
         self.started_at = 0.0  # when its timeout began to count; infinite while the clock is stopped
@@ -147,6 +159,7 @@ class WorkerState:
         In a shared transaction, `message` is the whole group, and `handled` is the message whose handler runs.
         """
         self._call_number += 1
+        # Set `CALL_NUMBER` only if that is needed; see its docstring. This condition is for single messages.
         if self._calls_to_share and (handled is not None or isinstance(message, Delivery)):
             self._calls_to_share -= 1
             self.share_call_number()
@@ -203,7 +216,7 @@ class WorkerState:
             self.task.get_loop().call_soon_threadsafe(self.pool.reschedule_timeouts)
 
     def record_case(self, name: str) -> None:
-        """Record which case of a switch (a subscriber with several handlers) gets the current message."""
+        """Record which case of a switch (a subscriber with several handlers, its cases) gets the current message."""
         self._case = (self.current_of_group or self.message, name)
 
     def case_of(self, message: object) -> str | None:
@@ -304,7 +317,7 @@ class WorkerState:
         messages = self.messages if current is None else (current,)
         if self._is_current_task():
             return messages
-        self._calls_to_share = math.inf
+        self._calls_to_share = math.inf  # other tasks or threads do ask, so every later call shares its number
         # The call number is read last, because the worker changes it before it changes the messages.
         return messages if CALL_NUMBER.get(0) == self._call_number else ()
 
@@ -341,7 +354,8 @@ class WorkerState:
         return 0 < self.deadline < wall_time()
 
     def check_deadline_once(self) -> None:
-        """Raise `NotYet` if a message has expired while the call waited.
+        """Raise `NotYet` if a message has expired while the call waited. That outcome ends the call without running the
+        handler.
 
         Only the first check counts, because later steps of the call may be cleaning up.
         """
@@ -357,7 +371,9 @@ class WorkerState:
         self.stop_reasons.pop("timeout", None)
 
     def timed_out_waiting(self, seconds: float) -> bool:
-        """Return whether the handler has timed out, and a wait of `seconds` has taken more than half of its time."""
+        """Return whether the handler has timed out, and a wait that lasted `seconds` has taken more than half of the
+        call's time. The wait is then to blame, and not the handler.
+        """
         return self.has_timed_out and 2 * seconds > self.clock() - self.started_at
 
     def start_clock(self, in_thread: bool) -> None:
@@ -382,7 +398,7 @@ class WorkerState:
             yield
         finally:
             self.awaits_store = False
-            self.started_at += self.clock() - entered_at
+            self.started_at += self.clock() - entered_at  # move the start forward by the time spent in the block
 
 
 class WorkerTask(asyncio.Task[None]):
@@ -390,7 +406,7 @@ class WorkerTask(asyncio.Task[None]):
 
     If a handler cancels its own task and returns, the next message would be cancelled instead. So the task is replaced.
     After `uncancel` (by a timeout or a task group in the handler) it can be reused, unless the task cancelled itself.
-    Then the cancellation is still pending, and Python 3.11 and 3.12 cannot remove it.
+    In that case the cancellation is still pending, and Python 3.11 and 3.12 cannot remove it.
 
     A repeated cancellation cuts a handler's cleaning up short, so it is logged once. The timeout logs its own repeats.
     """
@@ -402,11 +418,12 @@ class WorkerTask(asyncio.Task[None]):
     def cancel(self, msg: Any | None = None) -> bool:
         worker = self.worker
         if msg in (CANCELLED_BY_JOB, CANCELLED_BY_DRAIN, CANCELLED_BY_HANDOVER):
-            if self.cancelling():
+            if self.cancelling():  # an earlier cancellation is still in effect
                 self._warn_of_second_cancel(msg)
             self._was_cancelled_by_runtime = True
         elif self._was_cancelled_by_runtime and worker.has_timed_out:
             self._warn_of_second_cancel("its timeout is over")
+        # A task that cancels itself is spoiled, because `uncancel` cannot remove that cancellation.
         worker.record_stop("spoiled" if asyncio.current_task(self.get_loop()) is self else "cancelled")
         return super().cancel(msg)
 
@@ -434,8 +451,8 @@ CURRENT_WORKER: ContextVar[WorkerState] = ContextVar("streamfw_slot")
 """The worker that this code runs for. Set once per worker, in the context of its task."""
 
 CALL_NUMBER: ContextVar[int] = ContextVar("streamfw_turn")
-"""The number of a worker's call. Tasks and threads inherit it, and belong to the current message only if they have the
-current number.
+"""The number of a worker's call. Tasks and threads inherit it with their context. So a task that an earlier handler has
+left running has an old number, and is not taken for a part of the current message.
 
 Setting it ("sharing") costs a function call. So a worker shares only the number of its first call, those of batches,
 and those in which streamfw itself starts a thread or task for the handler. Once another task or thread has asked for

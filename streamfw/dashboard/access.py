@@ -6,8 +6,8 @@ Theory of operation
     client that has the token. A change always needs the token.
 
     A browser exchanges the token for a cookie with a signed expiry, so the token itself is stored nowhere. A form must
-    come from the same origin, and carry a value that is derived from the cookie. Sessions that have signed out are
-    remembered until they expire. A restart forgets them, so it ends all sessions.
+    come from the same origin, and carry a CSRF token, the "form key", which is derived from the cookie. Sessions that
+    have signed out are remembered until they expire. A restart forgets them, so it ends all sessions.
 """
 
 from __future__ import annotations
@@ -54,7 +54,8 @@ class Access:
         self._token = token or ""
         self.remote = remote
         self.has_token = bool(token)
-        # A session that expires earlier began before this start.
+        # The expiry of a session that begins now. A session that expires earlier began before this start, and is
+        # refused.
         self._first_expiry = int(time.time()) + SESSION_SECONDS
         self._signed_out: dict[str, int] = {}  # session -> its expiry
 
@@ -64,7 +65,8 @@ class Access:
             return True
         host = host_of(request.headers.get("host", ""))
         is_local_client = request.client is not None and is_loopback(request.client.host)
-        # Unless it is told otherwise, nginx adds no header and names the loopback host, but it speaks HTTP/1.0.
+        # Detect a proxy on this machine. With its defaults, nginx adds no header and names the loopback host, but it
+        # speaks HTTP/1.0.
         is_direct = request.scope.get("http_version") != "1.0" and not any(
             name in request.headers for name in _PROXY_HEADERS
         )
@@ -75,12 +77,15 @@ class Access:
         return self.has_token and _equal_in_constant_time(candidate, self._token)
 
     def cookie_name(self, request: Request) -> str:
-        """Return a name with the port, because the dashboards on one host share their cookies."""
+        """Return the name of the session cookie.
+
+        It includes the port, because browsers share cookies among the ports of a host.
+        """
         port = request.headers.get("host", "").rpartition(":")[2]
         return f"streamfw-{port}" if re.fullmatch(r"[0-9]{1,5}", port) else "streamfw"
 
     def new_session(self) -> str:
-        """Return the value of a cookie."""
+        """Return the cookie value for a new session: ``<expiry>.<random id>.<signature>``."""
         session = f"{int(time.time()) + SESSION_SECONDS}.{secrets.token_hex(8)}"
         return f"{session}.{self._sign('session', session)}"
 
@@ -91,6 +96,7 @@ class Access:
     def sign_out(self, request: Request) -> None:
         """End the session of a request, also for copies of its cookie."""
         if (session := self._session(request)) is not None:
+            # Add this (session, expiry), and drop the sessions that have expired anyway.
             self._signed_out = {
                 session_id: expiry
                 for session_id, expiry in (*self._signed_out.items(), session)
@@ -106,7 +112,7 @@ class Access:
             or session in self._signed_out
         ):
             return None
-        expiry = int(session.partition(".")[0])
+        expiry = int(session.partition(".")[0])  # the signature has proved that this is a number
         return (session, expiry) if expiry >= self._first_expiry and expiry > time.time() else None
 
     def form_key(self, request: Request) -> str:
@@ -123,9 +129,9 @@ class Access:
     def is_foreign(request: Request) -> bool:
         """Return whether a page of another origin has sent the request."""
         if (site := request.headers.get("sec-fetch-site")) is not None:
-            return site not in ("same-origin", "none")
+            return site not in ("same-origin", "none")  # "none": the user has typed the address
         hosts = (request.headers.get("host"), request.headers.get("x-forwarded-host"))  # a page can set neither
-        try:  # browsers send only this header over plain HTTP
+        try:  # over plain HTTP, browsers send no Sec-Fetch-Site, but they do send Origin
             return "origin" in request.headers and urlsplit(request.headers["origin"]).netloc not in hosts
         except ValueError:
             return True
@@ -138,6 +144,10 @@ class Access:
         return request.cookies.get(self.cookie_name(request), "")
 
     def _sign(self, purpose: str, text: str) -> str:
+        """Return the HMAC of `text` under the token.
+
+        `purpose` keeps a signature for one use from being valid for another.
+        """
         key = self._token.encode(errors="replace")
         message = f"{purpose} {text}".encode(errors="replace")
         return hmac.new(key, message, "sha256").hexdigest()

@@ -1,4 +1,9 @@
-"""The dashboard as an ASGI application: its routes, and the checks before each of them."""
+"""The dashboard as an ASGI application: its routes, and the checks before each of them.
+
+A GET request names a page in `PAGES`, and a POST request names a "change" in `_CHANGES`. `Access` decides who may read
+and who may change. Each handler gets the `Site`, which holds the *watchers*: the background tasks that poll the brokers
+and the app's processes. A *reading* is the result of one poll.
+"""
 
 from __future__ import annotations
 
@@ -79,7 +84,7 @@ class Dashboard:
         record: bool = False,
         path: str = "",
     ) -> None:
-        unchecked: object = target
+        unchecked: object = target  # callers without a type checker may pass anything
         if not isinstance(unchecked, App | Broker):
             raise ConfigError("dashboard", f"an App or a Broker is needed, not {type(unchecked).__name__}")
         for option, seconds in (("late", late), ("interval", interval)):
@@ -130,6 +135,7 @@ class Dashboard:
                 MutableHeaders(scope=message).update(SECURITY_HEADERS)
             await send(message)
 
+        # A proxy may or may not have removed `path`. Rewrite the request as if the dashboard were mounted there.
         if scope["type"] == "http" and self._path:
             has_prefix = f"{scope['path']}/".startswith(f"{self._path}/")
             inner_path = scope["path"].removeprefix(self._path) if has_prefix else scope["path"]
@@ -141,7 +147,7 @@ class Dashboard:
 
     async def close(self) -> None:
         """Stop reading and disconnect now. Otherwise that happens when no page is open, or with the event loop."""
-        if "_site" in vars(self):
+        if "_site" in vars(self):  # no request may have created it yet
             await asyncio.gather(*(watcher.close() for watcher in self._site.watchers))
 
     @asynccontextmanager
@@ -157,6 +163,7 @@ class Dashboard:
     async def _serve_page(self, request: Request) -> Response:
         if not self._may_read(request):
             return self._site.bare_page(request, "login", 401, wrong=False, next=None)
+        # Another site may open the page, but not embed or fetch it.
         if self._access.is_foreign(request) and request.headers.get("sec-fetch-dest", "document") != "document":
             raise HTTPException(403, "Another site may link to this page, but not load it.")
         await self._site.refresh()
@@ -184,7 +191,7 @@ class Dashboard:
         return response
 
     async def _logout(self, request: Request) -> Response:
-        await self._read_form(request)
+        await self._read_form(request)  # only for its check of the origin
         self._access.sign_out(request)
         response = self._site.redirect(request, "")
         self._set_cookie(request, response, "", 0)
@@ -194,7 +201,8 @@ class Dashboard:
         name = self._access.cookie_name(request)
         root = self._site.root_of(request)
         secure = "https" in (request.scope["scheme"], request.headers.get("x-forwarded-proto"))
-        path = None if root == "." else f"{root}/"  # without a path, the browser takes that of the form
+        # "." means that the public path is unknown. Without a path, the browser uses the directory of the form's URL.
+        path = None if root == "." else f"{root}/"
         response.set_cookie(name, value, seconds, path=path, secure=secure, httponly=True, samesite="lax")
 
     async def _read_form(self, request: Request) -> QueryParams:
@@ -216,5 +224,6 @@ class Dashboard:
 
 
 def _route_name(request: Request) -> str:
+    """Return the last part of the request's path, which is the key in `PAGES` or `_CHANGES`."""
     path: str = request.scope["path"]
     return path.rpartition("/")[2].strip()

@@ -2,6 +2,13 @@
 
 A reading is one poll of all the broker's queues. The base class `Watcher` starts and stops the polling. It is `watched`
 while it should poll, and `viewed` while a page is open.
+
+A `BrokerWatcher` has up to two connections. The first takes the readings in `_poll`, and is opened again after a
+failure. The second is lent to HTTP requests (`lend_connection`).
+
+Counting large queues is expensive, so a slow reading is followed by a *cooldown*, a pause in proportion to its
+duration. During the cooldown the watcher only checks that the broker answers, and reads the reports that the app's
+processes have stored there.
 """
 
 from __future__ import annotations
@@ -32,28 +39,36 @@ UNRESPONSIVE_SECONDS: Final = 10.0  # until a broker counts as unresponsive
 _READ_TIMEOUT_SECONDS: Final = 120.0  # for one reading of the queues
 _LIST_TIMEOUT_SECONDS: Final = 3.0  # for reading the reports of processes
 _DETAILS_INTERVAL_SECONDS: Final = 10.0
-_CHEAP_TO_COUNT: Final = 10_000  # waiting messages
-MAX_RETRIES_PER_QUEUE: Final = 50  # that are read
+_CHEAP_TO_COUNT: Final = 10_000  # with fewer waiting messages, a first reading gets no cooldown
+MAX_RETRIES_PER_QUEUE: Final = 50  # the most retries that are read for one queue
 _MAX_QUEUES_INSPECTED: Final = 20  # queues whose retries and claims are read
 _TREND_SECONDS: Final = 60.0  # over which a trend is taken
 
 
 class DepthPoint(NamedTuple):
-    """One reading of a queue. `waiting`: its `Depth.backlog`."""
+    """One reading of a queue.
+
+    `at` is its time, `waiting` its `Depth.backlog`, and `oldest` the age of its oldest message.
+    """
 
     at: float
     waiting: int | None
     oldest: float | None
 
     def peak(self, later: DepthPoint) -> DepthPoint:
-        """Return the larger values of both."""
+        """Merge two readings into one, with the time of the later and the larger values of both."""
         oldest = later.oldest if self.oldest is None else max(self.oldest, later.oldest or 0.0)
         return DepthPoint(later.at, max(self.waiting or 0, later.waiting or 0), oldest)
 
 
 class WatchedQueue:
-    """The last status of a queue, and the `history` of its readings. `points`: the recent ones. `retries`: those
-    that its broker lists, without bodies."""
+    """One queue of one group, as the dashboard knows it.
+
+    - `depth`: its last status.
+    - `history`: its readings of a day. `points` are the recent ones, which are not merged.
+    - `retries`: the waiting retries that its broker lists, without their bodies.
+    - `behind_keys`: its messages that wait for an earlier message with the same key.
+    """
 
     def __init__(self, key: QueueKey, depth: Depth) -> None:
         self.key = key
@@ -90,7 +105,8 @@ class BrokerWatcher(Watcher):
     """Polls one broker, and holds its last reading.
 
     - `error`: why the last attempt failed. `unlisted`: why the broker cannot list its queues.
-    - `read_at`: the time of the last reading. `asked_at`: when the current one began. `rest`: seconds between two.
+    - `read_at`: the time of the last reading. `asked_at`: when the current reading began, or None between readings.
+      `rest`: the seconds between two readings, including the cooldown.
     - `unknown_guarantees`: sentences that say why its guarantees are unknown, if they are.
     - `place`: the broker with the app's subscriptions. `name`: its name in the app. `url`: its address, for people.
     - `queues`: those of the last reading. `details`: the further tables that the broker supplies.
@@ -121,8 +137,10 @@ class BrokerWatcher(Watcher):
 
     @asynccontextmanager
     async def lend_connection(self) -> AsyncIterator[Connection]:
-        """Lend a second connection to a request, so that it does not wait behind a long reading. One request at a time,
-        because RabbitMQ hides the letters that another one is listing."""
+        """Lend a second connection to a request, so that it does not wait behind a long reading.
+
+        Only one request has it at a time, because RabbitMQ hides the dead letters that another request is listing.
+        """
         self.record_viewer()
         async with self._request_lock:
             try:
@@ -146,16 +164,18 @@ class BrokerWatcher(Watcher):
 
     @asynccontextmanager
     async def _connected(self) -> AsyncIterator[Connection]:
+        """Yield a new connection to the broker. Refuse an in-memory broker whose app does not run in this process."""
         app = self._service.app
         if self.place.broker.process_local and app is not None and not app.snapshot().started:
             raise Unsupported("its messages live in the process of the app: mount the dashboard there to see them")
-        require_data(self.place.broker)
+        require_data(self.place.broker)  # raises if connecting would create the database
         async with AsyncExitStack() as stack:
             async with asyncio.timeout(UNRESPONSIVE_SECONDS):
                 connection = await stack.enter_async_context(self.place.broker.connect())
             yield connection
 
     async def _run(self) -> None:
+        """Connect and poll while the broker is watched. After a failure, wait for one interval and connect again."""
         # The last reading may be days old, and must not pass for the present.
         self.queues = {}
         self.details = ()
@@ -177,6 +197,9 @@ class BrokerWatcher(Watcher):
                 await self._close_request_connection()
 
     def _record_failure(self, error: Exception) -> None:
+        """Record why a reading has failed: in `unlisted` if the broker cannot list its queues at all, and else in
+        `error`.
+        """
         reason = describe_error(error)
         self._record_process_reports(())
         self.error, self.unlisted = (None, reason) if isinstance(error, Unsupported) else (reason, None)
@@ -184,12 +207,13 @@ class BrokerWatcher(Watcher):
     async def _poll(self, connection: Connection) -> None:
         """Take readings until the broker is unreachable or no longer watched.
 
-        In between, only check that it replies.
+        During a cooldown, or after a failed reading, only check that the broker replies.
         """
         if isinstance(connection, Administration):
             connection.allow_estimates()
-        is_hurried = self.error is not None
+        is_hurried = self.error is not None  # a hurried reading ignores the cooldown
         while self.watched:
+            # No page is open, so the second connection is not needed.
             if not self.viewed and not self._request_lock.locked():
                 async with self._request_lock:
                     await self._close_request_connection()
@@ -231,6 +255,7 @@ class BrokerWatcher(Watcher):
         self.asked_at = time.time()
         is_first = self.read_at is None
         if self._processes is not None:
+            # The names that the processes read. Some brokers cannot list the queues of templates otherwise.
             self.place.reported = {flow.queue.name for flow in self._processes.rates.flows}
         try:
             async with asyncio.timeout(_READ_TIMEOUT_SECONDS):
@@ -256,7 +281,9 @@ class BrokerWatcher(Watcher):
         self._next_read_at = time.monotonic() + cooldown
 
     async def _read_behind_keys(self, connection: Connection, depths: Sequence[Depth]) -> dict[QueueKey, BlockedByKey]:
-        """Read the claims of the queues with the most messages in work, unless a process reports on them."""
+        """For the queues with the most messages in work, read which of those messages wait behind an earlier one with
+        the same key. Skip a queue that a process reports on, because its report has that information.
+        """
         by_queue = {}
         for depth in sorted(depths, key=lambda depth: -(depth.in_work or 0))[:_MAX_QUEUES_INSPECTED]:
             key = QueueKey(self.name, depth.name, depth.group)
@@ -270,6 +297,7 @@ class BrokerWatcher(Watcher):
     def _record_reading(
         self, at: float, depths: Sequence[Depth], behind_keys: Mapping[QueueKey, BlockedByKey] | None = None
     ) -> None:
+        """Replace `queues` with those of a new reading. A queue that was known before keeps its history."""
         self.read_at = at
         self.error = None
         self.unlisted = None
@@ -280,6 +308,7 @@ class BrokerWatcher(Watcher):
             queue = previous_queues.get(key) or WatchedQueue(key, depth)
             self.queues[key] = queue
             queue.behind_keys = (behind_keys or {}).get(key, BlockedByKey())
+            # `with_unstarted` counts the messages that a process has fetched, but whose handlers have not started.
             queue.add(at, with_unstarted(depth, queue.retries, self._processes_of(key), queue.behind_keys))
 
     def subscription_of(self, key: QueueKey) -> Subscription:
@@ -287,13 +316,14 @@ class BrokerWatcher(Watcher):
         declared = (
             subscription
             for subscription in self.place.subscriptions
-            if (subscription.name, subscription.group) == key[1:]
+            if (subscription.name, subscription.group) == key[1:]  # a key is (broker, name, group)
         )
         return next(declared, None) or Subscription(key.name, key.group)
 
     async def _read_retries(self, connection: Retrying) -> None:
         """Read the retries of the queues that may have some, those with the oldest messages first."""
         queues = [queue for queue in self.queues.values() if queue.key.group and not queue.depth.dead_letters]
+        # A count of None is unknown, and may hide retries.
         candidates = [queue for queue in queues if queue.depth.delayed != 0 or queue.depth.in_work != 0]
         candidates.sort(key=lambda queue: (-(queue.depth.oldest or 0.0), -(queue.depth.delayed or 0)))
         by_queue: dict[QueueKey, Sequence[RetryingMessage]] = {}

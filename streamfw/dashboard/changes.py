@@ -1,4 +1,9 @@
-"""The handlers of the dashboard's forms, by the name of their route. The caller has checked the request's rights."""
+"""The handlers of the dashboard's forms, by the name of their route. The caller has checked the request's rights.
+
+Most handlers take the same steps. They find the broker and the queue in the form, and make the change on a borrowed
+connection. Then `hurry` makes the broker's background poller read again at once, and `site.refresh` waits briefly for
+that reading, so that the next page shows the change.
+"""
 
 from __future__ import annotations
 
@@ -29,9 +34,10 @@ ChangeHandler: TypeAlias = Callable[[Site, Request, QueryParams], Awaitable[Resp
 
 
 async def _change_letters(site: Site, request: Request, form: QueryParams, *, purge: bool) -> Response:
-    """Requeue or purge the dead letters that a confirmation has shown, or requeue all of them."""
+    """Requeue or purge the dead letters that a confirmation page has shown, or requeue all of them."""
     broker = site.broker(form)
     key = site.key(form)
+    # The dashboard may have been restarted with another broker since the confirmation page was shown.
     if form.get("url") != broker.url:
         raise HTTPException(409, f"The confirmation named another broker than {broker.url}. Nothing was changed.")
     try:
@@ -39,11 +45,13 @@ async def _change_letters(site: Site, request: Request, form: QueryParams, *, pu
             if "all" in form and not purge:
                 changed = await requeue_all(letters)
             else:
+                # "shown" has the fingerprints of the confirmed letters.
                 changed = await requeue_or_purge(letters, form.get("shown", "").split(), purge)
     finally:
         broker.hurry()
     verb = "purged" if purge else "requeued"
     logger.info("dashboard: %d dead letters of %r on %s were %s", changed.done, key.name, broker.url, verb)
+    # The records of a set of jobs are kept while its final message is a dead letter. After its purge, let them expire.
     if site.service.jobs is not None and any(letter.message_id.endswith(FINAL_SUFFIX) for letter in changed.purged):
         async with request_connection(site.job_store()) as connection:
             await release_purged(connection, changed.purged)
@@ -52,6 +60,7 @@ async def _change_letters(site: Site, request: Request, form: QueryParams, *, pu
 
 
 async def _retry_now(site: Site, request: Request, form: QueryParams) -> Response:
+    """End the delay of one message that waits for its retry."""
     broker = site.broker(form)
     key = site.key(form)
     message_id = form.get("id", "")
@@ -69,7 +78,7 @@ async def _cancel_job(site: Site, request: Request, form: QueryParams) -> Respon
     store = site.job_store()
     id = form.get("id", "")
     async with request_connection(store) as connection:
-        cancelled = await Ledger.of(connection).cancel(id)
+        cancelled = await Ledger.of(connection).cancel(id)  # `Ledger` reads and changes the records of jobs
     if not cancelled:
         raise HTTPException(409, f"Job {id!r} has ended meanwhile, or does not exist. Nothing was changed.")
     logger.info("dashboard: job %r on %s was cancelled", id, store.url)

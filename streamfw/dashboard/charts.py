@@ -1,4 +1,9 @@
-"""Time series as paths for SVG, in a box of 100 by 100 that the page stretches."""
+"""Turns the dashboard's time series into paths for SVG, in a box of 100 by 100 that the page stretches.
+
+The templates call these functions. `depth_series` and `flow_series` make series from the stored *readings* (the results
+of the dashboard's polls), and `chart` draws any series. A "depth" is the waiting messages of a queue, and a "flow" the
+rates of a subscriber. x = 100 is the present, and y = 100 is the value zero.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +24,7 @@ SPARKLINE_POINTS: Final = 40  # a sparkline is the small chart in a table's row
 SPANS: Final = {"10min": RECENT_SECONDS, "1h": 3600.0, "24h": DAY_SECONDS}
 _GAP_SECONDS: Final = 3 * RECENT_SECONDS  # a longer time without a reading interrupts a line
 _MIN_CHART_SECONDS: Final = 10.0  # the period that a chart shows at first
-_SMOOTHING_STEPS: Final = 3  # steps over which a rate is averaged
+_SMOOTHING_STEPS: Final = 3  # samples over which a rate is averaged
 
 
 class ChartLine(NamedTuple):
@@ -53,6 +58,7 @@ def chart(all_series: Sequence[Series], now: float, max_points: int = 150, secon
     for series in thinned:
         path = ""
         area = ""
+        # The indexes at which a new segment begins, because no reading was taken for a long time before.
         gaps = [
             index
             for index, (point, following) in enumerate(pairwise(series), 1)
@@ -60,16 +66,20 @@ def chart(all_series: Sequence[Series], now: float, max_points: int = 150, secon
         ]
         for begin, end in pairwise((0, *gaps, len(series))):
             points = [(100 - (now - at) / seconds * 100, 100 - value / top * 100) for at, value in series[begin:end]]
-            points.insert(0, (points[0][0] - 1, points[0][1]))  # a single reading is visible too
+            # Start one unit earlier, so that a single reading is visible too.
+            points.insert(0, (points[0][0] - 1, points[0][1]))
+            # SVG: move to the first point, and draw lines to the others.
             segment = "M" + "L".join(f"{x:.1f} {y:.1f}" for x, y in points)
             path = path + segment
-            area = f"{area}{segment}V100H{points[0][0]:.1f}Z"
+            area = f"{area}{segment}V100H{points[0][0]:.1f}Z"  # close the area: down to zero, and back to the left
         lines.append(ChartLine(path, area, series))
     return Chart(lines, top, seconds)
 
 
 def _thin_to_peaks(series: Series, since: float, bucket_seconds: float) -> Series:
-    """Return the highest point of each `bucket_seconds` seconds, and the last one."""
+    """Thin a series out: keep the highest point of each `bucket_seconds` seconds from `since` on, and the very last
+    point.
+    """
     buckets = groupby((point for point in series[:-1] if point[0] >= since), lambda point: point[0] // bucket_seconds)
     return [*(max(bucket, key=lambda point: point[1]) for _, bucket in buckets), series[-1]]
 
@@ -86,7 +96,10 @@ def depth_sparks(queue: WatchedQueue) -> tuple[Chart, Chart]:
 
 
 def depth_series(queues: Iterable[WatchedQueue]) -> tuple[Series, Series]:
-    """Return the sum of the waiting messages, and the largest age. Each broker's last reading counts until its next."""
+    """Return two series over all these queues: the sum of the waiting messages, and the largest age.
+
+    The brokers are read at different times, so each broker's last reading counts until its next.
+    """
     with_readings = tuple(queue for queue in queues if queue.points)
     return _cached_depth_series(with_readings, frozenset(queue.points[-1].at for queue in with_readings))
 
@@ -103,12 +116,13 @@ def _cached_sparks(queue: WatchedQueue, read_at: float) -> tuple[Chart, Chart]:
 
 @lru_cache(maxsize=8)
 def _cached_depth_series(queues: tuple[WatchedQueue, ...], read_at: frozenset[float]) -> tuple[Series, Series]:
-    # (time, broker) -> (the sum of waiting messages, the largest age).
+    # First sum the queues of each reading: (time, broker) -> (the sum of waiting messages, the largest age).
     readings: dict[tuple[float, str], tuple[int, float | None]] = {}
     for queue in queues:
         for at, waiting, oldest in queue.history:
             count, longest = readings.get((at, queue.key.broker), (0, None))
             readings[at, queue.key.broker] = count + (waiting or 0), max(oldest or 0.0, longest) if longest else oldest
+    # Then go through the readings in time order, and combine the latest one of each broker.
     latest_by_broker: dict[str, tuple[int, float | None]] = {}
     counts = list[tuple[float, float]]()
     ages = list[tuple[float, float]]()
@@ -131,6 +145,7 @@ def _cached_flow_series(flow: SubscriberRates, read_at: float) -> tuple[Series, 
     handled = list[tuple[float, float]]()
     failed = list[tuple[float, float]]()
     for end, step in enumerate(steps, 1):
+        # Average short samples with those before them. A long sample is smooth already.
         window = steps[max(0, end - _SMOOTHING_STEPS) : end] if step.seconds < _MIN_CHART_SECONDS else [step]
         seconds = sum(sample.seconds for sample in window)
         handled.append((step.at, sum(sample.handled for sample in window) / seconds))

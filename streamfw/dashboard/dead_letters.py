@@ -4,6 +4,10 @@ Theory of operation
     Brokers requeue and purge by message id, and several letters may have the same id. So a confirmation shows every
     letter that has a chosen id, and sends their fingerprints back. The change lists the letters again. It leaves out
     each id that now also belongs to a letter that was not shown.
+
+A letter is a dead letter. A confirmation is the page that asks "are you sure?". A fingerprint is a hash of a letter's
+id, time, origin, error and body. Brokers can only list the oldest N letters, so a search lists ten times as many in
+each round, up to `MAX_LETTERS_READ`.
 """
 
 from __future__ import annotations
@@ -32,8 +36,8 @@ class ChangeResult(NamedTuple):
     """The result of requeueing or purging letters.
 
     - `done`: letters that were changed.
-    - `gone`: shown ones that were no longer there.
-    - `kept`: shown ones that stay, because another letter has their id.
+    - `gone`: letters that the confirmation has shown, and that were no longer there.
+    - `kept`: shown letters that stay, because a letter that was not shown has their id.
     - `refusal`: why the broker has left others.
     - `purged`: the letters that are gone for good.
     """
@@ -52,7 +56,9 @@ def fingerprint(letter: Message) -> str:
 
 
 async def browse(dead_letters: DeadLetters) -> tuple[Sequence[Message], bool]:
-    """Return the letters that pages show, and whether there may be more."""
+    """Return the oldest letters, as many as the limits on their number and size allow, and whether there may
+    be more.
+    """
 
     def is_too_large(letters_so_far: Sequence[Message]) -> bool:
         return sum(len(letter.body) for letter in letters_so_far if isinstance(letter.body, bytes)) > _MAX_BODY_BYTES
@@ -60,15 +66,21 @@ async def browse(dead_letters: DeadLetters) -> tuple[Sequence[Message], bool]:
     letters = await read_dead_letters(
         dead_letters, is_too_large, max_count=MAX_LETTERS_READ + 1, first_limit=_FIRST_READ_COUNT
     )
-    # Each read takes ten times as many letters, so only these counts can mean that it stopped early.
+    # There may be more if the limit on the number was passed, or if the size has stopped the reading. Each round lists
+    # ten times as many letters, so only these counts can mean that it stopped early.
     return letters[:MAX_LETTERS_READ], len(letters) > MAX_LETTERS_READ or (
         len(letters) in (10, 100, 1000, 10_000) and is_too_large(letters)
     )
 
 
 def filter_by_query(letters: Sequence[Message], query: Mapping[str, str]) -> Sequence[Message]:
-    """Return the letters that match the search `q`, the id of a `job`, the `ErrorGroup.key` `error`, and the
-    fingerprint `letter`."""
+    """Return the letters that match all filters in a page's query.
+
+    - ``q``: a text to search for.
+    - ``job``: the id of a job.
+    - ``error``: the `ErrorGroup.key` of an error.
+    - ``letter``: a fingerprint.
+    """
     letters = search_messages(letters, query.get("q", "").strip())
     if "job" in query:
         letters = [letter for letter in letters if query["job"] in (letter.message_id, key_of(letter.message_id))]
@@ -84,7 +96,7 @@ async def find_letter(
 ) -> tuple[Message | None, bool]:
     """Return the oldest wanted letter, and whether there are more letters than a request reads.
 
-    `key`: the `key_of` its id, if that is known.
+    `key` is ``key_of(message id)`` if the id is known. A database can then select the letter itself.
     """
 
     def has_wanted(letters_so_far: Sequence[Message]) -> bool:
@@ -99,10 +111,12 @@ async def find_letter(
         letters, is_cut = await find_dead_letters(
             dead_letters, [key], has_wanted, max_count=MAX_LETTERS_READ, first_limit=_FIRST_READ_COUNT
         )
+    # In a thread, because `is_wanted` may hash many bodies.
     return await asyncio.to_thread(next, filter(is_wanted, letters), None), is_cut
 
 
 async def _read_all(dead_letters: DeadLetters) -> Sequence[Message]:
+    """Return all letters. Raises `CommandError` if there are more than `MAX_LETTERS_READ`."""
     letters = await read_dead_letters(dead_letters, lambda letters_so_far: False, max_count=MAX_LETTERS_READ + 1)
     if len(letters) > MAX_LETTERS_READ:
         raise CommandError(
@@ -115,7 +129,7 @@ async def _read_all(dead_letters: DeadLetters) -> Sequence[Message]:
 async def letters_to_confirm(dead_letters: DeadLetters, query: Mapping[str, str]) -> tuple[list[Message], int]:
     """Return the letters that a query selects, together with those that share their ids.
 
-    Also return the number of the latter.
+    Also return how many letters were added only because they share an id.
     """
     letters = [letter for letter in await _read_all(dead_letters) if is_dead_letter(letter)]
     chosen = await asyncio.to_thread(filter_by_query, letters, query)
@@ -134,9 +148,10 @@ async def requeue_all(dead_letters: DeadLetters) -> ChangeResult:
 
 async def requeue_or_purge(dead_letters: DeadLetters, shown_fingerprints: Sequence[str], purge: bool) -> ChangeResult:
     """Requeue or purge the letters with these fingerprints. Raises `BrokerError` and `CommandError`."""
-    unmatched = Counter(shown_fingerprints)
+    unmatched = Counter(shown_fingerprints)  # the shown letters that have not been found yet
     shown_by_id = Counter[str]()
     unshown_ids = set[str]()
+    # List the letters again, and match each against the shown fingerprints.
     letters = await _read_all(dead_letters)
     for letter, letter_fingerprint in zip(
         letters, await asyncio.to_thread(list, map(fingerprint, letters)), strict=True
@@ -146,13 +161,14 @@ async def requeue_or_purge(dead_letters: DeadLetters, shown_fingerprints: Sequen
             shown_by_id[letter.message_id] += 1
         else:
             unshown_ids.add(letter.message_id)
+    # An id is safe to change only if every letter that has it was shown.
     ids = [message_id for message_id in shown_by_id if message_id not in unshown_ids]
     kept = sum(shown_by_id[message_id] for message_id in unshown_ids)
     try:
         done = await (dead_letters.purge if purge else dead_letters.requeue)(ids) if ids else 0
     except NotPutBack as error:
         return ChangeResult(error.done, unmatched.total(), kept, str(error))
-    missed = shown_by_id.total() - kept - done
+    missed = shown_by_id.total() - kept - done  # letters that the broker should have changed, and did not
     refusal = f"The broker did not take {counted(missed, 'letter')}. See the remaining letters." if missed > 0 else ""
     purged_ids = set(ids) if purge and not refusal else set()
     return ChangeResult(

@@ -1,4 +1,8 @@
-"""Discards one message, or makes it a dead letter: the confirmation, and the change."""
+"""The dashboard's page and form for discarding one message, or making it a dead letter.
+
+`message` renders the confirmation page, and its name is that page's URL. `discard_message` handles the page's form.
+`streamfw.discarding` does the removal, with the same rules as ``streamfw discard``.
+"""
 
 from __future__ import annotations
 
@@ -27,10 +31,15 @@ logger = logging.getLogger("streamfw")
 
 
 def can_discard(broker: BrokerWatcher, key: QueueKey) -> bool:
-    """Return whether the pages offer it. The messages of an outbox are committed events, so they stay."""
+    """Return whether the pages offer to discard the messages of a queue.
+
+    They do not for dead letters, nor for an outbox, whose messages are committed events that still wait to be
+    forwarded.
+    """
     queue = broker.queues.get(key)
     if queue is None or queue.depth.dead_letters:
         return False
+    # `outbox_wait` is None for a name that is no outbox.
     return broker.place.broker.offers(Discarding) and outbox_wait(key.name) is None
 
 
@@ -40,14 +49,17 @@ async def message(site: Site, request: Request) -> Response:
     broker, queue = await _require_queue(site, query)
     subscription = _subscription_with_dead_letter(broker, queue.key)
     id = query.get("id", "")
+    # The reports of the queue's subscribers, which may know the retry.
     flows = [flow for subscriber, flow in site.processes.rates.flows.items() if subscriber.queue == queue.key]
     retry = next((candidate for candidate in retries_of(queue, flows) if candidate.message_id == id), None)
     async with request_connection(broker) as connection:
+        # `refusal` returns why the broker cannot do it, or None.
         discard_refusal = refusal(connection, subscription, one=True)
         dead_letter_refusal = refusal(connection, subscription, dead_letter=True)
     if discard_refusal is not None:
         raise HTTPException(409, as_sentence(discard_refusal))
     letters_at = subscription.listed_at if dead_letter_refusal is None else None
+    # The letter first goes to the subscriber's `on_dead_letter`.
     is_handled = letters_at not in (None, subscription.dead_letter)
     letter_values = {"letters_at": letters_at, "letter_is_handled": is_handled}
     return site.page(request, "message", broker=broker, key=queue.key, id=id, retry=retry, **letter_values)
@@ -59,6 +71,7 @@ async def discard_message(site: Site, request: Request, form: QueryParams, *, de
     The form for a message that waits for its retry has `force`, because a worker may hold that message meanwhile.
     """
     broker, queue = await _require_queue(site, form)
+    # The dashboard may have been restarted with another broker since the confirmation page was shown.
     if form.get("url") != broker.url:
         raise HTTPException(409, f"The confirmation named another broker than {broker.url}. Nothing was changed.")
     key = queue.key
@@ -74,7 +87,7 @@ async def discard_message(site: Site, request: Request, form: QueryParams, *, de
             except Unsupported as error:
                 raise HTTPException(409, f"{as_sentence(str(error))} Nothing was changed.") from None
     finally:
-        broker.hurry()
+        broker.hurry()  # read the broker's queues again at once
     if not removed.count:
         reason = "A worker has this message." if removed.claimed else "This message no longer waits."
         raise HTTPException(409, " ".join([reason, *removed.notes, "Nothing was changed."]))
@@ -89,7 +102,7 @@ async def _require_queue(site: Site, values: Mapping[str, str]) -> tuple[BrokerW
     """Return the broker and queue that a request names. Refuses a queue that is not shown, or allows no discarding."""
     broker = site.broker(values)
     key = site.key(values)
-    broker.record_viewer()
+    broker.record_viewer()  # starts the polling if no page was open
     await broker.wait_for_reading(BROKER_TIMEOUT_SECONDS)
     if key not in broker.queues:
         raise HTTPException(404, f"There is no queue {key.name!r} of group {key.group!r}.")

@@ -1,4 +1,8 @@
-"""The readings of a day in bounded memory: all of the last ten minutes, and fewer of the older ones. No I/O."""
+"""`History`: a time series of one day in bounded memory, for the dashboard's charts. No I/O.
+
+A reading is the result of one poll. The readings are downsampled in three tiers: all are kept for ten minutes, then one
+per minute up to an age of two hours, and then one per ten minutes up to a day.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ from typing import Final, Generic, Protocol, TypeVar
 from .watcher import RECENT_SECONDS
 
 DAY_SECONDS: Final = 86_400.0
-# The age up to which readings stay in each tier, and the seconds that one of them covers there.
+# For each tier: the age up to which readings stay in it, and the seconds that one reading covers there (0: no merging).
 _TIERS: Final = ((RECENT_SECONDS, 0.0), (7200.0, 60.0), (DAY_SECONDS, 600.0))
 
 
@@ -38,9 +42,10 @@ class History(Generic[R]):
 
         The last two stay `recent` at any age, because a trend needs them.
         """
-        arriving = [reading]
+        arriving = [reading]  # what enters the current tier: the new reading, or those that have left the previous tier
         for tier, (max_age, bucket_seconds) in zip(self._tiers, _TIERS, strict=True):
             for moved in arriving:
+                # Falsy in the first tier, and in an empty one.
                 is_same_bucket = bucket_seconds and tier and tier[-1].at // bucket_seconds == moved.at // bucket_seconds
                 tier.append(self._merge(tier.pop(), moved) if is_same_bucket else moved)
             arriving = []

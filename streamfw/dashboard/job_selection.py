@@ -1,7 +1,11 @@
-"""Retries or cancels the jobs that were selected in the list: the confirmation, and the change.
+"""The dashboard's confirmation page and form for retrying or cancelling the jobs that were selected in the list.
 
-The confirmation sends back a token for each job that it has shown as affected: its key, and its round, which a requeue
-increases. So a form that is sent twice does not run a job again that has failed once more.
+A job is a message whose state is recorded in a database, the store. A job's *key* is its id as the store has it, and
+its *round* rises each time its dead letter is requeued.
+
+`selected` renders the confirmation, and its name is that page's URL. The page sends back a token for each job that it
+has shown as affected, with the job's round and key. `change_selected` skips a job whose round has changed. So a form
+that is sent twice does not run a job again that has failed once more.
 """
 
 from __future__ import annotations
@@ -46,7 +50,8 @@ async def selected(site: Site, request: Request) -> Response:
     store = site.job_store()
     retry = action == "retry"
     async with request_connection(store) as connection:
-        jobs = await read_jobs(connection, keys)
+        jobs = await read_jobs(connection, keys)  # pairs of the stored record and its public view
+        # The names of Django's tasks.
         tasks = await tasks_of(JobStore.of(connection).jobs(), [record for record, _ in jobs])
         inputs = await input_starts(connection, [record.key for record, _ in jobs], tasks)
     skipped = _reasons_to_skip(site, keys, jobs, retry)
@@ -60,9 +65,10 @@ async def change_selected(site: Site, request: Request, form: QueryParams, *, re
     """Retry or cancel the jobs that a confirmation has shown."""
     store = site.job_store()
     tokens = _check_count(form.get("shown", "").splitlines())
+    # The dashboard may have been restarted with another store since the confirmation page was shown.
     if form.get("url") != store.url:
         raise HTTPException(409, f"The confirmation named another store than {store.url}. Nothing was changed.")
-    keys = list(dict.fromkeys(token.partition(" ")[2] for token in tokens))
+    keys = list(dict.fromkeys(token.partition(" ")[2] for token in tokens))  # a token is "<round> <key>"
     async with request_connection(store, timeout_seconds=None) as connection:
         jobs = await read_jobs(connection, keys)
         skipped = {record.key: "it was retried meanwhile" for record, _ in jobs if _job_token(record) not in tokens}
@@ -80,6 +86,7 @@ async def change_selected(site: Site, request: Request, form: QueryParams, *, re
 
 
 def _check_count(values: list[str]) -> list[str]:
+    """Return `values`. Refuse the request if it selects more jobs than a page of the list can have."""
     if len(values) > MOST:
         raise HTTPException(400, f"At most {MOST:,} jobs can be selected. Nothing was changed.")
     return values
@@ -93,7 +100,7 @@ def _reasons_to_skip(
     site: Site, keys: Sequence[str], jobs: Sequence[tuple[JobRecord, Job]], retry: bool
 ) -> dict[str, str]:
     """Return why the action does not apply, by the key of each such job."""
-    reasons = dict.fromkeys(keys, "there is no such job")
+    reasons = dict.fromkeys(keys, "there is no such job")  # replaced or removed below for each job that exists
     for record, job in jobs:
         if not (can_retry(job, record.is_letter) if retry else can_cancel(job)):
             reasons[record.key] = f"it is {job.state}"
@@ -109,8 +116,9 @@ def _queue_of_job(site: Site, record: JobRecord) -> QueueKey | None:
     if record.is_letter:
         return dead_letter_queue_of(site, record.name)
     queues = [subscriber.queue for subscriber in site.service.subscribers]
-    if site.service.app is None:
+    if site.service.app is None:  # without an app, assume that the store is also the job's broker
         queues = [QueueKey(site.job_store().name, record.name, record.owner)]
+    # `owner` is the group that has written the record. If it is empty, any group of that name will do.
     return next(
         (queue for queue in queues if (queue.name, queue.group) == (record.name, record.owner or queue.group)), None
     )
@@ -119,10 +127,12 @@ def _queue_of_job(site: Site, record: JobRecord) -> QueueKey | None:
 async def _retry_jobs(site: Site, store: Connection, jobs: Sequence[tuple[JobRecord, Job]]) -> dict[str, str]:
     """Retry jobs at their brokers, and return the reasons for those that were not, by key.
 
-    A broker that fails does not keep the jobs on the others from their retry.
+    A job with a dead letter is requeued. A job that waits for its retry is made due now. If one broker fails, the jobs
+    on the other brokers are still retried.
     """
 
     def connect(broker: BrokerWatcher) -> AbstractAsyncContextManager[Connection]:
+        # A broker lends only one connection at a time, and the caller already has the store's.
         return nullcontext(store) if broker is site.job_store() else request_connection(broker)
 
     by_queue = defaultdict[tuple[QueueKey, bool], list[JobRecord]](list)
@@ -143,5 +153,5 @@ async def _retry_jobs(site: Site, store: Connection, jobs: Sequence[tuple[JobRec
         except (BrokerError, HTTPException) as error:
             reason = error.detail if isinstance(error, HTTPException) else describe_error(error)
             reasons |= dict.fromkeys(keys, f"the broker has failed, so look at its state: {reason}")
-        broker.hurry()
+        broker.hurry()  # read the broker's queues again at once
     return reasons

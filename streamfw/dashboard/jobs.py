@@ -1,4 +1,6 @@
-"""The list of jobs, and the page of one job. They query the store each time, also when they refresh themselves.
+"""The dashboard's list of jobs, and the page of one job. A job is a message whose state is recorded in a database, the
+store. A set is a batch of jobs, its members. Unlike most pages, these two query the store for each request, also when
+they refresh themselves. So their cost is bounded as follows.
 
 The list counts at most 500 jobs, or 250 of one name. It fetches the first 160 bytes of each input, and a job's page the
 first 100,000. MySQL still reads each whole input inside the server. The page of a set reads the state of each member.
@@ -36,6 +38,7 @@ async def _list_page(site: Site, request: Request) -> Response:
     name, requested_state, before = (
         request.query_params.get(field, "").strip() or None for field in ("name", "state", "before")
     )
+    # Looking the state up in `STATES` gives it the literal type that `list_jobs` takes.
     state = next((known_state for known_state in STATES if known_state == requested_state), None)
     if state != requested_state:
         raise HTTPException(400, f"A job has no state {requested_state!r}. The states are {', '.join(STATES)}.")
@@ -47,6 +50,7 @@ async def _list_page(site: Site, request: Request) -> Response:
         counts = await count_jobs(connection, name)
         inputs = await input_starts(connection, [job.id for job in page.jobs], page.tasks)
         store_now = await JobStore.of(connection).jobs().now()
+    # The queues of the schedules that enqueue one of Django's tasks. Their jobs are firings (runs of a schedule).
     firings = {subscriber.queue.name for subscriber, schedule in site.service.schedules.items() if schedule.task_queue}
     values = {"firings": firings, "found": page, "counts": counts, "inputs": inputs, "store_now": store_now}
     return site.page(request, "jobs", name=name, state=state, before=before, **values)
@@ -54,10 +58,11 @@ async def _list_page(site: Site, request: Request) -> Response:
 
 async def _job_page(site: Site, request: Request, id: str) -> Response:
     async with request_connection(site.job_store()) as connection:
+        # A pasted id may have spaces around it.
         details = await look_up_job_or_task(connection, id) or await look_up_job_or_task(connection, id.strip())
     if details is None:
         return site.page(request, "job", 404, id=id, found=None, why=NO_RECORD)
-    if not details.is_open:
+    if not details.is_open:  # it has ended, so the page need not refresh itself
         letters = dead_letter_queue_of(site, details.job.name) if details.is_letter else None
         return site.page(request, "job", id=id, found=details, letters=letters)
     members = sum((details.job.members or {}).values())
@@ -70,7 +75,8 @@ def dead_letter_queue_of(site: Site, name: str) -> QueueKey | None:
     """Return the queue with the dead letters of the jobs with this name, or None if the app knows none."""
     if site.service.app is None:
         return QueueKey(site.job_store().name, f"{name}.dead", "")
-    for subscriber in site.service.schedules:  # a firing by hand is a job, also if the regular ones are not
+    # A schedule's run that was started by hand is a job, even if the regular runs are not.
+    for subscriber in site.service.schedules:
         dead_letter_name = site.broker({"broker": subscriber.queue.broker}).subscription_of(subscriber.queue).listed_at
         if subscriber.queue.name == name and dead_letter_name is not None:
             return QueueKey(subscriber.queue.broker, dead_letter_name, "")

@@ -2,6 +2,10 @@
 
 Each renders a template of the same name. Pages that refresh themselves show only the last readings of the watchers,
 except for `jobs` and `schedules`. The other pages query their broker once. A letter is a dead letter.
+
+A *watcher* polls a broker or the app's processes in the background, and a *reading* is the result of one poll. A *flow*
+is the rates and the last reports of one subscriber. A `QueueKey` is (broker, name, group), so ``key[:2]`` identifies a
+queue or topic for all its groups.
 """
 
 from __future__ import annotations
@@ -53,10 +57,15 @@ async def open_dead_letters(
     timeout_seconds: float | None = BROKER_TIMEOUT_SECONDS,
     requeues: bool = False,
 ) -> AsyncIterator[DeadLetters]:
-    """Yield the dead letters that a query or a form names. Refuses other queues, which must not be emptied here."""
+    """Yield the dead letters that a query or a form names. Refuses other queues, which must not be emptied here.
+
+    With `requeues`, a requeue of these letters also reopens the records of their jobs in the app's store.
+    """
     broker = site.broker(values)
     name = values.get("name", "")
     subscriptions = broker.place.subscriptions
+    # Accept a name that a subscription declares for its dead letters. Also accept a name that ends in ".dead", if the
+    # app subscribes to it, or if there is no app.
     is_known = (
         name.isprintable()
         if site.service.app is None
@@ -68,7 +77,7 @@ async def open_dead_letters(
         raise HTTPException(404, f"{name!r} is not a queue of dead letters.")
     async with request_connection(broker, timeout_seconds) as connection, AsyncExitStack() as stack:
         store_connection = connection
-        if requeues and site.service.jobs not in (None, broker.name):
+        if requeues and site.service.jobs not in (None, broker.name):  # the records of jobs are in another broker
             with suppress(HTTPException):  # while the store is unreachable, a job stays dead until it starts
                 store_connection = await stack.enter_async_context(
                     request_connection(site.job_store(), timeout_seconds)
@@ -81,8 +90,10 @@ async def overview(site: Site, request: Request) -> Response:
     queues = [watched for watched in site.queues if not watched.depth.dead_letters]
     search = request.query_params.get("q", "").strip()
     matching = [watched for watched in queues if search.lower() in f"{watched.key.name} {watched.key.group}".lower()]
-    troubled = {problem.queue for problem in problems_of(site.brokers, site.processes, site.late, time.time())}
-    matching.sort(key=lambda watched: _urgency(watched, site.late, watched.key in troubled))
+    queues_with_problems = {
+        problem.queue for problem in problems_of(site.brokers, site.processes, site.late, time.time())
+    }
+    matching.sort(key=lambda watched: _urgency(watched, site.late, watched.key in queues_with_problems))
     rows = matching if "all" in request.query_params else matching[:_OVERVIEW_ROWS]
     return site.page(
         request,
@@ -96,7 +107,7 @@ async def overview(site: Site, request: Request) -> Response:
 
 
 def _urgency(queue: WatchedQueue, late: float, has_problem: bool) -> tuple[float, bool]:
-    """Return the sort key of a queue: late ones first by age, then stopped or troubled ones.
+    """Return the sort key of a queue: late ones first by age, then those that are stopped or have a problem.
 
     Healthy queues keep their positions, so that rows do not jump under the pointer.
     """
@@ -106,13 +117,17 @@ def _urgency(queue: WatchedQueue, late: float, has_problem: bool) -> tuple[float
 
 
 def _dead_letter_queues(site: Site) -> list[WatchedQueue]:
-    """Return one queue for each name with dead letters, because each of its groups has a copy of them."""
+    """Return one queue for each name with dead letters, the fullest first.
+
+    Each group at such a name has a copy of the letters, so only the group with the most counts.
+    """
     by_depth = sorted(
         (watched for watched in site.queues if watched.depth.dead_letters),
         key=lambda watched: watched.depth.waiting or 0,
     )
     return [
         watched
+        # Sorted by size, so the dict keeps the fullest queue of each name.
         for watched in reversed({watched.key[:2]: watched for watched in by_depth}.values())
         if watched.depth.waiting
     ]
@@ -129,12 +144,14 @@ async def queue(site: Site, request: Request) -> Response:
     actions["retry"] = broker.place.broker.offers(Retrying)
     actions["discard"] = can_discard(broker, key)
     watched = broker.queues.get(key)
+    # `now` has each process's last report.
     running = [handler for flow in flows.values() for process in flow.now for handler in process.handlers]
     running.sort(key=lambda handler: -handler.seconds)
     lists = {
         "running": running[:_ROWS_PER_PAGE],
         "retries": retries_of(watched, flows.values())[:_ROWS_PER_PAGE] if watched else [],
     }
+    # `can` says which buttons the page shows.
     return site.page(request, "queue", broker=broker, key=key, queue=watched, flows=flows, can=actions, **lists)
 
 
@@ -147,7 +164,8 @@ async def waiting(site: Site, request: Request) -> Response:
         raise HTTPException(404, f"There is no queue {key.name!r} of group {key.group!r}.")
     async with request_connection(broker) as connection:
         administration = Administration.of(connection)
-        peek_delivers = getattr(administration, "peek_delivers", False)  # a broker may have only the methods
+        # A connection need not derive from `Administration`.
+        peek_delivers = getattr(administration, "peek_delivers", False)
         messages = (
             None if peek_delivers else await administration.peek(broker.subscription_of(key), _WAITING_MESSAGES_SHOWN)
         )
@@ -184,6 +202,7 @@ async def brokers(site: Site, request: Request) -> Response:
     outbox = [
         watched
         for watched in site.queues
+        # `queue_of("")` is the prefix of all outbox queues.
         if watched.key.name.startswith(queue_of("")) and not watched.depth.dead_letters
     ]
     return site.page(request, "brokers", outbox=outbox)
@@ -203,7 +222,7 @@ async def letters(site: Site, request: Request) -> Response:
     matching = await asyncio.to_thread(filter_by_query, all_read, query)
     groups = await asyncio.to_thread(group_by_error, matching)
     pages = max(1, math.ceil(len(matching) / _ROWS_PER_PAGE))
-    requested_page = query.get("page", "")[:9]
+    requested_page = query.get("page", "")[:9]  # `int` refuses a very long number
     page_number = min(max(1, int(requested_page)), pages) if requested_page.isdecimal() else 1
     values = {
         "groups": groups,
@@ -222,7 +241,9 @@ async def letters(site: Site, request: Request) -> Response:
 
 
 async def letter(site: Site, request: Request) -> Response:
-    """Render one dead letter with its headers and body: that with a fingerprint, or that of a job."""
+    """Render one dead letter with its headers and body: the letter with the fingerprint in ``letter``, or the letter of
+    the job in ``job``.
+    """
     query = request.query_params
     record = None
     id_key = query.get("id")
@@ -255,7 +276,7 @@ async def confirm(site: Site, request: Request) -> Response:
     """Render the confirmation of a requeue or a purge: the letters that it would change, and their broker."""
     query = request.query_params
     async with open_dead_letters(site, query) as source:
-        if "all" in query:
+        if "all" in query:  # all letters are requeued without reading them
             return site.page(request, "confirm_all", broker=site.broker(query), key=site.key(query))
         affected, same_id_count = await letters_to_confirm(source, query)
     groups, fingerprints = await asyncio.to_thread(
@@ -270,6 +291,7 @@ async def confirm(site: Site, request: Request) -> Response:
     }
     broker = site.broker(query)
     app_groups = {subscription.group for subscription in broker.place.subscriptions}
+    # The page points out the letters of groups that this app does not have, by group.
     foreign_groups = Counter(
         group
         for affected_letter in affected

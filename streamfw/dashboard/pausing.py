@@ -1,7 +1,8 @@
-"""Handles the buttons that pause and resume.
+"""Handles the dashboard's buttons that pause and resume a queue's consumer group, or a subscriber.
 
 If a database can store the pause, it holds for the group in all its processes. That database, the pause store, is the
-broker itself or the app's store. Otherwise the subscriber is paused only in the processes that the dashboard knows.
+broker itself or the database in the app's setting `store`. Otherwise the subscriber is paused only in the processes
+that the dashboard knows.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ def pause_store_of(site: Site, key: QueueKey) -> BrokerWatcher | None:
 async def set_paused(site: Site, request: Request, form: QueryParams, *, paused: bool) -> Response:
     """Pause or resume the subscriber or the queue that a form names."""
     await site.refresh(WAIT_AFTER_CHANGE_SECONDS)
-    if (handler := form.get("handler")) is not None:
+    if (handler := form.get("handler")) is not None:  # the button of a subscriber; otherwise that of a queue
         await _set_subscriber_paused(site, handler, paused)
         await site.refresh(WAIT_AFTER_CHANGE_SECONDS)
         return site.redirect(request, "subscribers")
@@ -64,14 +65,15 @@ class _NotStored(Exception):
 async def _set_subscriber_paused(site: Site, handler: str, paused: bool) -> None:
     """Pause or resume a subscriber by a stored pause, if that is possible, or else in the known processes.
 
-    A resume always reaches those processes too.
+    A resume is always sent to the known processes too, because the subscriber may have been paused there directly.
     """
     verb = "paused" if paused else "resumed"
+    # The declared ones, and those that processes report.
     subscribers = [*site.service.subscribers, *site.processes.rates.flows]
     keys = list(dict.fromkeys(subscriber.queue for subscriber in subscribers if subscriber.handler == handler))
     if not keys:
         raise HTTPException(404, f"There is no subscriber {handler!r}.")
-    is_stored = False
+    is_stored = False  # whether a stored pause was written or removed
     if all(pause_store_of(site, key) for key in keys):
         try:
             is_stored = await _set_groups_paused(site, keys, paused)
@@ -94,6 +96,7 @@ async def _set_groups_paused(site: Site, keys: Sequence[QueueKey], paused: bool)
         assert pause_store is not None
         subscription = broker.subscription_of(key)
         groups = {pausing.pause_of(subscription, broker.name, broker.place.broker): subscription}
+        # Raised only after the block, because `request_connection` would turn any error into a page.
         refusal = None
         async with request_connection(pause_store) as connection:
             try:
@@ -111,7 +114,7 @@ async def _set_groups_paused(site: Site, keys: Sequence[QueueKey], paused: bool)
         verb = "paused" if paused else "resumed"
         logger.info("dashboard: group %r of %r on %s was %s", key.group, key.name, broker.url, verb)
     if paused:
-        await pausing.wait_until_noticed()
+        await pausing.wait_until_noticed()  # sleeps a little longer than the processes' polling interval
     for watcher in site.watchers:
-        watcher.hurry()
+        watcher.hurry()  # read again at once
     return has_changed

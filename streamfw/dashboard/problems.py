@@ -3,6 +3,14 @@
 A reading is one poll of a broker's queues or of the app's processes. A problem is grave if work has stopped. This
 module is a view: states come from `streamfw.observe.diagnosis` and from health, and their wording from
 `streamfw.observe.findings`. It adds only what takes a series of readings, such as a trend, and that is never grave.
+
+`problems_of` is called for each page. It collects problems in this order: outages of brokers, the brokers' own reports,
+the app's processes, queues, and subscribers. One cause should give one problem, so the later steps leave out what an
+outage or a queue already explains.
+
+A `Diagnosis` is the state of a consumer group with its reason, and a `Finding` words that for people. A *flow* is the
+rates and the last reports of one subscriber. The state "away" means that a broker is unreachable. A "silent" process
+has stopped reporting.
 """
 
 from __future__ import annotations
@@ -65,7 +73,7 @@ def diagnoses_of(brokers: Sequence[BrokerWatcher], processes: ProcessWatcher) ->
             has_more_retries = len(queue.retries) >= MAX_RETRIES_PER_QUEUE
             is_left_behind = bool(queue.depth.left_behind_by)
             from_processes = reported.get(queue.key, ())
-            from_claims = queue.behind_keys.diagnosis
+            from_claims = queue.behind_keys.diagnosis  # set if a failed message holds up its key
             has_silent_reader = any(
                 process.was_last_reader(queue.depth, queue.key.broker) for process in processes.silent
             )
@@ -85,8 +93,10 @@ def diagnoses_of(brokers: Sequence[BrokerWatcher], processes: ProcessWatcher) ->
 
 
 def _unreadable_outbox_target(queue: WatchedQueue, brokers: Sequence[BrokerWatcher]) -> BrokerWatcher | None:
-    """Return the broker for which a queue is the outbox, if that broker cannot be read."""
-    name = queue.key.name.partition(".to-")[0]
+    """If `queue` is an outbox, whose messages wait to be forwarded to a broker that cannot be read, return
+    that broker.
+    """
+    name = queue.key.name.partition(".to-")[0]  # the outbox is `queue_of(broker name)`, perhaps with this suffix
     return next((broker for broker in brokers if broker.error is not None and name == queue_of(broker.name)), None)
 
 
@@ -102,7 +112,9 @@ def problems_of(brokers: Sequence[BrokerWatcher], processes: ProcessWatcher, lat
     problems += _queue_problems(brokers, diagnoses, processes.rates.flows, late)
     for subscriber, flow in processes.rates.flows.items():
         problems += _subscriber_problems(subscriber, flow, diagnoses.get(subscriber.queue))
+    # Drop duplicates, also those that differ only in the group. `queue[:2]` is (broker, name).
     unique = {(problem.title, problem.reason, problem.queue and problem.queue[:2]): problem for problem in problems}
+    # Dead letters come last.
     return sorted(unique.values(), key=lambda problem: (not problem.grave, problem.page == "letters"))
 
 
@@ -120,6 +132,7 @@ def _outage_problems(
     waiting_text = (
         f" {counted(len(away_diagnoses), 'subscriber')} will go on when it is back." if away_diagnoses else ""
     )
+    # Brokers whose last reading has failed, or whose current reading takes too long.
     unreadable = [
         broker
         for broker in brokers
@@ -135,7 +148,7 @@ def _outage_problems(
         else:
             reason = f"The dashboard asked {age(now - (broker.asked_at or now))} ago.{waiting_text}{stale_text}"
             yield Problem(True, f"Broker {broker.url} does not answer", reason, "brokers")
-    if away_diagnoses and not unreadable:
+    if away_diagnoses and not unreadable:  # the dashboard reaches all brokers, but the app does not
         worst = most_severe(away_diagnoses)
         yield Problem(
             not worst.ok, "The app cannot reach a broker", as_sentence(worst.reason) + waiting_text, "subscribers"
@@ -161,6 +174,7 @@ def _all_process_problems(
     for finding in (*silent_process_findings(processes.silent, states), *processes.rates.replicas.findings()):
         yield Problem(finding.grave, finding.title, finding.reason, "subscribers")
 
+    # One text, which is searched for substrings.
     shown_at_queues = "\n".join(diagnosis.reason for diagnosis in diagnoses.values() if not diagnosis.ok)
     named_reports = [(name, report) for name, reports in processes.reports.items() for report in reports]
     has_ready_process = any(report.health.ok for _, report in named_reports)
@@ -174,6 +188,7 @@ def _all_process_problems(
 
 
 def _is_in_transition(report: Report) -> bool:
+    """Return whether a process is starting or draining (stopping gracefully), and otherwise works."""
     if report.health.error or not report.responds:
         return False
     return bool(report.activity.phase) or any(map(is_in_transition, report.health.states.values()))
@@ -219,7 +234,7 @@ def _process_problems(endpoint: str, report: Report, in_outage: bool, shown_at_q
         reason = "It is starting or stopping, or waits for its broker."
         yield Problem(True, f"The app does not run in {process}", reason, "subscribers")
     for name, part_health in health.subscribers.items():
-        # An earlier release has no states.
+        # A process of an earlier release reports no states.
         diagnosis = health.states.get(name, Diagnosis("blocked", part_health.detail))
         # An outage makes most parts unhealthy. Handlers that hang or fail are problems of their own.
         if part_health.ok or diagnosis.reason in shown_at_queues or (in_outage and diagnosis.state in _OUTAGE_STATES):
@@ -252,7 +267,7 @@ def _queue_problems(
         key=lambda queue: (-(queue.depth.oldest or 0.0), -(queue.depth.waiting or 0)),
     )
     read_names = sorted({queue.key.name for queue in queues if queue.key.group})
-    with_topics = {broker.name for broker in brokers if keeps_topics(broker.place.broker)}
+    with_topics = {broker.name for broker in brokers if keeps_topics(broker.place.broker)}  # logs such as Kafka
     slow = {subscriber.queue: (subscriber, flow) for subscriber, flow in flows.items() if flow.longest > late}
     for queue in queues:
         depth = queue.depth
@@ -264,6 +279,7 @@ def _queue_problems(
                 yield Problem(False, title, "See their errors, and requeue them.", "letters", key, "dead letters")
         elif not key.group:
             finding = no_group_finding(depth, read_names, key.broker not in with_topics)
+        # A queue whose reader is silent gets no problem of its own, because the problem of that process names it.
         elif key in diagnoses and diagnoses[key].reason != SILENT_READER_REASON:
             finding = _with_trend(queue, diagnoses[key], finding_of(depth, diagnoses[key], late))
             if finding is None and key in slow:
@@ -275,14 +291,16 @@ def _queue_problems(
 
 
 def _with_trend(queue: WatchedQueue, diagnosis: Diagnosis, finding: Finding | None) -> Finding | None:
-    """Add what the readings of the last minute show."""
+    """Return `finding` with what the last minute's readings show: when a backlog will be gone, or that a queue is
+    growing.
+    """
     depth = queue.depth
     trend = queue.trend or 0.0
     if finding is None and depth.oldest is None and _is_growing(queue):
         reason = f"{counted(depth.backlog or 0, 'message')} waiting. {why_behind(depth, diagnosis)}"
         return Finding("growing", f"{depth.name} ({depth.group}) is growing", reason)
     if finding is not None and finding.word == "behind" and trend < 0:
-        empty_in = age((depth.backlog or 0) / -trend * 60)
+        empty_in = age((depth.backlog or 0) / -trend * 60)  # `trend` is in messages per minute
         return finding._replace(reason=f"{finding.reason} At this rate it is empty in {empty_in}.")
     return finding
 
@@ -293,7 +311,10 @@ def _slow_call_finding(subscriber: Subscriber, flow: SubscriberRates) -> Finding
 
 
 def _is_growing(queue: WatchedQueue) -> bool:
-    """Return whether the waiting messages have become more for a minute, and never fewer. For brokers without ages."""
+    """Return whether the number of waiting messages has risen for a minute, and never fallen.
+
+    It is for brokers that do not report the age of their oldest message.
+    """
     recent = queue.recent
     counts = [point.waiting or 0 for point in reversed(recent)]
     grows = (
@@ -305,6 +326,7 @@ def _is_growing(queue: WatchedQueue) -> bool:
 def _subscriber_problems(
     subscriber: Subscriber, flow: SubscriberRates, queue_diagnosis: Diagnosis | None
 ) -> Iterator[Problem]:
+    """Yield a problem if a subscriber is paused in some processes only by a local pause, and one if it fails often."""
     handler = subscriber.handler
     recent = flow.recent
     if flow.paused and (queue_diagnosis is None or queue_diagnosis.state != "paused"):

@@ -1,7 +1,12 @@
-"""Polls the reports of the app's processes, and pauses or resumes their subscribers.
+"""Polls the reports of the app's processes for the dashboard, and pauses or resumes their subscribers.
 
-A report comes from an `Endpoint`, which is this process or the HTTP port of another. Or it is listed in the app's
-database, where the watcher of that broker reads it.
+A `Report` has the health and the activity of one process. It arrives in one of two ways:
+
+- `ProcessWatcher` asks an `Endpoint`, which is this process or the HTTP port of another.
+- The process is "listed": it writes its report into the app's database. The `BrokerWatcher` of that database reads it,
+  and passes it to `record_listed`.
+
+Only an endpoint can be told to pause a subscriber.
 """
 
 from __future__ import annotations
@@ -53,6 +58,7 @@ class ThisProcess:
     async def reports(self) -> Sequence[Report]:
         """Return the report of the app."""
         snapshot = self._app.snapshot()
+        # The arguments: the pid, whether the event loop responds, the health, no metrics, and the activity.
         return [Report(os.getpid(), True, health_of(snapshot), [], activity_of(snapshot))] if snapshot.started else []
 
     async def set_paused(self, handler: str, paused: bool) -> None:
@@ -68,6 +74,7 @@ class HttpEndpoint:
         try:
             url = urlsplit(with_colon if "://" in with_colon else f"http://{with_colon}")
             self._url = url
+            # Only a full URL has a default port.
             self._port = url.port or (
                 url.hostname and "://" in with_colon and {"http": 80, "https": 443}.get(url.scheme)
             )
@@ -79,6 +86,7 @@ class HttpEndpoint:
                 "process", f"{redacted}: the address of `streamfw run --http` is needed, as in 10.0.0.7:8080"
             )
         host = url.hostname or "0.0.0.0"
+        # A server that listens on all addresses is reached by loopback.
         self._host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
         self._token = token
         self.name = f"[{self._host}]:{self._port}" if ":" in self._host else f"{self._host}:{self._port}"
@@ -87,7 +95,8 @@ class HttpEndpoint:
     async def reports(self) -> Sequence[Report]:
         """Return the reports of all workers behind the port."""
         status, body = await self._request("GET", "/activity", {}, _REPORT_TIMEOUT_SECONDS)
-        if status == 403 and self._token:  # it does not trust the name that we know it by
+        # It does not trust the host name that we know it by. Only then send the token.
+        if status == 403 and self._token:
             status, body = await self._request(
                 "GET", "/activity", {"Authorization": f"Bearer {self._token}"}, _REPORT_TIMEOUT_SECONDS
             )
@@ -125,6 +134,7 @@ class HttpEndpoint:
             finally:
                 connection.close()
 
+        # The socket's timeout applies to each operation, so this one limits the whole request.
         return await asyncio.wait_for(asyncio.wrap_future(in_daemon_thread(send)), 2 * timeout)
 
 
@@ -138,7 +148,7 @@ class ProcessWatcher(Watcher):
 
     def __init__(self, endpoints: Sequence[Endpoint], interval: float) -> None:
         super().__init__(interval)
-        self._endpoints = list({endpoint.name: endpoint for endpoint in endpoints}.values())
+        self._endpoints = list({endpoint.name: endpoint for endpoint in endpoints}.values())  # each name once
         self.reports: dict[str, Sequence[Report]] = {}
         self.errors: dict[str, str] = {}
         self.silent: Sequence[StoredReport] = ()
@@ -161,7 +171,7 @@ class ProcessWatcher(Watcher):
 
         The first ones count at once, because a page waits for them.
         """
-        is_first = listed and not self._database_reports.get(broker)
+        is_first = listed and not self._database_reports.get(broker)  # nothing was known from this broker before
         self._database_reports[broker] = listed
         if is_first:
             self._merge_reports()
@@ -196,7 +206,7 @@ class ProcessWatcher(Watcher):
             return None
 
         failures = await asyncio.gather(*map(set_paused_at, self._endpoints))
-        for host in self.reports.keys() - self._endpoint_reports.keys():
+        for host in self.reports.keys() - self._endpoint_reports.keys():  # hosts that are known only from the database
             subscribers = [subscriber for report in self.reports[host] for subscriber in report.activity.subscribers]
             if any(subscriber.handler == handler and subscriber.paused != paused for subscriber in subscribers):
                 failures.append(f"{host}: its HTTP port is unknown, so name it with --process")

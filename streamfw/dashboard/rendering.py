@@ -1,4 +1,8 @@
-"""The templates and their filters. Every value is escaped, and control characters become visible."""
+"""Sets up Jinja for the dashboard: loads the templates, and gives them their filters and globals.
+
+Pages show names, errors and bodies that any publisher may have written. So every value is escaped for HTML, and its
+control characters become visible.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,8 @@ def link(root: str, page: str = "", /, **query: object) -> str:
 
 
 def _escape_control_characters(value: object) -> object:
-    return printable(value) if type(value) is str else value  # markup is a subclass
+    # Jinja's `Markup`, a subclass of str, is trusted and stays.
+    return printable(value) if type(value) is str else value
 
 
 def _format_rate(value: float | None) -> str:
@@ -38,6 +43,7 @@ def _format_rate(value: float | None) -> str:
 
 
 def _format_duration_bound(seconds: float | None) -> str:
+    """Format a quantile of durations. It is only known as a bound of the histogram, as in "≤ 50 ms"."""
     if seconds is None:
         return "–"
     if seconds > BOUNDS[-1]:
@@ -50,7 +56,11 @@ def _format_age(seconds: float | None) -> str:
 
 
 def _tooltip_json(drawn: Chart, scale: str, now: float) -> str:
-    """Return what the pointer shows, as JSON: the time axis, and for each line its times and values."""
+    """Return the data for a chart's tooltips, as JSON: the time axis, and for each line its times and values.
+
+    `scale` is ``"age"``, ``"rate"``, or another word for plain numbers. A chart of rates has two lines, handled and
+    failed.
+    """
     format_value = _format_age if scale == "age" else _format_rate
     units = (" /s", " /s failed") if scale == "rate" else ("",)
     lines = [

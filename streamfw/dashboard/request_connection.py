@@ -1,4 +1,8 @@
-"""Lends an HTTP request a connection to a broker, and turns the broker's errors into an error page."""
+"""Lends an HTTP request a connection to a broker, and turns the broker's errors into an error page.
+
+Each `BrokerWatcher` has one connection for requests, beside the one with which it polls. Requests take turns on it, so
+a block must not ask for a second connection to the same broker.
+"""
 
 from __future__ import annotations
 

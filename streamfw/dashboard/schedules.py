@@ -1,6 +1,9 @@
 """The page of schedules, and the form that runs a schedule by hand. The page queries the stores each time.
 
 A firing is one run of a schedule. The names of the functions `schedules` and `run` are the URLs of their pages.
+
+A schedule's times are kept in a database, its store. A firing may also have a job record, which shows how the run has
+ended.
 """
 
 from __future__ import annotations
@@ -29,7 +32,13 @@ logger = logging.getLogger("streamfw")
 
 
 class ScheduleTimes(NamedTuple):
-    """The last and the next run of a schedule, and the present time of its store. `passed`: the last regular time."""
+    """The times of one schedule, in seconds since 1970.
+
+    - `last`: its last run, or None.
+    - `next`: its next regular run.
+    - `now`: the present time of its store.
+    - `passed`: the last regular time that the store has recorded as fired.
+    """
 
     last: float | None
     next: float
@@ -51,12 +60,14 @@ async def schedules(site: Site, request: Request) -> Response:
     except HTTPException as error:
         runs = {}
         errors.append(error.detail)
+    # (broker, name) -> the number of dead letters.
     dead = {queue.key[:2]: queue.depth.waiting for queue in site.queues if queue.depth.dead_letters}
     return site.page(request, "schedules", times=times, runs=runs, errors=errors, dead=dead)
 
 
 async def _read_times(site: Site, broker: BrokerWatcher) -> dict[Subscriber, ScheduleTimes]:
-    # Without its queue, the app has never run, and `fired` would start the schedule.
+    """Return the times of the schedules that are stored in this broker."""
+    # A schedule without a queue has never run. Skip it, because `fired` would record it as new and so start it.
     started = {
         subscriber: schedule
         for subscriber, schedule in site.service.schedules.items()
@@ -104,7 +115,9 @@ async def fire(site: Site, request: Request, form: QueryParams) -> Response:
     app = site.service.app
     assert app is not None
     broker = site.broker({"broker": scheduled.broker})
+    # None if such firings get no job records.
     firing_recorder = keeper_of_firings(app.build().components, scheduled.name)
+    # The dashboard may have been restarted with another broker since the confirmation page was shown.
     if form.get("url") != broker.url:
         raise HTTPException(409, f"The confirmation named another broker than {broker.url}. Nothing was changed.")
     async with request_connection(broker) as connection:
@@ -114,7 +127,7 @@ async def fire(site: Site, request: Request, form: QueryParams) -> Response:
             409, f"{scheduled.name} was not run: it has overlap='skip', and an earlier run is unfinished."
         )
     logger.info("dashboard: schedule %r on %s was fired", scheduled.name, broker.url)
-    broker.hurry()
+    broker.hurry()  # read the broker's queues again at once
     if firing_recorder is None:
         return site.redirect(request, "schedules")
     await record_firing(firing_recorder, site.job_store().lend_connection(), scheduled.name, id)
@@ -122,6 +135,7 @@ async def fire(site: Site, request: Request, form: QueryParams) -> Response:
 
 
 def _find_schedule(site: Site, values: QueryParams) -> ScheduleEntry:
+    """Return the schedule that a query or a form names by ``name``, and optionally by ``broker``."""
     name = values.get("name", "")
     app = site.service.app
     for scheduled in () if app is None else app.build().schedules:

@@ -1,6 +1,11 @@
 """Describes the service that a dashboard shows: the brokers, subscribers, publishers and jobs that its app declares.
 
 `service_of` reads that once from the built app, without I/O.
+
+The dashboard needs it to show what no broker can tell: which handler reads a queue, who publishes to it, and where its
+jobs are recorded. A job is a message whose state is recorded in a database. A `Place` is a broker with the app's
+subscriptions to it. A template is a subscriber with placeholders in its name, whose subscriptions are added while the
+app runs.
 """
 
 from __future__ import annotations
@@ -72,15 +77,17 @@ def service_of(target: App | Broker) -> Service:
     """Describe an app or a broker. Raises what `App.build` raises."""
     if isinstance(target, Broker):
         jobs = "default" if target.offers(JobStore) else None
+        # Named after the URL's scheme.
         return Service(None, target.describe().partition(":")[0], [Place(target)], jobs=jobs)
     built = target.build()
     name = target.settings.name
+    # Without the subscriptions of templates.
     subscribers = [_subscriber_key(subscriber) for subscriber in built.fixed()]
     publications = _all_publications(built, name)
     jobs = job_store_name(built.components)
     places = [_place_of_broker(built, broker, publications) for broker in _shown_brokers(built, publications, jobs)]
-    mark_repeated(places)
-    set_declarations(places, name, built)
+    mark_repeated(places)  # flags the places that are the same server as another place
+    set_declarations(places, name, built)  # tells each place the app's groups, subscriptions and limits
     schedules = _schedules(built)
 
     job_names = [name for component in built.components if isinstance(component, Jobs) for name in component.names]
@@ -96,10 +103,13 @@ def service_of(target: App | Broker) -> Service:
 
 
 def _all_publications(built: Built, app_name: str) -> list[Publication]:
-    """Return the publications of the handlers. The app stands for the publishers at all other names."""
+    """Return the publications of the handlers.
+
+    A publisher of the app that no handler's publication covers is attributed to the app itself.
+    """
     publications = [publication for subscriber in built.declared() for publication in _publications_of(subscriber)]
     of_handlers = {(publication.broker, publication.name) for publication in publications}
-    for place in map(built.place_of, built.publishers):
+    for place in map(built.place_of, built.publishers):  # (broker, name)
         if place not in of_handlers:
             publications.append(Publication(f"app {app_name}", *place))
     return publications
@@ -130,6 +140,7 @@ def _place_of_broker(built: Built, broker: str, publications: Sequence[Publicati
 
 
 def _schedules(built: Built) -> dict[Subscriber, Schedule]:
+    """Return the schedule of each subscriber that is periodic work."""
     by_place = {(periodic.broker, periodic.name): periodic.schedule for periodic in built.schedules}
     schedules = {}
     for subscriber in built.subscribers:
@@ -140,6 +151,9 @@ def _schedules(built: Built) -> dict[Subscriber, Schedule]:
 
 
 def _has_jobs(subscriber: BuiltSubscriber, names: Sequence[str]) -> bool:
+    """Return whether a subscriber's messages have job records: its name is in `Jobs`, or it gets the final messages of
+    sets.
+    """
     return _job_name(subscriber, names) in names or is_finished_type(subscriber.compiled.body)
 
 
@@ -155,6 +169,10 @@ def _subscriber_key(subscriber: BuiltSubscriber) -> Subscriber:
 
 
 def _publications_of(subscriber: BuiltSubscriber) -> list[Publication]:
+    """Return the names to which a subscriber's handlers publish.
+
+    A schedule also appears as the publisher to its own queue.
+    """
     declaration = subscriber.declaration
     publications = [
         Publication(declaration.handler_name, *subscriber.destination_of(target)) for target in subscriber.targets()

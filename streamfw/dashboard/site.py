@@ -53,7 +53,8 @@ class Site:
     def root_of(self, request: Request) -> str:
         """Return what links begin with: the path at which the dashboard is mounted.
 
-        A proxy may have removed a path without notice, so a remote dashboard that knows none has relative links.
+        A proxy may have removed a path prefix without saying so. So a remote dashboard that knows no prefix uses
+        relative links, and the result is ``.`` or ``./..``.
         """
         root = quote(request.scope.get("root_path", "").rstrip("/"))
         if root or not self.access.remote:
@@ -67,8 +68,9 @@ class Site:
         return min(SPANS[span_of(request)], max(_MIN_CHART_SECONDS, now - began))
 
     async def refresh(self, timeout_seconds: float = _FIRST_READING_WAIT_SECONDS) -> None:
-        """Record that a page is viewed, which starts the watchers, and wait a little for readings that are
-        under way.
+        """Record that a page is viewed, which starts the watchers.
+
+        Wait at most `timeout_seconds` for the readings that are under way.
         """
         for watcher in self.watchers:
             watcher.record_viewer()
@@ -98,21 +100,27 @@ class Site:
         return QueueKey(self.broker(values).name, values.get("name", ""), values.get("group", ""))
 
     def page(self, request: Request, template: str, status: int = 200, /, **values: object) -> Response:
-        """Render a page with the frame, which counts the problems."""
+        """Render a page inside the common frame, which shows the number of problems."""
         now = time.time()
         problems = problems_of(self.brokers, self.processes, self.late, now)
-        states = {problem.queue: problem for problem in problems if problem.queue is not None}
+        problems_by_queue = {problem.queue: problem for problem in problems if problem.queue is not None}
         values["diagnoses"] = diagnoses_of(self.brokers, self.processes)
         values |= {"span": span_of(request), "seconds": self.seconds_shown(request, now)}
-        return self.bare_page(request, template, status, site=self, now=now, problems=problems, states=states, **values)
+        return self.bare_page(
+            request, template, status, site=self, now=now, problems=problems, states=problems_by_queue, **values
+        )
 
     def bare_page(self, request: Request, template: str, status: int = 200, /, **values: object) -> Response:
-        """Render a page that reveals nothing about the service, unless `values` do."""
+        """Render a template with only the values that every page needs.
+
+        They reveal nothing about the service, so this also serves clients that are not signed in.
+        """
         path = request.scope["path"].rpartition("/")[2]
         query = request.scope["query_string"].decode("latin-1")
         context = {
             "site": None,
             "link": partial(link, self.root_of(request)),
+            # This page's relative URL; a POST cannot be linked to.
             "here": "" if request.method == "POST" else f"{path}?{query}" if query else path,
             "has_token": self.access.has_token,
             "form_key": self.access.form_key(request),

@@ -1,6 +1,10 @@
 """Lays out the diagram of an app in three columns: publishers, the queues or topics in their brokers, and subscribers.
 
 A name is a queue or topic, with one queue for each of its groups. All measures are in the units of the SVG.
+
+`lay_out_service` first stacks the names in the middle column, inside one frame per broker. Then it puts each publisher
+and subscriber as close as possible to the height of its name, and draws the arrows. A `QueueKey` is (broker, name,
+group), so ``key[:2]`` identifies a name.
 """
 
 from __future__ import annotations
@@ -15,7 +19,7 @@ from .service import Publication, QueueKey, Service, Subscriber
 _BOX_WIDTH = 250
 _BOX_HEIGHT = 48
 _ROW_HEIGHT = 60
-_COLUMN_X: Final = (2, 385, 768)
+_COLUMN_X: Final = (2, 385, 768)  # the left edges of publishers, names and subscribers
 _FRAME_HEAD_HEIGHT: Final = 36  # space for a broker's address
 
 
@@ -60,7 +64,11 @@ class _Column(NamedTuple):
 
 
 def lay_out_service(service: Service, brokers: Sequence[BrokerWatcher], running: Iterable[Subscriber]) -> Drawing:
-    """Lay out a service. A group whose handler is unknown stands for its subscriber."""
+    """Lay out a service.
+
+    `running` are the subscribers that processes report. A group whose handler is unknown gets a subscriber's box
+    without a handler name.
+    """
     queues = [key for broker in brokers for key, queue in broker.queues.items() if not queue.depth.dead_letters]
     subscribers = list(dict.fromkeys([*service.subscribers, *running]))
     subscribed = {subscriber.queue for subscriber in subscribers}
@@ -75,7 +83,7 @@ def lay_out_service(service: Service, brokers: Sequence[BrokerWatcher], running:
     left = _place_publishers(service.publications, names)
     right = _place_subscribers(subscribers, names)
     bottoms = [frame.y + frame.height for frame in frames] + [box.y + _BOX_HEIGHT for box in left.boxes + right.boxes]
-    height = max(bottoms, default=0) + 2
+    height = max(bottoms, default=0) + 2  # a small margin at the bottom
     return Drawing(height, frames, left.boxes, list(names.values()), right.boxes, right.arrows + left.arrows)
 
 
@@ -111,20 +119,21 @@ def _place_names(
     """Return the frame of each broker, and the box of each name by (broker, name), from top to bottom."""
     frames = list[Frame]()
     names = dict[tuple[str, str], Box]()
-    y = 32
+    y = 32  # the margin at the top
     for broker in brokers:
         top = y
         y = y + _FRAME_HEAD_HEIGHT
         for (broker_name, name), keys in queues_by_name.items():
             if broker_name == broker.name:
                 names[broker_name, name] = Box(_COLUMN_X[1], y, name, keys)
-                y += _ROW_HEIGHT * max(1, len(keys))
-        frames.append(Frame(top, y + 4 - top, broker))
-        y += 20
+                y += _ROW_HEIGHT * max(1, len(keys))  # leaves a row for each group's subscriber
+        frames.append(Frame(top, y + 4 - top, broker))  # with a little padding below the last box
+        y += 20  # the gap between two frames
     return frames, names
 
 
 def _arrow_path(start: Box, end: Box) -> str:
+    """Return the SVG path of a curve (cubic Bézier) from the right edge of `start` to the left edge of `end`."""
     x1 = start.x + _BOX_WIDTH
     y1 = start.y + _BOX_HEIGHT // 2
     x2 = end.x - 2

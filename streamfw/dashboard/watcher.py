@@ -27,20 +27,31 @@ logger = logging.getLogger("streamfw")
 
 UNVIEWED_INTERVAL_SECONDS: Final = 30.0  # between two readings while no page is open
 RECENT_SECONDS: Final = 600.0  # the period that small charts show
-COOLDOWN_FACTOR: Final = 200  # Postgres may count with three processes, which then use 1.5 % of a core
+# The pause is this multiple of a reading's duration. Postgres may count with three processes, which then use 1.5 % of a
+# core.
+COOLDOWN_FACTOR: Final = 200
 _MAX_FIRST_COOLDOWN_SECONDS: Final = 60.0  # until there are three readings to compare
 _WARM_UP_SECONDS: Final = 0.1  # the part of a first reading that may be imports and prepared statements
 
 
 class Watcher(ABC):
-    """Reads something in the background, at most every `interval` seconds, while pages want it or it `is_recording`.
-    `began`: when it started to."""
+    """Polls something in the background, at most every `interval` seconds, while pages want it or it `is_recording`.
+
+    A subclass implements `_run`. `began` is the time at which the polling has started. Three events connect the polling
+    task with the requests:
+
+    - `_wake` ends the task's wait between two readings. The first viewer and `hurry` set it.
+    - `_is_hurried` tells the task that `hurry` has ended that wait, so that the next reading must not be skipped.
+    - `_has_read` lets a page wait for a fresh reading. It is cleared when one is wanted, and set by the task when it
+      has finished one.
+    """
 
     def __init__(self, interval: float) -> None:
         self.interval = interval
         self.is_recording = False  # read also while no page is open
         self.began = 0.0
-        # The shortest of three readings counts, because one that has waited for a lock must not stop the charts.
+        # The pause follows the shortest of the last three readings, because one that has waited for a lock must not
+        # stop the charts.
         self._pace = MeasurementPace(
             COOLDOWN_FACTOR, samples=3, max_initial_cooldown=_MAX_FIRST_COOLDOWN_SECONDS, warm_up=_WARM_UP_SECONDS
         )
@@ -67,10 +78,13 @@ class Watcher(ABC):
     def start(self) -> None:
         """Start reading, or continue."""
         if self._task is None or self._task.done():
+            # New events, because an asyncio event is bound to one event loop, and an earlier task may have run in
+            # another.
             self._is_hurried = asyncio.Event()
             self._has_read = asyncio.Event()
             self._wake = asyncio.Event()
             self.began = time.time()
+            # An empty context, so that the task inherits no context variables from the request that starts it.
             self._task = contextvars.Context().run(self._tasks.spawn, "reading for the dashboard", self._run())
 
     def record_viewer(self) -> None:
@@ -100,7 +114,7 @@ class Watcher(ABC):
 
     async def _wait_for_next_reading(self) -> bool:
         """Wait for the next reading. Return whether `hurry` has ended the wait."""
-        if not self._is_hurried.is_set():
+        if not self._is_hurried.is_set():  # after `hurry`, the reading just finished may predate the change
             self._has_read.set()
         await sleep_or_wake(self.interval if self.viewed else max(self.interval, UNVIEWED_INTERVAL_SECONDS), self._wake)
         was_hurried = self._is_hurried.is_set()

@@ -1,4 +1,9 @@
-"""The types of the columns in Debezium's events, from the schema of an event or from ``DebeziumEnvelope(columns=)``."""
+"""The types of the columns in Debezium's events, from the schema of an event or from ``DebeziumEnvelope(columns=)``.
+
+Debezium encodes many values in a way that JSON alone does not explain. A timestamp is an integer of milliseconds,
+microseconds or nanoseconds, and a decimal is Base64 without its scale. A `ColumnType` supplies the missing fact, and
+the module `values` uses it to convert a value.
+"""
 
 from __future__ import annotations
 
@@ -10,13 +15,17 @@ from streamfw.brokerkit.option_errors import near
 
 
 class ColumnType(NamedTuple):
-    """The type of a column, or of its elements. `digits`: its scale, or the length of a bit string."""
+    """The type of a column, or of its elements.
+
+    `digits` is the scale of a number, the decimal places of a time's seconds (3, 6 or 9), or the length of a bit
+    string.
+    """
 
     name: str
     digits: int | None = None
 
 
-# By the last part of the name that a schema of Debezium gives to a column.
+# By the last part of the name that a schema of Debezium gives to a column, such as "MicroTimestamp".
 _LOGICAL_TYPES: Final = {
     **{
         f"{unit}{name}": ColumnType(name.lower(), digits)
@@ -32,7 +41,7 @@ _LOGICAL_TYPES: Final = {
     "MicroDuration": ColumnType("interval"),
     "Json": ColumnType("json"),
 }
-# A type of Postgres -> the one that is decoded in the same way.
+# A type of Postgres -> the one that is decoded in the same way. "text" stands for any value that needs no conversion.
 _SYNONYMS: Final = {
     "decimal": "numeric",
     "jsonb": "json",
@@ -67,13 +76,13 @@ _IDENTIFIER: Final = r'"(?:[^"]|"")+"|[^".]+'  # one part of a dotted name, quot
 
 def type_from_schema(schema: Mapping[str, Any]) -> ColumnType:
     """Return the type that the schema of a column names."""
-    schema = schema.get("items") or schema
+    schema = schema.get("items") or schema  # for an array, the schema of its elements
     name = str(schema.get("name")).rpartition(".")[2]
     parameters = schema.get("parameters") or {}
     if "scale" in parameters:
         return ColumnType("numeric", _check_digits(int(parameters["scale"])))
     if name == "Bits":
-        # That length stands for any.
+        # Debezium gives the length 2**31 - 1 to a bit string of any length. The modulo turns that into 0.
         return ColumnType("bit", _check_digits(int(parameters.get("length", 0)) % (2**31 - 1)))
     return _LOGICAL_TYPES.get(name, ColumnType("text"))
 
@@ -97,9 +106,12 @@ def _parse_declared_type(column: str, sql: str) -> ColumnType:
     scale = match[3]
     zone = match[4]
     if name.startswith("time"):
-        digits = int(size or 6)
+        digits = int(size or 6)  # the default precision of Postgres
+        # Debezium's unit is the millisecond, microsecond or nanosecond.
         return ColumnType(name + "tz" * (zone == "with"), 3 if digits <= 3 else 6 if digits <= 6 else 9)
-    if name == "numeric":  # Debezium reads a negative scale as a large one
+    # Postgres stores the scale in 11 bits. Debezium does not extend the sign, so it reads a negative scale as a large
+    # one.
+    if name == "numeric":
         return ColumnType(name, int(scale or 0) & 0x7FF if size else None)
     return ColumnType("numeric", 2) if name == "money" else ColumnType(name, int(size or 0))
 
@@ -111,10 +123,11 @@ class DeclaredColumns:
         if not isinstance(columns, Mapping):
             raise ValueError(f'columns={columns!r}: names with types are needed, such as {{"at": "timestamp(3)"}}')
         self.types: dict[str, ColumnType] = {}
-        self._table: list[str] = []  # with its schema, as far as the names have them
+        self._table: list[str] = []  # the longest qualifier in the names so far: [], [table] or [schema, table]
         for name, sql in columns.items():
             if not re.fullmatch(rf"(?:{_IDENTIFIER})(?:\.(?:{_IDENTIFIER})){{0,2}}", name):
                 raise ValueError(f"columns=: {name!r} is none of column, table.column and schema.table.column")
+            # Split the name at its dots, and unquote each part.
             *table, column = (
                 part[1:-1].replace('""', '"') if part[0] == '"' else part for part in re.findall(_IDENTIFIER, name)
             )

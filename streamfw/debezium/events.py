@@ -4,6 +4,16 @@ Some values differ from those of `Wal`, streamfw's own reader of the Postgres lo
 not of the commit. A month in an interval has 30.4375 days, not 30. Null becomes the column's default, unless
 ``replace.null.with.default=false``. In a field of the type ``str`` or ``Any``, values such as ``money``, ``timetz`` and
 ``hstore`` keep Debezium's form.
+
+An event is JSON with ``op``, ``source``, and the row's values in ``before`` and ``after``. `DebeziumEnvelope.decoder`
+parses it, and passes it to a `_TableDecoder`, which is cached per table and schema. The module `values` converts single
+values. Two properties of the Postgres log need care here:
+
+- An update does not log an unchanged TOAST value (a large value that is stored out of line). Debezium writes a
+  placeholder, and the column is left out of the row.
+- Unless the table has ``REPLICA IDENTITY FULL``, the log has only the key of the old row. Debezium still sends a whole
+  ``before``, and invents the other values. These are called *fillers* here, and such a row must not become
+  `Change.before`.
 """
 
 from __future__ import annotations
@@ -30,7 +40,8 @@ _OPERATIONS: Final[dict[str, Operation]] = {
     "t": "truncate",
 }
 _EPOCH: Final = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
-# Debezium writes these for ``not null`` columns that the log lacks, and for defaults such as ``now()``.
+# The fillers: Debezium writes these for ``not null`` columns that the log lacks, and for defaults such as ``now()``.
+# "AA==" is zero in Base64.
 _FILLERS: Final[tuple[object, ...]] = (None, 0, "", [], "{}", "AA==", "00:00:00Z")
 _JsonObject: TypeAlias = dict[str, Any]  # a JSON object: an event, or a row's values by column
 Identity: TypeAlias = Literal["default", "full"]
@@ -91,7 +102,7 @@ class DebeziumEnvelope(JsonCodec):
             except (TypeError, LookupError, AttributeError, OverflowError, RecursionError) as error:
                 raise ValueError(f"a part of it does not have the form of Debezium: {error!r}") from error
 
-        return KeyedDecoder(decode) if row_type.in_change else decode
+        return KeyedDecoder(decode) if row_type.in_change else decode  # only a `Change` needs the message's key
 
 
 class _SchemaEnvelope(msgspec.Struct):
@@ -107,7 +118,7 @@ def _parse_event(body: bytes) -> tuple[_JsonObject, bytes]:
         envelope = msgspec.json.decode(body, type=_SchemaEnvelope)
     except msgspec.ValidationError:
         envelope = _SchemaEnvelope()
-    event = json_value(bytes(envelope.payload)) or json_value(body)
+    event = json_value(bytes(envelope.payload)) or json_value(body)  # without a schema, the body is the event itself
     if not isinstance(event, dict) or event.get("op") not in _OPERATIONS or not isinstance(event.get("source"), dict):
         raise ValueError("it is no change of a row in the form of Debezium")
     return event, bytes(envelope.schema)
@@ -144,6 +155,7 @@ class _TableDecoder:
         self._identity = identity
         self._namespace_and_table = (namespace, table)
         self._table_name = table if namespace == "public" else f"{namespace}.{table}"
+        # The schema describes the whole event. The columns are the fields of its part "after".
         event_fields = (msgspec.json.decode(schema) or {}).get("fields", ())
         columns = [
             column
@@ -151,6 +163,7 @@ class _TableDecoder:
             if event_field.get("field") == "after"
             for column in event_field["fields"]
         ]
+        # The schema wins over a declaration, with two exceptions below.
         self._column_types: dict[str, ColumnType] = declared_columns.types | {
             column["field"]: type_from_schema(column) for column in columns
         }
@@ -159,7 +172,7 @@ class _TableDecoder:
                 self._column_types[name] = self._column_types[name]._replace(name=declared_type.name)
             elif declared_type.name == "hex":  # the schema says only that it is a string
                 self._column_types[name] = declared_type
-        # By column; empty without a schema.
+        # The default value of each column, by which fillers are recognised. Empty if the events have no schema.
         self._defaults = {column["field"]: column.get("default") for column in columns}
         self._readers: dict[str, ColumnReader] = {}  # by column
         self._has_checked_columns = False
@@ -184,7 +197,7 @@ class _TableDecoder:
         if event["op"] == "u":
             self._updates_have_old_row = has_old_row
         old_row = self._build_old_row(before) if has_old_row and before else None
-        if key is None and before and old_row is None:
+        if key is None and before and old_row is None:  # no key in the message: take the real values of the old row
             key = {name: value for name, value in before.items() if not self._is_filler(name, value)}
         return Change(
             operation=_OPERATIONS[event["op"]],
@@ -200,7 +213,7 @@ class _TableDecoder:
     def _check_declared_columns(self, values: _JsonObject | None) -> None:
         """Check once, with the first event that has a row, that ``columns=`` fits this table."""
         if values and not self._has_checked_columns:
-            # An event may be older than the column of a field.
+            # The row type's fields count too, because an event may be older than a column that was added later.
             self._declared_columns.check(*self._namespace_and_table, {*values, *self._row_type.fields})
             self._has_checked_columns = True
 
@@ -222,12 +235,12 @@ class _TableDecoder:
     def _build_row(self, values: _JsonObject) -> Any:
         """Build the handler's row type from Debezium's values.
 
-        Large values that an update has not changed are left out.
+        Unchanged TOAST values, for which the event has only a placeholder, are left out.
         """
         row_type = self._row_type
         converted = {}
         for name, value in values.items():
-            if row_type.accepted_types(name) is None:
+            if row_type.accepted_types(name) is None:  # the row's type ignores this column
                 continue
             if value not in UNAVAILABLE:
                 converted[name] = self._read_column(name, value)
@@ -239,6 +252,7 @@ class _TableDecoder:
 
     def _build_old_row(self, before: _JsonObject) -> Any:
         """Return the row before the change, or None if it does not fit its type and so probably had only its key."""
+        # It is only a guess that the old row is real, so a row that does not fit is no error.
         if self._identity != "full" and not self._updates_have_old_row:
             try:
                 return self._build_row(before)
@@ -249,18 +263,24 @@ class _TableDecoder:
         return self._build_row(before)
 
     def _is_real_old_row(self, before: _JsonObject, key: Collection[str] | None, is_update: bool) -> bool:
-        """Return whether an old row is real. If the log has only its key, Debezium invents the other values."""
+        """Return whether an old row is real.
+
+        If the log has only its key, Debezium invents the other values. The option `replica_identity` decides that.
+        Without it, the values and the earlier events are used for a guess.
+        """
         if self._identity is not None:
             return self._identity == "full"
         # If the message has no key, the first column most likely is the row's key.
         non_key = {name: value for name, value in before.items() if name not in (key or list(before)[:1])}
         has_real_value = not all(self._is_filler(name, value) for name, value in non_key.items())
-        # An update has an old row only with identity full, or with a large key that is stored out of line.
+        # An update has an old row only with identity full, or with a key that is large enough for TOAST (about 2,000
+        # bytes).
         if is_update:
             return sum(len(str(before.get(name))) for name in key or ()) < 2000 or has_real_value
-        if self._updates_have_old_row is not None:
+        if self._updates_have_old_row is not None:  # for a delete, go by what the last update has shown
             return self._updates_have_old_row
-        # Without a schema, a default looks like a real value. An empty text or 1970 beside it gives it away.
+        # Without a schema, a column's default looks like a real value. But an empty text or a date in 1970 beside it
+        # shows that the row is invented.
         return has_real_value and (
             bool(self._defaults) or not any(value == "" or _is_epoch(value) for value in non_key.values())
         )

@@ -3,6 +3,10 @@
 A column's type in Postgres (a `ColumnType`) comes from the event's schema or from ``columns=``. Without either, the
 classes that the handler's field accepts (`AcceptedTypes`) say how to read a value. If that leaves two readings, such as
 milliseconds and microseconds, `Ambiguous` names the entry to add to ``columns=``.
+
+A ``DebeziumEnvelope`` has one `ColumnReader` per column. Debezium's encodings depend on its settings, such as
+``decimal.handling.mode`` and ``time.precision.mode``, so each case below names the setting or the form that it handles.
+In this module, `wanted` is always the `AcceptedTypes` of the field. It is empty if the field accepts anything.
 """
 
 from __future__ import annotations
@@ -19,8 +23,9 @@ from streamfw.codec.row_types import AcceptedTypes, decimal_of, json_value, numb
 
 from .columns import ColumnType
 
+# Debezium sends this text in place of an unchanged TOAST value, which the log of Postgres does not have.
 PLACEHOLDER: Final = "__debezium_unavailable_value"
-PLACEHOLDER_UUID: Final = "b68a35a7-17ad-35b3-af2a-ae46edb4545a"
+PLACEHOLDER_UUID: Final = "b68a35a7-17ad-35b3-af2a-ae46edb4545a"  # the placeholder in an array of UUIDs
 _PLACEHOLDER_TEXTS: Final = (
     PLACEHOLDER,
     b64encode(PLACEHOLDER.encode()).decode(),
@@ -33,12 +38,14 @@ UNAVAILABLE: Final = (
     list(PLACEHOLDER.encode()),
     {PLACEHOLDER: PLACEHOLDER},
 )
-"""The forms of a large value that an update has not changed."""
+"""The forms of that placeholder in columns of different types: text, bytes, JSON, arrays and maps."""
+# The days since 1970 that Debezium sends for an infinite date.
 INFINITE_DAYS: Final = {"infinity": 2146033979, "-infinity": -2147472691}
 _MICROSECONDS_PER_DAY: Final = 86_400_000_000
 _SPECIAL_NUMBERS: Final = {"NAN": "NaN", "POSITIVE_INFINITY": "Infinity", "NEGATIVE_INFINITY": "-Infinity"}
 _match_number: Final = re.compile(r"-?\d+(\.\d+)?|NaN|-?Infinity").fullmatch
-# `_match_base64` matches up to 18 bytes, which hold 42 decimal digits.
+# `_match_base64` matches Base64 of up to 18 bytes, which hold 42 decimal digits. Before padding, only the listed
+# characters have zero in their unused bits.
 _B64_CHAR: Final = "[A-Za-z0-9+/]"
 _match_base64: Final = re.compile(
     f"({_B64_CHAR * 4}){{0,5}}{_B64_CHAR}([AQgw]==|{_B64_CHAR}[AEIMQUYcgkosw048]=|{_B64_CHAR * 3})"
@@ -47,7 +54,7 @@ _match_base64: Final = re.compile(
 _match_word: Final = re.compile(r"([A-Z]?[a-z]+|[A-Z]+)\d*|[0-9a-f]+|\+\d+|[^+=]{8,}").fullmatch
 _match_hex: Final = re.compile("(?:[0-9a-f]{2}){8,}").fullmatch
 _match_interval: Final = re.compile(r"P(-?\d+)Y(-?\d+)M(-?\d+)DT(-?\d+)H(-?\d+)M(-?[\d.]+)S").fullmatch
-# The seconds of a year, month, day, hour, minute and second, as for `Wal`.
+# The seconds of a year, month, day, hour, minute and second, as streamfw's own reader of the log (`Wal`) counts them.
 _INTERVAL_UNITS: Final = (365 * 86_400, 30 * 86_400, 86_400, 3600, 60, 1)
 _TIME_CLASSES: Final = {
     "date": dt.date,
@@ -60,7 +67,9 @@ _TIME_CLASSES: Final = {
 
 def decimal_text(encoded: str, scale: int) -> str:
     """Return the text of a decimal, given the Base64 of its unscaled integer. Raises `ValueError`."""
-    if len(encoded) > 82_000 or not -2048 < scale < 16_384:  # the conversion takes quadratic time
+    # The limits cover the range of Postgres's `numeric`. A longer text is refused, because the conversion takes
+    # quadratic time.
+    if len(encoded) > 82_000 or not -2048 < scale < 16_384:
         raise ValueError("the number is beyond the range of Postgres")
     sign, digits, _ = Decimal(int.from_bytes(b64decode(encoded, validate=True), signed=True)).as_tuple()
     return f"{Decimal((sign, digits, -scale)):f}"
@@ -97,6 +106,7 @@ class ColumnReader:
             raise ValueError(f"column {self._name!r}: {error}") from error
 
     def _convert(self, value: Any, column_type: ColumnType | None, wanted: AcceptedTypes) -> Any:
+        """Convert a value according to its JSON type: a string, a number, an array, an object or a boolean."""
         if isinstance(value, str):
             return self._convert_text(value, column_type, wanted)
         if (
@@ -108,6 +118,7 @@ class ColumnReader:
             return number_value(_with_scale(value, column_type.digits or 0), wanted)  # Connect's decimal.format=NUMERIC
         if isinstance(value, Decimal):  # a float would round it
             return number_value(_with_scale(value, 0), wanted) if wanted else value
+        # An integer for a field that is no number: probably a date or time.
         if type(value) is int and int not in wanted and float not in wanted:
             column_type = (
                 column_type
@@ -118,8 +129,9 @@ class ColumnReader:
         if isinstance(value, list):
             return [self._convert(element, column_type, wanted - {list}) for element in value]
         if isinstance(value, dict) and dict not in wanted:
-            if value.keys() == {"scale", "value"}:
+            if value.keys() == {"scale", "value"}:  # a decimal of variable scale
                 return number_value(decimal_text(value["value"], value["scale"]), wanted)
+            # A point, which Postgres prints as "(x,y)".
             if value.keys() >= {"x", "y", "wkb"} and (wanted or column_type):
                 return f"({','.join(str(value[axis]).removesuffix('.0') for axis in 'xy')})"
         return str(int(value)) if isinstance(value, bool) and wanted == {str} else value  # bit(1)
@@ -132,18 +144,22 @@ class ColumnReader:
         if bytes in wanted:
             if type_name not in ("hex", "bytea") and _match_hex(value):
                 raise self._ambiguity_error("it looks like binary.handling.mode=hex", "hex", "bytea")
+            # Also the URL-safe alphabet of Base64.
             return bytes.fromhex(value) if type_name == "hex" else b64decode(value.replace("-", "+").replace("_", "/"))
         if type_name in ("date", "time", "timestamp") or wanted == {dt.date}:  # time.precision.mode=isostring
             return value.removesuffix("Z")
         if (type_name == "interval" or dt.timedelta in wanted) and (parts := _match_interval(value)):
             seconds = sum(Decimal(part) * unit for part, unit in zip(parts.groups(), _INTERVAL_UNITS, strict=True))
             return _convert_time(int(seconds * 10**6), ColumnType("interval"), wanted)
-        if type_name == "bit":
+        if type_name == "bit":  # Base64 of the bits, the lowest byte first
             return f"{int.from_bytes(b64decode(value), 'little'):0{digits}b}"
+        # Not infinity, nor a year that `datetime` lacks.
         if type_name == "timestamptz" and "0001" <= value[:4] <= "9999":
             return dt.datetime.fromisoformat(value).isoformat()
         if type_name == "numeric" or (str not in wanted and not wanted.isdisjoint((Decimal, int, float))):
             return number_value(self._number_text(_SPECIAL_NUMBERS.get(value, value), column_type), wanted)
+        # A `str` field and an unknown type: the text may be a decimal in Base64, which must not pass as text. One value
+        # that is no Base64 settles the question for this column.
         if column_type is None and str in wanted and self._is_base64 is not False and value:
             if not _match_base64(value):
                 self._is_base64 = False
@@ -155,6 +171,7 @@ class ColumnReader:
     def _number_text(self, value: str, column_type: ColumnType | None) -> str:
         """Return the digits of a decimal, which Debezium sends as text or as Base64. Raises `Ambiguous`."""
         may_be_base64 = len(value) % 4 == 0 and "." not in value and "-" not in value and value != "Infinity"
+        # The scale is known, so the Base64 can be decoded.
         if (
             may_be_base64
             and column_type is not None
@@ -162,10 +179,11 @@ class ColumnReader:
             and column_type.digits is not None
         ):
             return decimal_text(value, column_type.digits)
-        if may_be_base64 and (self._is_base64 or not _match_number(value)):
+        if may_be_base64 and (self._is_base64 or not _match_number(value)):  # it is Base64, but the scale is unknown
             self._is_base64 = True
             reason = "its scale is only in the schema; set decimal.handling.mode=string in Debezium, or else"
             raise self._ambiguity_error(reason, "numeric(12,2)", "money")
+        # Digits such as "1234" may be either, and no earlier value has decided it.
         if may_be_base64 and column_type is None and self._is_base64 is None:
             reason = f"{value!r:.40} may be Base64, or the digits of decimal.handling.mode=string (then omit the scale)"
             raise self._ambiguity_error(reason, "numeric(12,2)", "numeric")
@@ -180,10 +198,11 @@ class ColumnReader:
         """
         if dt.datetime in wanted:
             # As milliseconds, these would be after the year 33,000, or before the first day that Postgres has.
-            if not value or not -211 * 10**12 < value < 10**15:
+            if not value or not -211 * 10**12 < value < 10**15:  # zero is the same in every unit
                 return ColumnType("timestamp", 9 if 10**18 <= value < 9 * 10**18 else 6)
             raise self._ambiguity_error(f"{value} may be milliseconds or microseconds", "timestamp(3)", "timestamp(6)")
         if dt.time in wanted:
+            # Too large for the milliseconds of a day.
             if not value or _MICROSECONDS_PER_DAY // 1000 < value <= _MICROSECONDS_PER_DAY:
                 return ColumnType("time", 6)
             raise self._ambiguity_error(f"the unit of {value} is unknown", "time(3)", "time(6)")
@@ -216,12 +235,15 @@ def _time_text(value: int, column_type: ColumnType) -> str:
         return "infinity" if value > 0 else "-infinity"
     if column_type.name == "interval":
         return str(msgspec.to_builtins(dt.timedelta(microseconds=value)))
+    # Split the value into days since 1970, and microseconds of the day. `digits` gives the value's unit.
     days, micros = (
         (value, 0)
         if column_type.name == "date"
         else divmod(value * 10**6 // 10 ** (column_type.digits or 6), _MICROSECONDS_PER_DAY)
     )
-    cycles, days_in_cycle = divmod(days, 146_097)  # the calendar repeats after 400 years
+    # The calendar repeats after 400 years, which have 146,097 days. So compute within one cycle, where `datetime`
+    # works.
+    cycles, days_in_cycle = divmod(days, 146_097)
     moment = dt.datetime(1970, 1, 1) + dt.timedelta(days_in_cycle, microseconds=micros)
     year = moment.year + 400 * cycles
     if column_type.name.startswith("timestamp") and 1 <= year <= 9999:
@@ -231,6 +253,7 @@ def _time_text(value: int, column_type: ColumnType) -> str:
         if days and (days, micros) != (1, 0):
             raise ValueError(f"{value} is no time({column_type.digits}): correct its type in columns=")
         return "24:00:00" if days else clock
+    # A date, or a timestamp beyond `datetime`, as Postgres prints it. The year 0 is 1 BC.
     return (
         f"{max(year, 1 - year):04}-{moment:%m-%d}{'' if column_type.name == 'date' else f' {clock}'}"
         f"{' BC' * (year < 1)}"

@@ -1,4 +1,7 @@
-"""Purging the queue of one group, and discarding one message, on any broker."""
+"""Purging the queue of one group, and discarding one message, on any broker.
+
+``streamfw purge``, ``streamfw discard`` and the dashboard use it. The module `removing` has the steps.
+"""
 
 from .removing import Removed, discard, purge, refusal
 

@@ -4,6 +4,11 @@ peeking.
 If a broker cannot delay or deduplicate a message itself, the message waits as a row in a queue of the store, once for
 all groups, until it is forwarded to the broker. A *window* is the time for which a unique key rejects further messages.
 It stays in the store after its message has been forwarded.
+
+A purge must therefore look in two places. `remove_from_store` removes the rows that still wait. `remove_from_broker`
+removes the messages that have been forwarded, and ends their windows, so that their keys can be published again. The
+store is a database beside the broker. A row's id is a prefix for the message's destination, followed by the message's
+id.
 """
 
 from __future__ import annotations
@@ -44,7 +49,7 @@ class _HasWindows(Protocol):
 
 async def remove_from_broker(context: RemovalContext, removal: Removal) -> AsyncIterator[Portion]:
     """Remove messages from their broker, and end the windows that they have left in the store."""
-    windows = []
+    windows = []  # (store, queue name, prefix, the ids of the rows with open windows)
     for store_name, queue, prefix in await _queues_in_store(context, include_empty=True):
         store = await context.connection_to(store_name)
         if not isinstance(store, _HasWindows):
@@ -54,6 +59,7 @@ async def remove_from_broker(context: RemovalContext, removal: Removal) -> Async
 
     remove = partial(Discarding.of(context.connection).remove, context.subscription)
     try:
+        # Ending a window needs the message's id.
         async for portion in remove(replace(removal, needs_ids=True) if windows else removal):
             for store, queue_name, prefix, row_ids in windows:
                 if removed_ids := row_ids.intersection(prefix + message_id for message_id in portion.message_ids):
@@ -62,6 +68,7 @@ async def remove_from_broker(context: RemovalContext, removal: Removal) -> Async
     except Unsupported as error:  # RabbitMQ can empty an ordered queue that has a consumer, but not read it
         if removal.needs_ids or not windows:
             raise
+        # The ids were wanted only for the windows. Remove the messages without reading them, and tell the operator.
         async for portion in remove(removal):
             yield portion
         yield Portion(note=f"The windows of unique keys stay open, because the messages could not be read: {error}")
@@ -74,6 +81,7 @@ async def remove_from_store(context: RemovalContext, removal: Removal, force: bo
     """
     if not (queues := await _queues_in_store(context)):
         return
+    # A row serves all groups, so it may be removed only if no other group waits for it.
     if reason := _reason_to_keep(await context.has_other_groups(), removal, force):
         yield Portion(
             note=f"A delayed or unique message stays while it waits in the store {queues[0].store!r}: {reason}."
@@ -94,7 +102,7 @@ async def peek_stored(context: RemovalContext) -> list[Message]:
     for store, queue, prefix in await _queues_in_store(context):
         for row in await Administration.of(await context.connection_to(store)).peek(queue, _MAX_PEEKED_ROWS):
             if row.message_id.startswith(prefix):
-                original = restore_message(row)
+                original = restore_message(row)  # the row wraps the message that was published
                 messages.append(
                     replace(row, name=original.name, message_id=original.message_id, raw_headers=original.headers)
                 )
@@ -105,12 +113,14 @@ async def _queues_in_store(context: RemovalContext, include_empty: bool = False)
     """Return the queues of the store in which messages for the subscription may wait."""
     name = context.subscription.name
     path = None if context.built is None else context.built.publish_paths.get(context.broker)
+    # Nothing waits if the app does not put this broker's messages into the store, or if the name is routed to a table.
     if path is None or path.waiting is None or not path.waiting.takes_new or path.waiting.has_table(name):
         return []
     if is_outbox(name):
         return []
     waiting = path.waiting
     store = await context.connection_to(waiting.store)
+    # Rows may also wait under the addresses that this broker had before, so read the list of those first.
     await waiting.addresses.refresh(store, force=True)
     queues = [
         queue for queue in await Administration.of(store).queues() if include_empty or queue.waiting or queue.delayed

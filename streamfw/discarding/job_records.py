@@ -1,8 +1,17 @@
 """Ends the jobs whose messages an operator has removed with `purge` or `discard`.
 
-A job has a record in a store, which would stay open for ever once its message is gone. The sweep of a running worker
-then completes the sets of the ended jobs. An operator may also make a message a dead letter; `letter` is then that
-outcome.
+A job is a message whose state is kept as a *record* in a database, the store. That record would stay open for ever once
+its message is gone. So a removal takes these steps:
+
+- `find_job_records` decides whether the queue's messages have records, and in which store.
+- `JobRecords.end_jobs` ends the records of each batch of removed messages.
+- `JobRecords.end_late_jobs` waits briefly for records that a publisher stores only after its message.
+
+A record shows the outcome in one consumer group. So a removal from another group must leave it alone, and a record
+whose group is unknown stays open ("undecided").
+
+If the jobs belong to a set (a batch of jobs), a running worker completes that set later. An operator may also make a
+message a dead letter; `letter` is then that outcome.
 """
 
 from __future__ import annotations
@@ -33,7 +42,8 @@ logger = logging.getLogger("streamfw")
 _DEFAULT_KEEP_SECONDS: Final = Jobs().keep.total_seconds()
 # Seconds between the checks for records that are stored later than their messages.
 _LATE_RECORD_DELAYS: Final = (0.1, 2 * PROMPT_PUBLISH_SECONDS)
-# Of the messages without a record, only the last ones can have a publisher that is still about to store one.
+# The most ids of messages without a record that are remembered. Only the last ones can have a publisher that is still
+# about to store a record.
 _MAX_UNRECORDED: Final = 100_000
 
 
@@ -49,7 +59,7 @@ class JobRecords:
         self._unrecorded_ids: deque[str] = deque(maxlen=_MAX_UNRECORDED)  # removed messages that have no record yet
         self._records = records
         self._name = name
-        self._group = one_line(group)
+        self._group = one_line(group)  # in the form in which records store it
         self._keep_seconds = keep_seconds
         self._owns_all = owns_all
         self.undecided = 0
@@ -71,7 +81,10 @@ class JobRecords:
         return [job for job in open_jobs if job.owner == self._group]
 
     async def dead_letter_details(self, message_id: str) -> Mapping[str, str]:
-        """Return the header by which the dead letter, once it is requeued, starts the next round of its job."""
+        """Return the header by which the dead letter, once it is requeued, starts the next round of its job.
+
+        A round is one life of a job, up to its end.
+        """
         rows = await self._read([message_id])
         if not rows and self._owns_all:  # its record may still come
             rows = [Record(key_of(message_id), self._name, "waiting")]
@@ -85,7 +98,9 @@ class JobRecords:
         `letter` is None unless they became dead letters.
         """
         try:
-            if letter is None:  # the record of a requeued dead letter is still dead
+            # The message may be the requeued final message of a set. Its record is still dead, and keeps the set from
+            # expiring.
+            if letter is None:
                 await release_removed(self._records, {(key_of(message_id), self._group) for message_id in message_ids})
             rows = await self._read(message_ids)
             recorded_keys = {row.key for row in rows}
@@ -142,6 +157,7 @@ class _OutboxRecords(JobRecords):
     """
 
     async def _read(self, message_ids: Sequence[str]) -> Sequence[Record]:
+        # The id of an outbox row may be a prefix and the message's id.
         return await super()._read([*message_ids, *map(without_prefix, message_ids)])
 
     def _select_open(self, rows: Sequence[Record]) -> list[JobRecord]:
@@ -171,12 +187,15 @@ async def find_job_records(context: RemovalContext, removal: Removal) -> JobReco
         return None
     name = job_name(subscription.name, subscription.source, jobs.names)
     is_periodic = context.subscriber.declaration.schedule is not None  # `App.fire` makes records
+    # The messages have records if the name is in `Jobs`, if it is a schedule, or if they are the final messages of
+    # sets.
     if name not in jobs.names and not is_periodic and not is_finished_type(context.subscriber.compiled.body):
         return None
+    # Another group writes the records.
     if jobs.group not in (None, subscription.group) and (name in jobs.names or await context.has_other_groups()):
         return None
     records = JobStore.of(await context.connection_to(jobs.store)).jobs()
-    await records.read([report_key("")])  # If the store is unreachable, fail before anything is removed.
+    await records.read([report_key("")])  # Read any key: if the store is unreachable, fail before anything is removed.
     keep_seconds = jobs.keep.total_seconds()
     return JobRecords(records, name, subscription.group, keep_seconds, owns_all=True)
 
@@ -192,9 +211,9 @@ async def _find_without_subscriber(context: RemovalContext, removal: Removal, jo
     if not isinstance(store, JobStore):
         return None
     try:
-        await store.jobs().read([report_key("")])
+        await store.jobs().read([report_key("")])  # any key will do to test the table
     except BrokerRefused as error:
-        if jobs is not None or error.of_rights:
+        if jobs is not None or error.of_rights:  # `of_rights`: the table exists, but may not be read
             raise
         return None  # the database has no table for records
     keep_seconds = _DEFAULT_KEEP_SECONDS if jobs is None else jobs.keep.total_seconds()
@@ -202,7 +221,8 @@ async def _find_without_subscriber(context: RemovalContext, removal: Removal, jo
         return (
             None if removal.letter else _OutboxRecords(store.jobs(), subscription.name, "", keep_seconds, owns_all=True)
         )
-    owns_all = await context.has_other_groups() is False  # a cancelled job is lost to the group that has its record
+    # Only if this is certainly the only group. Cancelling another group's record would take that job away from it.
+    owns_all = await context.has_other_groups() is False
     records = JobRecords(store.jobs(), subscription.name, subscription.group, keep_seconds, owns_all)
     if not owns_all:
         await _refuse_undecided(context, removal, records)
@@ -213,6 +233,7 @@ async def _refuse_undecided(context: RemovalContext, removal: Removal, records: 
     """Raise `Unsupported` if the messages to be removed have open jobs that may belong to another group."""
     admin = Administration.of(context.connection)
     subscription = context.subscription
+    # `read_open` is called only to count the `undecided` records. For a purge, the first waiting messages are a sample.
     if removal.message_id is not None:
         await records.read_open([removal.message_id])
     elif not admin.peek_delivers:

@@ -1,5 +1,8 @@
 """What `purge` and `discard` know about a queue besides its broker: its app, its other groups, and the app's other
 brokers.
+
+A removal needs these facts to find the delayed messages and the job records in the app's store (a database beside the
+broker), and to decide whether it may remove them. The store keeps those once for all consumer groups of a name.
 """
 
 from __future__ import annotations
@@ -16,7 +19,8 @@ from streamfw.outbox.outbox import queue_of
 
 
 def is_outbox(name: str) -> bool:
-    """Return whether a relay still has to send the messages at this name."""
+    """Return whether this name is a queue of an outbox, whose messages a relay still has to forward to their broker."""
+    # `queue_of("")` is the prefix of all outbox queues.
     return name.startswith(queue_of("")) and not name.endswith(".dead")
 
 
@@ -47,9 +51,10 @@ class RemovalContext:
             if built
             else []
         )
+        # The name may match a template, a subscriber with placeholders in its name.
         if built is not None and not subscribers:
             subscribers = list(models_for(built, subscription.name))
-        # The owner of this very object first.
+        # Several brokers may have this name and group. Prefer the subscriber that owns this very `Subscription` object.
         subscribers.sort(key=lambda subscriber: subscriber.subscription is not subscription)
         self.subscriber = next(
             (subscriber for subscriber in subscribers if subscriber.subscription.group == subscription.group), None

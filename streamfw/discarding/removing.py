@@ -4,6 +4,10 @@ These rules are the same for all brokers. A back end only takes messages out of 
 `Discarding`. A `Removal` says which messages to take.
 
 Where a dead letter is published, that happens before its message is removed, so an interruption leaves both.
+
+`_remove` has the steps. It refuses what is impossible, and finds the records of the jobs (messages whose state is
+recorded in a database). Then it removes the messages from their queue, and from the app's store, where delayed messages
+wait. It ends the jobs after each batch.
 """
 
 from __future__ import annotations
@@ -86,7 +90,10 @@ async def discard(
 def refusal(
     connection: Connection, subscription: Subscription, *, one: bool = False, dead_letter: bool = False
 ) -> str | None:
-    """Return why `purge` is impossible for a subscription, or `discard` with `one`, as far as that needs no I/O."""
+    """Return why a removal is impossible for a subscription, or None if no reason is known without I/O. By default the
+    removal is a `purge`. With `one` it is a `discard`, and with `dead_letter` a `discard` that makes a dead letter.
+    """
+    # The empty id stands for any one message.
     removal = Removal(message_id="" if one or dead_letter else None, letter=_dead_letter_if(dead_letter))
     return _removal_refusal(connection, subscription, removal)
 
@@ -132,10 +139,11 @@ async def _remove(
     async with AsyncExitStack() as stack:
         context = RemovalContext(connection, subscription, built, stack)
         records = await find_job_records(context, removal)
+        # The dead letter needs a header that links it to its job.
         if records is not None and removal.letter is not None:
             removal.letter.details = await records.dead_letter_details(removal.message_id or "")
         removal = replace(removal, needs_ids=records is not None)
-        in_store = remove_from_store(context, removal, force)
+        in_store = remove_from_store(context, removal, force)  # both generators do nothing until they are iterated
         in_queue = remove_from_broker(context, removal)
         # A broker may refuse only now, as Kafka does while its group runs. So a purge starts with the queue, and a
         # refusal leaves everything in place.
@@ -143,6 +151,7 @@ async def _remove(
             await _remove_all(in_queue, records, removal, removed)
             await _remove_all(in_store, records, removal, removed)
         else:
+            # One message is looked for in the store first. If it was found there, the broker's refusal does not matter.
             await _remove_all(in_store, records, removal, removed)
             try:
                 await _remove_all(in_queue, records, removal, removed)
@@ -163,6 +172,7 @@ async def _remove_all(
     portions: AsyncIterator[Portion], records: JobRecords | None, removal: Removal, totals: Removed
 ) -> None:
     """Remove all portions, and add them to `totals`. A cancellation takes effect only between two portions."""
+    # `to_its_end` delays a cancellation until the portion is done.
     while await to_its_end(_remove_portion(portions, records, removal, totals)):
         pass
 

@@ -1,5 +1,5 @@
 """Runs what an app declares, on any broker.
 
-`assembly/` checks the declarations and makes one plan for each subscriber. `runtime/` is the way in, from a source to a
-handler and its outcome. `publishing/` is the way out.
+`assembly/` builds an app: it checks the declarations, and makes one plan for each subscriber. `runtime/` takes messages
+from a source to their handlers, and settles the outcomes. `publishing/` sends messages to their brokers.
 """

@@ -102,7 +102,10 @@ class ConfigError(StreamError):
 
 
 class NeedsTestApp(str):
-    """The text of a mistake that only a broker in memory has, and that an argument of a test app mends."""
+    """The text of a `BuildError` that occurs only with a broker in memory, and that an argument of a test app solves.
+
+    Passing the text as this subclass of `str` marks the error; see `needs_test_app`.
+    """
 
 
 class BuildError(StreamError):
@@ -344,22 +347,26 @@ def redact(url: str) -> str:
         return "***" if url else ""
     scheme, separator, after_scheme = url.partition("://")
     without_query = _without_query(after_scheme)
-    # The "?" or "#" may belong to a password.
+    # Without an "@" before it, the "?" or "#" may belong to a password. So keep the rest, unless it looks like a real
+    # query.
     if "@" not in without_query and not _QUERY_START.match(after_scheme, len(without_query)):
         without_query = after_scheme
+    # Split the URL into "user:password", the hosts and the path.
     login, at_sign, location = without_query.rpartition("@")
     location = _without_query(location)
     hosts, slash, path = location.partition("/")
+    # If something other than a port follows a colon, it may be a password. Keep only the text before the colon.
     if not all(_HOST_AND_PORT.fullmatch(host) for host in hosts.split(",")):
         hosts = hosts.partition(":")[0]
         slash = ""
         path = ""
     shown = f"{scheme}{separator}{login.partition(':')[0]}{at_sign}{hosts}{slash}{path}"
+    # Cut off settings such as " password=.." or ";Key=..".
     return re.split(r"[\s;&,]\w+ ?=", shown, maxsplit=1)[0].strip(" \r\n\"'")
 
 
-_QUERY_START = re.compile(r"\?[a-zA-Z_]+=")
-_HOST_AND_PORT = re.compile(r"(\[[^]]*\]|[^:]*)(:\d*)?")
+_QUERY_START = re.compile(r"\?[a-zA-Z_]+=")  # "?name="
+_HOST_AND_PORT = re.compile(r"(\[[^]]*\]|[^:]*)(:\d*)?")  # a host name or "[IPv6]", and an optional port
 
 
 def _without_query(url: str) -> str:

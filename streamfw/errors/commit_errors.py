@@ -1,4 +1,9 @@
-"""The error of a handler whose writes the database refuses only at the commit, as for a deferred constraint."""
+"""The error of a handler whose writes the database refuses only at the commit, as for a deferred constraint.
+
+A handler does not commit itself: streamfw commits after it has returned. If that commit is refused, the store raises a
+`BrokerError`. But the user's rules in `on_error=` name the errors of the driver or the ORM. So the `BrokerError` is
+converted into such an error.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +33,6 @@ def as_handler_error(refusal: BrokerError, translate: Callable[[Exception], Exce
 def refusal_behind(error: BaseException) -> BrokerError | None:
     """Return the `BrokerError` from which `as_handler_error` has made `error`, or None.
 
-    Earlier releases raised that one instead, so their programs may have rules for it.
+    Earlier releases raised the `BrokerError` itself, so existing programs may have rules that match it.
     """
     return vars(error).get(_REFUSAL_ATTRIBUTE)

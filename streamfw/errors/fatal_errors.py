@@ -6,8 +6,10 @@ import sys
 
 
 def ends_app(error: BaseException) -> bool:
-    """Return whether `error` asks for the end of the program, or of its test, as ``pytest.fail`` does. Any other
-    `BaseException` is an ordinary failure."""
+    """Return whether `error` asks for the end of the program, or of its test, as `pytest.fail` does.
+
+    Any other `BaseException` is an ordinary failure of the message.
+    """
     if isinstance(error, BaseExceptionGroup):
         return any(map(ends_app, error.exceptions))
     pytest = sys.modules.get("pytest")

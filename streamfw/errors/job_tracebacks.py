@@ -25,7 +25,8 @@ def class_path(error_class: type[BaseException]) -> str:
 def full_traceback(error: BaseException) -> str:
     """Return the traceback as Python prints it, without passwords, in at most `MAX_TRACEBACK_BYTES`."""
     text = "".join(format_exception(error))
-    # `cut_middle` removes this cut, at which half a password would not be recognized.
+    # A huge text is shortened first, so that only its two ends are searched for passwords. A password at one of these
+    # cuts might not be recognized. But `cut_middle` keeps only half of each end, so it removes both cuts.
     if len(text) > 2 * MAX_TRACEBACK_BYTES:
         text = f"{without_passwords(text[:MAX_TRACEBACK_BYTES])}\n{without_passwords(text[-MAX_TRACEBACK_BYTES:])}"
     else:
@@ -39,4 +40,4 @@ def cut_middle(text: str, max_bytes: int) -> str:
     if len(encoded) > max_bytes:
         half = (max_bytes - len(_GAP)) // 2
         encoded = encoded[:half] + _GAP + encoded[-half:]
-    return encoded.decode(errors="ignore")
+    return encoded.decode(errors="ignore")  # drops a character that a cut has split

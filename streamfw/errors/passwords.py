@@ -7,9 +7,11 @@ from typing import Final
 
 from streamfw.errors import redact
 
-# Without punctuation at the end, which belongs to the sentence around it.
+# Matches a URL, without punctuation at its end, which belongs to the sentence around it.
 _URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]{0,40}://[^\s'\"<>]*[^\s'\"<>),.:;]")
-# A key such as ``password``, its ``=`` or ``":``, and the value.
+# Matches a secret setting, such as `password=abc` or `"token": "abc"`. Group 1 is the key, and group 2 is the
+# separator: `=` but not `==`, or a quote and a colon before a quoted value. Group 3 is the value, quoted or up to the
+# next delimiter.
 _SECRET: Final = re.compile(
     r"(?i)(\bpass|\bpwd|pass(?:word|wd|phrase)|secret|token|api_?key)(\s*=(?!=)\s*|['\"]\s*:\s*(?=b?['\"]))"
     r"(b?'[^']*'|b?\"[^\"]*\"|[^\s,;&)}\]]+)"

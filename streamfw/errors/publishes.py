@@ -15,12 +15,18 @@ from streamfw.errors import BrokerError, Duplicate, PublishError, Rejected, Unsu
 WHILE_RUNNING: Final = (
     "in a handler, or inside `async with app.running(subscribe=False):`, which connects and starts no handler"
 )
-"""Where a call that needs a connection works. A script may have imported the app of a worker."""
+"""The part of an error message that says where a call that needs a connection works.
+
+It mentions `subscribe=False`, because a script may have imported the app of a worker and must not start its handlers.
+"""
 CALLER_REPORTS: Final = ContextVar("streamfw_caller_reports", default=False)  # set inside `reported_by_caller`
 
 
 class TransactionFailed(Rejected):
-    """The handler's transaction had failed before this publish. The next attempt has a new one."""
+    """A publish was refused because the handler's transaction had already failed.
+
+    A retry can help, because the next attempt has a new transaction.
+    """
 
 
 def with_cause(error: PublishError, cause: BrokerError) -> PublishError:
@@ -39,18 +45,20 @@ def lacks_right(error: BaseException) -> bool:
 def is_permanent(error: BaseException) -> bool:
     """Return whether the message itself is at fault, so that it may become a dead letter.
 
-    That is not so if a right is missing, which may be granted, or if the server of a codec is down, which may come
-    back.
+    The message is not at fault if the login lacks a right, which may be granted. Nor is it if the server of a codec is
+    down, which shows as an `OSError` in the cause.
     """
     return isinstance(error, Rejected) and not lacks_right(error) and not isinstance(error.__cause__, OSError)
 
 
 def never_succeeds(error: BaseException) -> bool:
-    """Return whether a handler has asked a broker for something that it can never do."""
+    """Return whether a handler has asked a broker for something that it can never do, so that a retry is useless."""
     if isinstance(error, BaseExceptionGroup):
         return any(map(never_succeeds, error.exceptions))
     if not isinstance(error, Rejected):
         return isinstance(error, Unsupported)
+    # A `Duplicate` or a `TransactionFailed` may not occur in the next attempt. They are final only if the refused
+    # message was the handler's return value.
     return is_permanent(error) and (error.was_returned or not isinstance(error, Duplicate | TransactionFailed))
 
 

@@ -1,8 +1,10 @@
-"""Explains the errors of ``ship.delay(1)`` and ``publish("orders", id=1)``, as other frameworks start a task.
+"""Adds advice to the errors of `ship.delay(1)` and `publish("orders", id=1)`, which are habits from other frameworks.
 
-A handler cannot have such methods, not even to raise an error. `functools.wraps` would copy them to the task of
-another framework that wraps the same function, where they would hide the real ones. So the remedy is added to Python's
-own error, wherever that error passes through streamfw.
+In Celery and similar frameworks, such calls start a task. Here they raise a plain `AttributeError` or `TypeError`.
+
+A handler cannot have methods like `delay`, not even to raise a better error. `functools.wraps` would copy them to the
+task of another framework that wraps the same function, where they would hide the real methods. So the remedy is added
+to Python's own error, wherever that error passes through streamfw.
 """
 
 from __future__ import annotations
@@ -49,6 +51,7 @@ def explain_task_method(error: BaseException | None) -> None:
         return
     if not inspect.isfunction(error.obj) and not inspect.ismethod(error.obj):
         return
+    # `ATTRIBUTE` is the attribute by which a function is marked as a handler.
     is_task_method = error.name in _TASK_METHODS or (error.name in _COMMON_METHODS and hasattr(error.obj, ATTRIBUTE))
     if is_task_method and _REMEDY not in str(error):
         error.args = (f"{error}: {_REMEDY}",)

@@ -1,6 +1,8 @@
 """The location and the traceback of a handler's error, as bounded text without passwords.
 
-The *location* is the innermost line of the app's own code. The frames of streamfw are left out where others exist.
+These texts leave the process with a failed message, so they must be short and safe to show. There are three:
+`summary_of` gives the error's type and text, `error_location` the innermost line of the app's own code, and
+`traceback_of` a shortened traceback. The frames of streamfw are left out where other frames exist.
 """
 
 from __future__ import annotations
@@ -24,11 +26,13 @@ from .passwords import without_passwords
 MAX_TRACEBACK_BYTES: Final = 4096
 _MAX_LINE_LENGTH: Final = 200  # characters of a location, or of a line of a traceback
 _MAX_RELATED_ERRORS: Final = 6  # in one traceback
-_INSTALL_DIR: Final = os.path.abspath(os.path.join(__file__, "..", "..", ".."))
+_INSTALL_DIR: Final = os.path.abspath(os.path.join(__file__, "..", "..", ".."))  # contains `streamfw/`
+# Matches the files of `streamfw` and of its back ends, such as `streamfw_kafka`.
 _STREAMFW_FILE: Final = re.compile(re.escape(os.path.join(_INSTALL_DIR, "streamfw")) + r"(_[a-z]+)?[/\\]")
 _STDLIB_DIR: Final = sysconfig.get_path("stdlib")
 _CHILD_NOTE_PREFIX: Final = "in its process:"  # begins the note in which a child process sends its traceback
 _LOCATION_ATTRIBUTE: Final = "_streamfw_place"
+# Matches a frame in a printed traceback: the file, the line and the function. Exception groups indent with "|".
 _FRAME_LINE: Final = re.compile(r'^[ |]+File "(.+)", line (\d+), in (.+)$', re.MULTILINE)
 
 
@@ -37,6 +41,7 @@ def _cut(text: str, length: int) -> str:
 
     Passwords are removed first, because half a URL is not recognized.
     """
+    # The 2,000 extra characters keep a URL whole that crosses the limit, without searching a huge text.
     return without_passwords(text[: length + 2000])[:length]
 
 
@@ -59,7 +64,7 @@ class _Frame(NamedTuple):
 @lru_cache(maxsize=1024)
 def _origin_of(file: str) -> Literal["streamfw", "python", "package", "app"]:
     """Return whose code a file is: streamfw's, Python's, an installed package's or the app's."""
-    if file.startswith("<call of ") or _STREAMFW_FILE.match(file):
+    if file.startswith("<call of ") or _STREAMFW_FILE.match(file):  # "<call of ..>" is code that streamfw generates.
         return "streamfw"
     if "site-packages" in file or "dist-packages" in file:
         return "package"
@@ -82,7 +87,11 @@ def _notes(error: BaseException) -> list[str]:
 
 
 def _frames(error: BaseException) -> list[_Frame]:
-    """Return the frames of an error without those of streamfw, or all if there are no others."""
+    """Return the frames of an error without the frames of streamfw.
+
+    If only streamfw's frames exist, return them, because they may show a bug. But return nothing if streamfw raised the
+    error on purpose, or if a child process has sent the real frames.
+    """
     frames = [
         _Frame(frame.f_code.co_filename, line, frame.f_code.co_name) for frame, line in walk_tb(error.__traceback__)
     ]
@@ -99,7 +108,11 @@ def _child_frames(error: BaseException) -> list[_Frame]:
 
 
 def _app_frames(frames: Sequence[_Frame]) -> list[_Frame]:
-    """Return the frames of the app's own code. If it is installed, that is the package of the outermost frame."""
+    """Return the frames of the app's own code.
+
+    If the app is installed like a library, no frame has the origin "app". The app is then taken to be the outermost
+    installed package in the stack.
+    """
     if own := [frame for frame in frames if _origin_of(frame.file) == "app"]:
         return own
     installed = [
@@ -141,6 +154,7 @@ def error_location(error: BaseException) -> str:
     """
     if isinstance(error, DecodeError):
         return ""
+    # Look at exception groups last, so that a member's location wins.
     for _, related in sorted(_related_errors(error), key=lambda pair: isinstance(pair[1], BaseExceptionGroup)):
         explicit = [_Frame(*vars(related)[_LOCATION_ATTRIBUTE])] if _LOCATION_ATTRIBUTE in vars(related) else []
         if frames := explicit or _child_frames(related) or _frames(related):
@@ -152,7 +166,8 @@ def error_location(error: BaseException) -> str:
 def _traceback_lines(heading: str, error: BaseException) -> Iterator[str]:
     """Yield the lines for one error: its most useful frames, its text, and its last notes."""
     frames = _frames(error)
-    # The last frames of the app must stay, however deep a library goes below them.
+    # Show the outermost frame, the app's last six frames and the three innermost frames. So the app's frames stay,
+    # however deep a library goes below them.
     shown_ids = {id(frame) for frame in (*frames[:1], *_app_frames(frames)[-6:], *frames[-3:])}
     yield f"{heading} (most recent call last):" if frames else f"{heading}:"
     for index, frame in enumerate(frames):
@@ -161,10 +176,11 @@ def _traceback_lines(heading: str, error: BaseException) -> Iterator[str]:
             if source := linecache.getline(frame.file, frame.line or 0).strip():
                 yield f"    {source}"
         elif id(frames[index - 1]) in shown_ids:
-            yield "  .."
+            yield "  .."  # stands for a run of omitted frames
     yield from summary_of(error, _MAX_LINE_LENGTH).splitlines()[:5]
     for note in _notes(error)[-3:]:
         lines = note.splitlines()
+        # Of a long note, such as a child's traceback, keep the first line and the end.
         yield from lines if len(lines) <= 30 else (lines[0], "  ..", *lines[-28:])
 
 

@@ -1,6 +1,8 @@
-"""Detects a handler that returns work without awaiting it.
+"""Detects a handler that returns work without awaiting it, as in `return send_mail(order)` with an async function.
 
-Otherwise its message would be acknowledged, although the work never runs.
+Otherwise its message would be acknowledged, although the work never runs. A coroutine that has not started is certainly
+a mistake, so `refuse_coroutines` fails the message. Other awaitables and lazy iterators may be intended, so
+`warn_of_unused_work` only logs a warning.
 """
 
 from __future__ import annotations
@@ -19,7 +21,10 @@ from .tracebacks import set_location
 
 logger = logging.getLogger("streamfw.handler")
 CHECKED_TYPES: Final[set[type]] = set()
-"""The types of values that need no further check. Looking for ``__await__`` costs as much as a worker's step."""
+"""The types of results that were checked already, and need no further check.
+
+This cache exists because looking for `__await__` costs as much as the rest of a worker's work for one message.
+"""
 _LAZY_TYPES: Final = frozenset({GeneratorType, AsyncGeneratorType, map})
 """The types whose objects do their work only while they are iterated."""
 _MAX_CHECKED_TYPES: Final = 1000
@@ -75,7 +80,7 @@ def warn_of_unused_work(result: object, handler: Callable[..., Any] | None = Non
     plain value too, as the models of some ORMs are.
     """
     result_type = type(result)
-    if result_type in CHECKED_TYPES or isinstance(result, Coroutine):
+    if result_type in CHECKED_TYPES or isinstance(result, Coroutine):  # `refuse_coroutines` deals with coroutines.
         return
     if result_type in _LAZY_TYPES:
         if handler is not None and not _was_iterated(result):

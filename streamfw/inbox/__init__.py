@@ -6,4 +6,4 @@ from .inbox import Inbox, InboxMode
 
 __all__ = ["Inbox", "InboxMode"]
 
-keep_names(__name__)
+keep_names(__name__)  # Names that have moved out of this module can still be imported.

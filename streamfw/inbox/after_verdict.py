@@ -1,8 +1,13 @@
 """Defers what middleware stores about a success, until no other middleware and no commit can fail the message.
 
-The *verdict* of a call says which of its messages have succeeded. Middleware such as the inbox passes a *step* to
-`after_verdict`, and the step runs when the verdict is final: after the call's transaction, or without one, after the
-outermost middleware.
+For example, the inbox records that a message was handled. If it did so as soon as the handler returned, outer
+middleware or the commit could still fail the message. Its retry would then be skipped as a duplicate.
+
+So middleware passes a *step*, an async function, to `after_verdict`. The *verdict* of a call says which of its messages
+have succeeded, and the step runs when that is final:
+
+- With a transaction, after its commit or rollback. The transaction runs the steps in `CURRENT_STEPS`.
+- Without one, after the outermost middleware. The wrapper of `with_steps_after_verdict` runs them.
 """
 
 from __future__ import annotations
@@ -20,6 +25,7 @@ from streamfw.unit_of_work import CURRENT_STEPS
 from streamfw.vocabulary.middleware import Call
 
 HasSucceeded: TypeAlias = Callable[[Message], bool]
+# A step gets a function that tells whether a message has succeeded.
 _Step: TypeAlias = Callable[[HasSucceeded], Awaitable[object]]
 
 
@@ -27,7 +33,7 @@ class _PendingVerdict:
     """The verdict of a call without a transaction, and the steps that wait for it."""
 
     def __init__(self, messages: Sequence[Message]) -> None:
-        self.steps = AsyncExitStack()  # it goes on after an error, so every claim is released
+        self.steps = AsyncExitStack()  # It runs all steps even if one raises, so that every claim is released.
         self.is_over = False
         self._messages = {id(message): message for message in messages}
         self._failed = dict(self._messages)  # by `id()`; each message counts as failed until its success is recorded
@@ -36,7 +42,10 @@ class _PendingVerdict:
         self._failed.pop(id(message), None)
 
     def has_succeeded(self, message: Message) -> bool:
-        """Return whether a message has succeeded. One that middleware has made is matched by its message id."""
+        """Return whether a message has succeeded.
+
+        Middleware may pass on a new object in place of a message. Such an object is matched by its message id.
+        """
         if id(message) in self._messages:
             return id(message) not in self._failed
         return all(failed.message_id != message.message_id for failed in self._failed.values())  # middleware made it
@@ -46,7 +55,10 @@ _CURRENT_VERDICT: Final[ContextVar[_PendingVerdict]] = ContextVar("streamfw_call
 
 
 def with_steps_after_verdict(call: Call) -> Call:
-    """Wrap `call`, a handler in all its middleware, so that its steps run after it. A transaction runs them itself."""
+    """Wrap `call`, a handler in all its middleware, so that its steps run after it.
+
+    This is only for a handler without a transaction, because a transaction runs the steps itself.
+    """
 
     async def call_with_steps(message_or_batch: Message | MessageBatch) -> object:
         verdict = _PendingVerdict(messages_of(message_or_batch))
@@ -75,7 +87,7 @@ async def call_and_record_successes(
     """
     try:
         result = await call()
-    except MAY_SUCCEED as raised:
+    except MAY_SUCCEED as raised:  # `Ack` or `PartialFailure`, with which messages can still succeed
         _record_successes(message_or_batch, raised, on_success, is_final)
         raise
     _record_successes(message_or_batch, result, on_success, is_final)
@@ -85,6 +97,8 @@ async def call_and_record_successes(
 def _record_successes(
     message_or_batch: Message | MessageBatch, result: object, on_success: Callable[[Message], None], is_final: bool
 ) -> None:
+    # In a batch, a message's final result also depends on the other messages. Before the last middleware, only its own
+    # result is known.
     results = (
         final_successes(message_or_batch, result)
         if is_final
@@ -106,15 +120,15 @@ async def after_verdict(step: _Step, if_detached: bool) -> None:
     Middleware may have left the handler to a task that outlives the call. `if_detached` says whether its messages count
     as successes then, even if the call has failed.
     """
-    if (verdict := _CURRENT_VERDICT.get(None)) is not None:
+    if (verdict := _CURRENT_VERDICT.get(None)) is not None:  # a call without a transaction
         if verdict.is_over:
             await step(lambda message: if_detached or verdict.has_succeeded(message))
         else:
             verdict.steps.push_async_callback(step, verdict.has_succeeded)
-    elif (steps := CURRENT_STEPS.get(None)) is not None:
+    elif (steps := CURRENT_STEPS.get(None)) is not None:  # a call in a transaction
         after_transaction = partial(step, lambda _: bool(steps.committed))
-        if steps.committed is None:
-            steps.waiting.append((after_transaction, after_transaction))
+        if steps.committed is None:  # The transaction is still open.
+            steps.waiting.append((after_transaction, after_transaction))  # after a commit, and after a rollback
         else:
             await after_transaction()
     else:  # middleware has emptied the context

@@ -1,8 +1,17 @@
-"""Keeps ``on_dead_letter=`` from being called for a message whose transaction has committed.
+"""Keeps the `on_dead_letter=` handler from being called for a message whose transaction has committed.
 
-A message is dead-lettered in spite of its commit if its timeout falls into that commit, or if a copy of it expires. So
-the transaction of the dead letter's handler looks for the *mark* that the subscriber's transaction writes into the
-inbox's table, and waits if that transaction is still open. The build adds one of these middlewares to such a handler.
+That handler often compensates for a failure, such as by a refund. But a message can become a dead letter although its
+own handler has committed: if its timeout falls into that commit, or if a copy of it expires.
+
+A subscriber's transaction writes a *mark* into the inbox's table, which records that the message was handled. So the
+transaction of the dead letter's handler looks for that mark, and waits if the subscriber's transaction is still open.
+The build adds one of two middlewares for that:
+
+- `unless_marked`, if the subscriber has a transactional inbox.
+- `unless_stamped`, if it only marks the *stamps* by which streamfw's own senders identify a publish.
+
+In a *fan-out*, every process gets every message. Its inbox also marks dead letters, so there a mark alone does not
+prove a commit.
 """
 
 from __future__ import annotations
@@ -29,7 +38,7 @@ from .state import InboxState
 
 logger = logging.getLogger("streamfw")
 _Evidence: TypeAlias = tuple[str, str | None]
-"""The id of a mark that proves the commit, unless the second mark exists too."""
+"""The ids of two marks. The first mark proves the commit, unless the second exists too. The second may be None."""
 
 
 def unless_marked(mode: BaseMode, failing: Subscription) -> Middleware:
@@ -45,22 +54,26 @@ def unless_marked(mode: BaseMode, failing: Subscription) -> Middleware:
             mark = mode.identify(original)
         except Exception:  # The user's `key` needs something that a dead letter has lost.
             return None
+        # `timed_id`: the message is known by its id and its time. Its mark proves a commit unless it is also marked as
+        # failed.
         if isinstance(mark, MarkId) and original.timed_id:
             return mark, failure_mark(mark)
-        # A fan-out marks its dead letters too. Up to 0.8, those had no time, and their marks look like those of
-        # commits.
+        # A fan-out marks its dead letters too. Up to release 0.8, those had no time, and their marks look like the
+        # marks of commits. So they prove nothing.
         return None if mark is None or is_fan_out else (mark, None)
 
     return _unless_committed(lambda: mode.state.marks, mode.consumer, evidence_of)
 
 
 def unless_stamped(marks: Callable[[], Marks], failing: Subscription) -> Middleware:
-    """Return middleware that skips a dead letter if another send of its publish has committed;
-    see `publish_marks.py`.
+    """Return middleware that skips a dead letter if another send of the same publish has committed.
+
+    The dead letter is then only a copy. `publish_marks.py` explains sends and publishes.
     """
 
     def evidence_of(dead_letter: Delivery) -> _Evidence | None:
         send = send_of(dead_letter)
+        # Another send has committed if some send is marked, and this one is not.
         return None if send is None else (send.any_mark(), send.own_mark())
 
     return _unless_committed(marks, consumer_of_stamps(failing), evidence_of)
@@ -75,7 +88,7 @@ def _unless_committed(
         if (evidence := evidence_of(dead_letter)) is None:
             return await call_next(dead_letter)
         try:
-            with untimed():
+            with untimed():  # The wait does not count towards the handler's timeout.
                 committed = await marks()._committed(consumer, list(filter(None, evidence)), dead_letter.unit)
         except BrokerError as error:
             if not error.transient:
@@ -93,9 +106,10 @@ def _unless_committed(
 
 
 class _OriginalMessage(Delivery, gc=False, kw_only=True):
-    """A message as its dead letter describes it.
+    """The original message, as far as its dead letter describes it.
 
-    With the dead letter's own offset, a `key` could name another message.
+    The inbox's `key` function gets this object in place of the dead letter. The dead letter has its own offset, from
+    which a `key` could compute the identity of another message.
     """
 
     exchange: str

@@ -1,19 +1,21 @@
-"""Saves the work of an inbox in a process whose messages other processes handle.
+"""Reduces an inbox's queries to its store when every process gets every message (a *fan-out*).
 
-If every process gets every message, all of them would query the store about each one at the same moment, and all but
-one in vain. So a process that has lost several messages in a row to others *follows*: its source reads later and more
-at a time, and one statement queries which of the waiting messages are handled or claimed. The others are claimed as
-usual, so a follower takes what a busy or dead process leaves. A process that wins a message stops following.
+An inbox lets each message be handled once. It stores a *mark* for a handled message, and may first store a *claim*
+while a handler works on it. In a fan-out, all processes would query the store about each message at the same moment,
+and all but one in vain. A process *wins* a message if it gets to handle it, and otherwise *loses* it.
+
+So a process that has lost several messages in a row *follows*: its source reads later and more at a time, and one
+statement queries which of the waiting messages are already *taken* (marked or claimed). The other messages are claimed
+as usual, so a follower takes what a busy or dead process leaves. A process that wins a message stops following.
 
 Processes that work on a backlog together would all try the same next messages, and advance no faster than one. So a
 follower that loses a claim backs off for a random time, which grows with the load of the store, and queries again.
 
-Only a stored *mark*, the inbox's record of a handled message, lets a message pass unhandled. So a wrong guess costs
-time, and never a message.
+Only a stored mark lets a message pass unhandled. So a wrong guess costs time, and never a message.
 
 A dead letter or a dropped message gets a mark too, or each other process would try it again. The source has that mark
-written after the dead letter is stored. Later messages of its lane (its key or partition) wait for it, so that no
-process handles it after them.
+written after the dead letter is stored. Later messages of its *lane* (its key or partition) wait for that mark, so that
+no process handles the message after them.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ from streamfw.message.delivery import Delivery
 __all__ = ["Followable", "Follower"]
 
 _LOSSES_TO_FOLLOW: Final = 4  # messages that a process loses in a row until it follows
-# Bounds on the waiting messages that one statement queries, if so many wait.
+# One statement queries at least and at most this many of the waiting messages, if so many wait.
 _MIN_QUERY_SIZE = 64
 _MAX_QUERY_SIZE = 1_000
 _BACKOFF_FACTOR: Final = 8  # the backoff is at most so many times the duration of a lost claim
@@ -63,12 +65,16 @@ class Follower:
         self._last_taken_count = 0  # ids that the last statement found handled or claimed
         self._last_source: object = None  # the pump's source at the last check
         self._source: Followable | None = None  # the same, if it can follow
-        # The result of `Marks.taken` (None: not taken), and until when it is used.
+        # For each id: the result of `Marks.taken` (None if it is not taken), and the time until which that result is
+        # used.
         self._cache: dict[_CacheKey, tuple[float | None, float]] = {}
         self._query_lock = asyncio.Lock()
         self._backoff_until = 0.0
         self.unmarked: dict[str, Delivery] = {}
-        """Messages that have ended without a success, until they have their mark."""
+        """The dead letters and dropped messages that still wait for their mark, by message id.
+
+        Only those with a lane.
+        """
 
     def _followable_source(self) -> Followable | None:
         """Return the source if it can follow. An app that runs again has a new one."""
@@ -83,7 +89,7 @@ class Follower:
         return self._source
 
     def note(self, won: int, lost: int) -> None:
-        """Count the messages that this process may handle and those that others have, and start or stop following."""
+        """Count the messages that this process has `won` and `lost` in one query, and start or stop following."""
         if (source := self._followable_source()) is not None:
             was_following = self._losses_in_a_row >= _LOSSES_TO_FOLLOW
             self._losses_in_a_row = 0 if won else self._losses_in_a_row + lost
@@ -101,13 +107,15 @@ class Follower:
 
         async def mark() -> bool:
             identity = None
-            with suppress(Exception):  # raised by the inbox's `key`, which is why it is a dead letter
+            with suppress(Exception):  # If the inbox's `key` raises, the message has no id to mark.
                 identity = self._identify(message)
             if identity and not await write(identity):
                 return False
             self.unmarked.pop(message.message_id, None)
             return True
 
+        # `before_settling` returns True if the message is from this source and other processes get it too. The source
+        # then calls `mark` before it settles.
         if source.before_settling(message, mark) and message.lane is not None:
             self.unmarked[message.message_id] = message
 
@@ -124,6 +132,7 @@ class Follower:
         """
         if (now := time.monotonic()) > self._backoff_until:
             self._backoff_until = now + min(self._max_backoff, random.uniform(0, _BACKOFF_FACTOR * seconds))
+            # Forget the cached results that say "not taken", because they have proved unreliable.
             self._cache = {key: entry for key, entry in self._cache.items() if entry[0] is not None}
 
     async def taken(self, ask: QueryTaken, ids: Sequence[str], message: Message) -> dict[str, float]:
@@ -134,6 +143,7 @@ class Follower:
         source = self._followable_source()
         if source is None or (self._losses_in_a_row < _LOSSES_TO_FOLLOW and not self._cache):
             return {}
+        # Check again under the lock, because another worker's query may have covered these ids.
         if self._losses_in_a_row >= _LOSSES_TO_FOLLOW and not all(map(self._is_cached, ids)):
             async with self._query_lock:
                 if not all(map(self._is_cached, ids)):
@@ -141,6 +151,7 @@ class Follower:
                         await asyncio.sleep(backoff)
                     await self._refresh_cache(ask, ids, source.waiting_from(message))
         now = time.monotonic()
+        # Each entry is used only once. A missing entry counts as expired.
         entries = [(identity, *self._cache.pop(_cache_key(identity), (None, 0.0))) for identity in ids]
         return {identity: seconds for identity, seconds, until in entries if seconds is not None and until > now}
 
@@ -154,12 +165,13 @@ class Follower:
         wanted = {_cache_key(identity): identity for identity in ids}
         self._cache = {key: entry for key, entry in self._cache.items() if entry[1] > now}
         cache = self._cache
+        # Look further ahead the more messages the last query has found taken.
         for message in islice(waiting, min(_MIN_QUERY_SIZE + 2 * self._last_taken_count, _MAX_QUERY_SIZE)):
             with suppress(Exception):  # raised by the inbox's `key`, which fails again when the message is handled
                 if (identity := self._identify(message)) and (key := _cache_key(identity)) not in cache:
                     wanted[key] = identity
         taken: dict[_CacheKey, float] = {}
-        with suppress(BrokerError):  # ignored too, because the id of a later message may be the reason
+        with suppress(BrokerError):  # The id of a later message may be the cause, which must not fail this one.
             taken = {
                 _cache_key(identity): seconds for identity, seconds in (await query(list(wanted.values()))).items()
             }

@@ -1,8 +1,12 @@
 """Finds the id under which an inbox marks a message, and warns if that id is missing or ambiguous.
 
-A *mark* is the stored record that a message was handled. A message's *name* is the topic, subject or route that it was
-published to. A *detour* is a retry loop through a dead letter exchange of RabbitMQ, from which a message returns under
-another name.
+An inbox skips duplicates by storing a *mark* for each handled message. The id of a mark starts from the message's
+*identity*, which the inbox's `key` function returns. By default that is the message id. If a subscriber reads several
+names, the name is added, because events on different topics may have the same id. A store with *tags* can keep such
+facts beside the id; see `mark_ids.py`.
+
+A message's *name* is the topic, subject or route that it was published to. A *detour* is a retry loop through a dead
+letter exchange of RabbitMQ, from which a message returns under another name.
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ from .mark_ids import MarkScope
 from .message_names import name_finder, reads_several_names
 from .state import InboxState
 
-_MAX_FIRST_NAMES: Final = 1000  # a routing key may contain an id
+_MAX_FIRST_NAMES: Final = 1000  # A routing key may contain an id, so the names need a limit.
 logger = logging.getLogger("streamfw")
 _NO_ID_WARNING: Final = (
     "%s: a message has no id, so the inbox handles it and others like it every time: let the publisher set a message "
@@ -42,9 +46,9 @@ _SHARED_ROUTE_WARNING: Final = (
 class FirstNames(set[str | None]):
     """The names (topics, subjects or routes) under which new messages have reached one subscriber of this process.
 
-    For the sake of release 0.7, a mark also has the name under which its message has returned from a detour. If new
-    messages have that name too, two events with one identity would count as one. So that name is left out once it is in
-    this set.
+    Release 0.7 knew a returned message only by its new name. To stay compatible, a mark also has the name under which
+    its message has returned from a detour. If new messages have that name too, two events with one identity would count
+    as one. So that name is left out once it is in this set.
 
     No name is ever removed, because a message must keep the mark with which its transaction has begun.
     """
@@ -84,7 +88,8 @@ class MessageIdentifier:
         self._key = key
         self._falls_back_to_id = falls_back_to_id
         self._names_of = name_finder(subscription) if per_name in (None, True) else None  # None if names do not count
-        # If the options show several names, the build has warned already.
+        # Whether to warn when a second name arrives. That is for a custom `key` without `per_name`. If the
+        # subscription's options show several names, the build has warned already.
         self._warns_of_several_names = (
             per_name is None and key is not message_id and not reads_several_names(subscription)
         )
@@ -96,7 +101,7 @@ class MessageIdentifier:
         identity = self._key(message)
         if self._falls_back_to_id and identity in (None, ""):
             identity = message.message_id
-        # This process made up the id, so a copy would have another.
+        # With `local_id`, this process has made up the id. A copy would get another, so the id is useless.
         if identity is message.message_id and isinstance(message, Delivery) and message.local_id:
             identity = ""
         if identity == "":
@@ -109,7 +114,7 @@ class MessageIdentifier:
             self._warn_once(SEVERAL_NAMES_WARNING)
         if returned_as not in (None, name) and returned_as in self._first_names:
             self._warn_once(_SHARED_ROUTE_WARNING)
-            returned_as = name
+            returned_as = name  # Leave the name of the detour out of the mark.
         if self._state.marks.tagged:
             return self._scope.mark_id(identity, message, name, returned_as)
         if name is not None:

@@ -3,14 +3,17 @@
     app = App(bill, brokers={"default": "kafka://..", "db": "postgres://.."}, store="db", middleware=[Inbox()])
 
 Theory of operation
-    Every broker delivers some messages twice, and publishers repeat messages whose confirmation was lost. The inbox
-    marks the message ids of handled messages in a store. `Inbox` has the options, and chooses a mode for each
-    subscriber. Each mode has its module in `modes`: `transactional`, `done` and `claim`.
+    Every broker delivers some messages twice, and publishers repeat messages whose confirmation was lost. So the inbox
+    stores a *mark* for the id of each handled message, and skips a message whose id has one. `Inbox` has the options,
+    and chooses a mode for each subscriber. Each mode has its module in `modes`: `transactional`, `done` and `claim`.
 
     Marks are removed after `keep`. A message that comes again later counts as new.
 
     While the store cannot be reached, no handler starts, and no attempt is counted. Handlers that have succeeded wait
     until their marks are written.
+
+An inbox has two roles. As a component, it starts and stops with the app, removes old marks, and renews claims. As
+middleware, it gives each subscriber a mode object, which does the work for each message.
 """
 
 from __future__ import annotations
@@ -130,6 +133,7 @@ class Inbox(Component):
             yield f"{describe_unknown_broker(self._store)} that could store the marks{near(self._store, use.brokers)}"
         elif not broker.offers(MarkStore):
             yield f"broker {self._store!r} cannot store marks: set the app's `store`, or name a database: Inbox('db')"
+        # The options are typed as `object` here, because a user may have passed anything.
         mode: object = self._mode
         if mode not in (None, "transactional", "done", "claim"):
             yield f"mode={self._mode!r}: transactional, done or claim is needed"
@@ -160,9 +164,9 @@ class Inbox(Component):
         state.replaced_error = None
         state.claim_seconds = term_of(state.lease)
         state.marks = MarkStore.of(app.connection(self._store)).marks()
-        await state.marks.known("", [""])  # a missing migration stops the start, and fails no message
+        await state.marks.known("", [""])  # A test query. So a missing migration stops the start, and fails no message.
         state.trouble.worked()
-        if owner_name(state.owner):
+        if owner_name(state.owner):  # The user has given `owner=`, so take over that name's claims.
             await state.marks.own(state.owner)
         state.stopping = asyncio.Event()
         if self._mode == "claim":
@@ -186,11 +190,11 @@ class Inbox(Component):
                 if not error.transient:
                     raise
                 delay = state.retry_after
-        if state.replaced_error is not None:
+        if state.replaced_error is not None:  # A newer process has the same `owner`, so this app must end.
             raise state.replaced_error
 
     async def _renew(self) -> None:
-        """Renew claims until `close`, because handlers run on during a drain."""
+        """Renew the claims of all locked ids. This goes on until `close`, because handlers still run during a drain."""
         state = self._state
         if state.locks.by_key:
             await state.marks.renew(state.owner, state.claim_seconds, list(state.locks.by_key))
@@ -215,20 +219,22 @@ class Inbox(Component):
     # -- as middleware
 
     def __call__(self, message: Any, call_next: Next) -> Awaitable[object]:
-        """Never called, because each subscriber has its own; see `for_subscriber`."""
+        """Never called. The build replaces the inbox with the middleware that `for_subscriber` returns."""
         raise NotImplementedError("an Inbox is middleware of an App or of a subscriber")
 
     def mode_of(self, subscriber: UsingSubscriber) -> InboxMode | None:
         """Return the mode for a subscriber, or None if a later inbox in its middleware has the same database and key.
 
-        Only that later inbox applies, because it would take the marks of this one for duplicates.
+        Only that later inbox applies then. Otherwise it would find the marks of this inbox, and skip every message as a
+        duplicate.
         """
         return self._mode_among(subscriber.middleware, subscriber.store, subscriber.marked)
 
     def _mode_among(self, middleware: Sequence[object], database: str | None, is_required: bool) -> InboxMode | None:
         """Do the work of `mode_of`.
 
-        `database` is that of the subscriber's transaction. `is_required`: it relies on a mark.
+        `database` is the database of the subscriber's transaction. `is_required` is true if the handler's effects
+        happen only once with a mark in that transaction.
         """
         for layer in _middleware_inside(self, middleware):
             if isinstance(layer, Inbox) and (layer._store, layer._key) == (self._store, self._key):
@@ -248,12 +254,16 @@ class Inbox(Component):
         mode = self._mode_for(subscriber)
         if mode is None:
             return lambda message, call_next: call_next(message)
+        # The outermost middleware has a faster path.
         if isinstance(mode, TransactionalMode) and subscriber.middleware[:1] == (self,):
             return mode.call_as_outermost
         return mode.call
 
     def early_marks(self, subscriber: UsingSubscriber) -> Callable[[Sequence[Message], Steps | None], object]:
-        """Return the function that gives a transaction its `Terms.marks`. Only the transactional mode has any."""
+        """Return the function that computes the marks which a transaction writes as it begins (`Terms.marks`).
+
+        That saves a round trip. Only the transactional mode has such marks.
+        """
         mode = self._mode_for(subscriber)
         return mode.early_marks if isinstance(mode, TransactionalMode) else lambda messages, steps: None
 
@@ -289,6 +299,7 @@ class Inbox(Component):
         Of the inboxes that share their marks, only one may use the id. A second one would find it and skip the message.
         """
         is_marked_here = subscriber.marked and subscriber.store == self._store
+        # `letters_of` is set for an `on_dead_letter=` handler, which also falls back to the id.
         if not is_marked_here and subscriber.subscription.letters_of is None:
             return False
         scope = self._scope or subscriber.app
@@ -296,6 +307,7 @@ class Inbox(Component):
         sharing = [
             inbox for inbox in inboxes if inbox._store == self._store and (inbox._scope or subscriber.app) == scope
         ]
+        # Use the id only in the first of these inboxes, and only if none of them has the id as its `key`.
         return sharing[:1] == [self] and all(inbox._key is not message_id for inbox in sharing)
 
 

@@ -1,8 +1,13 @@
 """Locks on message ids, which keep the copies of a message from running at the same time in one process.
 
-The *holder* of a lock is one call or transaction; see `current_verdict_owner`. Middleware further out may pass a
-message to the inbox several times, and may roll back a savepoint in between. So a lock is reentrant, and remembers the
-earlier calls.
+An inbox skips a message if the store has a *mark* for its id. But the mark is written only after a success. So two
+workers of one process could both find no mark for two copies, and handle both. To prevent that, the inbox locks the id
+until the message's result is final.
+
+The *holder* of a lock is one call with all its middleware, or one transaction; see `current_verdict_owner`. Middleware
+further out may pass a message to the inbox several times, as for a retry, and may roll back a savepoint in between. So
+a lock is reentrant, and remembers the earlier calls of the handler. `IdLock.classify` decides from them whether a
+further call is a repeat or a duplicate.
 """
 
 from __future__ import annotations
@@ -24,7 +29,7 @@ from .after_verdict import HasSucceeded, current_verdict_owner
 class _HandlerCall(msgspec.Struct):
     """The last call of the handler for a message.
 
-    `is_in_effect` returns False once a rollback to a savepoint has undone it, with its mark.
+    `is_in_effect` returns False once a rollback to a savepoint has undone the call and its mark.
     """
 
     message: Message
@@ -39,7 +44,7 @@ class IdLocks:
     """
 
     def __init__(self) -> None:
-        self.by_key: dict[tuple[str, str], IdLock] = {}
+        self.by_key: dict[tuple[str, str], IdLock] = {}  # by (consumer, message id)
         self.by_holder: dict[object, IdLock] = {}
 
     async def acquire(self, keys: set[tuple[str, str]], timeout: float) -> IdLock | None:
@@ -47,7 +52,7 @@ class IdLocks:
 
         Return None if others still hold some after `timeout` seconds.
         """
-        holder = current_verdict_owner() or object()
+        holder = current_verdict_owner() or object()  # Outside of any call, be a holder of one's own.
         while blocking := [lock for lock in map(self.by_key.get, keys) if lock and lock.holder is not holder]:
             started_at = time.monotonic()
             if not await is_set_within(timeout, blocking[0].released):
@@ -114,13 +119,18 @@ class IdLock:
     def classify(
         self, message_or_batch: Message | MessageBatch, ids: Sequence[str | None], did_overlap: bool, marks_first: bool
     ) -> tuple[set[str], list[str]]:
-        """Return the ids whose call is repeated, and those to query the store about. The others are duplicates.
+        """Sort the ids of a call by what this lock knows of earlier calls, and return two groups.
 
+        The first has the ids whose call is repeated: they go to the handler without a query. The second has the ids
+        that are unknown here, so that the store must be asked. All other ids are duplicates.
+
+        - `ids`: the id of each message's mark, or None if it gets no mark.
         - `did_overlap`: this call has waited for a concurrent one; see `one_at_a_time`.
-        - `marks_first`: an admitted message has its mark in the transaction, even if middleware swallowed its error.
+        - `marks_first`: a message that has gone to the handler has its mark in the transaction, even if middleware
+          swallowed its error.
         """
         repeated: set[str] = set()
-        unknown: dict[str, None] = {}
+        unknown: dict[str, None] = {}  # an ordered set
         for message, identity in zip(messages_of(message_or_batch), ids, strict=True):
             if identity is None:
                 continue
@@ -128,7 +138,7 @@ class IdLock:
             if earlier is None or not earlier.is_in_effect():
                 unknown[identity] = None
             elif marks_first and message is not earlier.message and not did_overlap:
-                continue
+                continue  # another copy of a message that is marked already: a duplicate
             elif not _has_had_effect(earlier, message, message_or_batch, did_overlap):
                 repeated.add(identity)
         return repeated, list(unknown)
@@ -141,6 +151,7 @@ class IdLock:
         `duplicates` has the indexes of the messages that are skipped.
         """
         unit = current_unit()
+        # `point` returns a function that is true until a rollback to a savepoint undoes this moment.
         is_in_effect = unit.watch.point() if unit is not None and unit.watch is not None else lambda: True
         admitted: dict[int, _HandlerCall] = {}
         for index, (message, identity) in enumerate(zip(messages_of(message_or_batch), ids, strict=True)):
@@ -169,10 +180,11 @@ class IdLock:
 def _has_had_effect(
     earlier: _HandlerCall, message: Message, message_or_batch: Message | MessageBatch, did_overlap: bool
 ) -> bool:
-    """Return whether an earlier call makes this one a duplicate.
+    """Return whether an earlier call of the handler makes this call a duplicate.
 
-    Without a transaction, a plain repeat of a success is none: middleware may repeat it because its own commit has
-    failed.
+    The earlier call must have succeeded. In addition, this message must be another copy in a batch, or the calls must
+    have overlapped, or they must run in a transaction. Without a transaction, a plain repeat of a success is no
+    duplicate: middleware may repeat the call because its own commit has failed.
     """
     is_copy = isinstance(message_or_batch, MessageBatch) and message is not earlier.message
     return earlier.succeeded and (is_copy or did_overlap or current_unit() is not None)

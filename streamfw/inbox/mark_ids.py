@@ -1,19 +1,27 @@
 """Builds the ids of the inbox's marks, so that different messages with the same message id are told apart.
 
-A *mark* records that a message was handled. A `MarkId` has the message id and several *tags*, which are 64-bit hashes;
-its docstring says which of them are written and which are searched. Every tag includes the app and the broker.
+A *mark* records that a message was handled. The store has one row for each subscriber and message id, with a set of
+*tags*, which are 64-bit hashes. Every tag includes the app and the broker. A `MarkId` is the message id plus these
+fields:
 
-An id that a broker makes from a position recurs when the topic or stream is created again. Such a message is known by
-its id, time and content. A copy of it, such as a requeued dead letter, has the id and the content but another time.
+- `tag` is written, and a mark with it means that the message is handled.
+- `content` is only written, so that later copies can find it.
+- `copy_of` is only searched: a mark with it means that the original of this message is handled. If the id also has
+  `content`, that must be the mark's only tag.
+- `former` is the tag that an earlier release gives to this message.
 
-A position in a database's log recurs after a restore. Such a message (`timed_id`) is known by its id and time. Its mark
-also has the plain tag, which is all that an earlier release writes and reads.
+An ordinary message has the *plain tag*, made from the app and the broker alone. Three kinds of messages need more:
 
-A pattern or a binding brings messages of several names (topics, subjects or routes) to one subscriber. Such a message
-is known by its id and name. Its mark also has the tag without the name, which is all that release 0.6 writes and reads.
-A mark with only that tag counts for every name.
+- An id that a broker makes from a position, such as "orders-0-17", recurs when the topic or stream is created again.
+  Such a message is known by its id, time and content. A copy of it, such as a requeued dead letter, has the id and the
+  content but another time.
+- A position in a database's log recurs after a restore. Such a message (`timed_id`) is known by its id and time. Its
+  mark also has the plain tag, which is all that an earlier release writes and reads.
+- A pattern or a binding brings messages of several names (topics, subjects or routes) to one subscriber. Such a message
+  is known by its id and name. Its mark also has the tag without the name, which is all that release 0.6 writes and
+  reads. A mark with only that tag counts for every name.
 
-Release 0.7 knows a message that has made a detour through a dead letter exchange by the name under which it returned.
+Release 0.7 knows a message that has made a *detour* through a dead letter exchange by the name under which it returned.
 That name gives the `former` tag.
 
 The tags are stored, so their recipe must never change.
@@ -33,7 +41,7 @@ class MarkScope:
     """Builds the mark ids of one app for the messages of one of its brokers. The marks are kept for `keep` seconds."""
 
     def __init__(self, app: str, broker: str, keep: float) -> None:
-        self._scope_tag = _hash_tag(app, broker)
+        self._scope_tag = _hash_tag(app, broker)  # the plain tag
         self._keep = keep
 
     def mark_id(
@@ -47,6 +55,7 @@ class MarkScope:
         mark = self._mark_without_name(identity, message)
         if name is None:
             return mark
+        # An id that is a position identifies its message without the name.
         if identity == message.message_id and isinstance(message, Delivery):
             if message.timed_id:
                 mark.content = _hash_tag(self._scope_tag, name)  # the tag of its requeued dead letter
@@ -65,11 +74,13 @@ class MarkScope:
         if is_message_id and isinstance(message, Delivery) and message.timed_id:
             mark.content = self._scope_tag
             mark.copy_of = mark.content
-            # Odd, so that the result always differs from the plain tag.
+            # Mix in the time in microseconds. That number is made odd, so that the result always differs from the plain
+            # tag.
             mark.tag ^= round(message.timestamp * 10**6) * 2 + 1
-        # The id ends like a position.
+        # The id ends in "-" and a number, so it may be a position.
         elif is_message_id and identity.rpartition("-")[2].isdigit() and isinstance(message.body, bytes):
             content = _hash_tag(self._scope_tag, message.key, body=message.body)
+            # It is a position. A dead letter has a new time, so it is known by its content alone.
             if (isinstance(message, Delivery) and message.id_is_position()) or _id_is_origin(message):
                 tag = content if _id_is_origin(message) else _hash_tag(content, float(message.timestamp))
                 mark = MarkId(f"{identity}#{tag}")
@@ -77,14 +88,17 @@ class MarkScope:
                 mark.content = content
                 mark.published = message.timestamp
             else:
-                mark.copy_of = content
+                mark.copy_of = content  # It may be a requeued copy of the record at that position.
         mark.message_id = str(identity)
         mark.keep = self._keep
         return mark
 
 
 def failure_mark(mark: MarkId) -> MarkId:
-    """Return an id that counts as marked if a fan-out has written `mark` for a dead letter or a dropped message."""
+    """Return an id that counts as marked if `mark` was written for a dead letter or a dropped message.
+
+    Only a fan-out, in which every process gets every message, marks such messages.
+    """
     failure = MarkId(f"{mark}#failed")
     failure.message_id = mark.message_id
     failure.tag = _hash_tag(mark.tag, "failed")
@@ -109,8 +123,8 @@ def _with_name(nameless: MarkId, name: str, returned_as: str | None) -> MarkId:
 def _maybe_requeued(nameless: MarkId, name: str) -> MarkId:
     """Return the mark for an id that only looks like a position.
 
-    The mark of the record at that position covers it by its content, because the message may be that record's requeued
-    dead letter.
+    The message may be the requeued dead letter of the record at that position. So it also counts as handled if that
+    record is marked with the same content.
     """
     if nameless.content is not None:  # it is known by its content already
         return nameless

@@ -1,19 +1,20 @@
-"""Marks of publishes, by which a subscriber skips the copies that streamfw's own senders make.
+"""Lets a subscriber without an inbox skip the duplicates that streamfw's own senders make.
 
-Theory of operation
-    The relay of an outbox and `Tracked` send a message again if they do not know that it has arrived. The message id
-    cannot identify such a copy, because a publisher may give one id to several messages. So each publish gets a random
-    *stamp* when it is stored, and all its copies have that stamp in a header. Each *send* of it also gets a random
-    label, in another header. The marks are rows of the inbox's table.
+The relay of an outbox and `Tracked` send a message again if they do not know that it has arrived. The message id cannot
+identify such a copy, because a publisher may give one id to several messages. So these senders add two random headers:
 
-    Only a message with the stamp of a marked publish and *another* label is a copy. The same label means that something
-    else has repeated the headers: a handler that passes them on, or a service that resets or copies a row of its table.
+- The *stamp* identifies one *publish*. It is made when the message is stored, so all copies have the same stamp.
+- The *label* identifies one *send*. Each try to send the message gets a new label.
 
-    A handler whose transaction also settles its message marks the stamp in that transaction; see `once_per_publish`. A
-    message without a stamp costs no statement.
+A handler whose transaction also settles its message writes a *mark* for the stamp and the label in that transaction;
+see `once_per_publish`. The marks are rows of the inbox's table. A message without a stamp costs no statement.
 
-    These subscribers have not asked for an inbox. If the database refuses the marks, for lack of the table or of a
-    right, a subscriber therefore warns and goes on without marks.
+A message is skipped only if its stamp is marked and its label is not. The same label means that something else has
+repeated the headers: a handler that passes them on, or a service that resets or copies a row of its table. Such a
+message is handled.
+
+These subscribers have not asked for an inbox. If the database refuses the marks, for lack of the table or of a right, a
+subscriber therefore warns and goes on without marks.
 """
 
 from __future__ import annotations
@@ -59,7 +60,11 @@ def new_stamp() -> str:
 
 
 class PublishSend(NamedTuple):
-    """One send of a publish. The publish has one mark, with a tag that every mark has and the tags of some sends."""
+    """One send of a publish.
+
+    The store has one mark for the publish, with a set of integer *tags*: `_COMMON_TAG`, and a hash of the label of each
+    send that was seen. A `MarkId` searches for its `tag`, and adding it stores both its `tag` and its `content`.
+    """
 
     publish: str
     label: bytes
@@ -95,6 +100,7 @@ def send_of(message: Message) -> PublishSend | None:
         return None
     if not stamp:
         return None
+    # An id that this process has made up (`local_id`) differs for each copy, so it is left out.
     identity = b""
     if not (isinstance(message, Delivery) and message.local_id):
         identity = message.message_id.encode("utf-8", "surrogatepass")
@@ -151,7 +157,7 @@ def once_per_publish(call: Call, subscriber: UsingSubscriber, marks: Callable[[]
         if isinstance(message, MessageBatch):
             if any(_may_have_stamp(member) for member in message.messages):
                 return stamped.call(message, message.messages)
-        elif message.raw_headers is not None and _may_have_stamp(message):
+        elif message.raw_headers is not None and _may_have_stamp(message):  # The first test saves a call.
             return stamped.call(message, [message])
         return call(message)
 
@@ -187,7 +193,7 @@ class _StampedCall:
         if self._store.is_refused:
             return await self._call(message_or_batch)
         try:
-            with untimed():
+            with untimed():  # The wait does not count towards the handler's timeout.
                 copies = await self._mark_publishes(messages)
         except BrokerError as error:
             if error.transient:
@@ -196,6 +202,7 @@ class _StampedCall:
             raise Retry(after=0.0, counted=False) from error  # the failed statement may have ended the transaction
         if not copies:
             return await self._call(message_or_batch)
+        # `add_step` runs a function after the commit.
         await add_step(partial(self._notify_components, [messages[index] for index in copies]))
         if isinstance(message_or_batch, MessageBatch) and len(copies) < len(messages):
             return await self._call(message_or_batch.without(copies))
@@ -206,6 +213,8 @@ class _StampedCall:
         sends = {index: send for index, message in enumerate(messages) if (send := send_of(message)) is not None}
         if not sends:
             return []
+        # Step 1: mark each publish. `add` returns the marks that are new, and the first send of such a publish is no
+        # copy.
         first_sends: dict[str, PublishSend] = {}
         for send in sends.values():
             first_sends.setdefault(send.publish, send)
@@ -219,7 +228,8 @@ class _StampedCall:
         later_sends = {index: send for index, send in sends.items() if send not in new_sends}
         if not later_sends:
             return []
-        # Unlike `known`, `add` also sees the marks of this transaction.
+        # Step 2: a send of a marked publish is a copy if its label is new. `add` is used for this test, because unlike
+        # `known` it also sees the marks of this transaction.
         other_labels = await marks.add(
             self._consumer, [send.own_mark(_KEEP_SECONDS) for send in later_sends.values()], unit
         )

@@ -1,4 +1,8 @@
-"""The state that the subscribers of one inbox share while the app runs."""
+"""The state that the subscribers of one inbox share while the app runs.
+
+An inbox skips duplicates. It stores a *mark* for each handled message, and in the mode "claim" also a *claim* while a
+handler works on it. `Inbox` creates this state, and fills in the store when the app starts.
+"""
 
 from __future__ import annotations
 
@@ -22,17 +26,19 @@ class InboxState:
 
     retry_after = 1.0
     """Seconds until the next try, if a message is locked or the store is unreachable."""
-    marks: Marks
+    marks: Marks  # the store of the marks
     claim_seconds: float  # after which a claim expires unless it is renewed
-    trouble: Trouble
+    trouble: Trouble  # logs an outage of the store, and keeps its text for health
 
     def __init__(self, owner: str | None, lease: float) -> None:
-        # The name of this process in a claim.
+        # The name of this process in a claim: a token for this run, and after a slash the inbox's option `owner`, if it
+        # has one.
         self.owner = f"{os.getpid()}-{os.urandom(6).hex()}" + (f"/{owner}" if owner else "")
         self.lease = lease  # the inbox's option, from which `claim_seconds` is derived
         self.locks = IdLocks()
         self.duplicates = 0  # the number of skipped messages
-        # The refusal which says that a newer process has the owner's name.
+        # Set if the store has refused a claim because a newer process has the same `owner`. The app then ends with this
+        # error.
         self.replaced_error: BrokerRefused | None = None
         self.stopping = asyncio.Event()  # set at a stop, and with `replaced_error`
 
@@ -48,7 +54,10 @@ class InboxState:
         return result
 
     async def write_with_retries(self, write: Callable[[], Awaitable[object]]) -> None:
-        """Write marks of handled messages. Retry while the store is unreachable, or they would be handled again."""
+        """Call `write`, which stores the marks of handled messages, and repeat it while the store is unreachable.
+
+        Without their marks, the messages would be handled again. The wait does not count towards the handler's timeout.
+        """
         while True:
             try:
                 with untimed():

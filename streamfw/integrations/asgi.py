@@ -104,14 +104,15 @@ def lifespan(
 def _require_app(app: object, function: str, example: str) -> None:
     """Raise unless `app` is an `App`.
 
-    A web framework that is given the `function` itself calls it with its own application or with a request.
+    A common mistake is to pass `function` itself to the web framework, as in `lifespan=lifespan`. The framework then
+    calls it with its own application or with a request.
     """
     require_app(app, function, f"call it with your App, and give the result to the web application, as in {example}")
 
 
 def require_loop_of(app: App) -> None:
     """Raise `NotRunning` if the app's `TestApp` runs in another event loop, which cannot be used from this one."""
-    if TESTED[app] not in (None, asyncio.get_running_loop()):
+    if TESTED[app] not in (None, asyncio.get_running_loop()):  # None: a `SyncTestApp`, which works with any loop
         raise NotRunning(
             "this app is in a TestApp, but the web application runs in another event loop, as under TestClient: use "
             "httpx.AsyncClient(transport=httpx.ASGITransport(web), base_url='http://test'), or a SyncTestApp"
@@ -183,7 +184,7 @@ class HealthEndpoint:
         fields = msgspec.structs.asdict(report)
         fields["ok"] = ok
         del fields["takes_messages"]
-        del fields["states"]  # their reasons name keys and errors of messages, and this endpoint may be public
+        del fields["states"]  # Their reasons name keys and errors of messages, and this endpoint may be public.
         fields["subscribers"] = redacted_subscribers(report)
         for section in ("subscribers", "brokers", "components"):
             fields[section] = {name: {"ok": item.ok, "detail": item.detail} for name, item in fields[section].items()}

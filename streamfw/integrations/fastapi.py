@@ -28,7 +28,7 @@ __all__ = ["Stream", "current_app"]
 
 
 async def current_app(connection: HTTPConnection) -> App:
-    """Return the app of this web application: that of its lifespan, or the only one in a `TestApp`.
+    """Return the app that this web application's lifespan runs, or else the only app that a `TestApp` runs.
 
     Raises `NotRunning` if there is none.
     """

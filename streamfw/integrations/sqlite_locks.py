@@ -1,7 +1,10 @@
-"""Finds the transaction of Django in which the calling thread holds the write lock of a broker's SQLite file.
+"""Finds out whether the calling thread's own Django transaction holds the write lock of a broker's SQLite file.
 
-The broker's own connection would wait for that lock in vain, so `SyncApp` explains the error, and `SyncJobs` uses the
-caller's connection instead.
+SQLite allows one writer. If a view has written inside `atomic()` and then publishes, the broker's own connection waits
+for a lock that the waiting view holds. That wait can only time out. So `SyncApp` explains the error, and `SyncJobs`
+uses the caller's connection instead.
+
+Django is optional, so it is looked up in `sys.modules` and never imported.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ def sqlite_transactions() -> list[object]:
     """Return this thread's connections of Django that are in an ``atomic()`` on SQLite that needs no rollback."""
     if "django.db" not in sys.modules or not sys.modules["django.conf"].settings.configured:
         return []
-    if CALLERS.problem:  # the build has warned
+    if CALLERS.problem:  # This Django lacks internals that we need. The build has warned.
         return []
     connections = sys.modules["django.db"].connections.all(initialized_only=True)
     return [
@@ -33,7 +36,7 @@ def sqlite_transactions() -> list[object]:
 def locking_connection(broker: Broker) -> object:
     """Return this thread's connection of Django that has locked the broker's file, or None."""
     for connection in sqlite_transactions():
-        with suppress(Unsupported):  # it is another kind of broker
+        with suppress(Unsupported):  # This broker cannot join a caller's transaction.
             unit = CallerTransactions.of(broker).caller_transaction(connection)
             if isinstance(unit, CallerUnit) and unit.blocks_others():
                 return connection

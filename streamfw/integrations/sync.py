@@ -3,6 +3,10 @@
 events = SyncApp(App(name="web"))
 events.publish("orders", order)                        # blocks until the broker has accepted it
 events.publish("orders", order, using=connection)      # a part of your database transaction
+
+`SyncApp` runs the async app in a background thread, which the first call starts. Each method hands a coroutine to that
+thread's event loop, and blocks until it has ended. Some calls run elsewhere, for example a publish in the caller's own
+transaction. `SyncApp._call` lists the cases.
 """
 
 from __future__ import annotations
@@ -59,9 +63,11 @@ _SQLITE_LOCK_HINT: Final = (
     "The atomic() around this call holds SQLite's write lock: publish with using=connection, or make the call in "
     "transaction.on_commit()"
 )
-# Runs of the parent of a fork. They are kept, because their finalizers must not touch its connections.
+# The state of apps that this process has inherited through a fork. It is kept for ever, because its finalizers would
+# touch the connections of the parent.
 _inherited_runs: Final[list[object]] = []
-_setup_locks: Final[WeakKeyDictionary[App, SetupLock]] = WeakKeyDictionary()  # several `SyncApp` may have one app
+# By app, because several `SyncApp` objects may share one.
+_setup_locks: Final[WeakKeyDictionary[App, SetupLock]] = WeakKeyDictionary()
 
 
 class SyncApp:
@@ -83,7 +89,8 @@ class SyncApp:
         self.app = app
         self._subscribe = subscribe
         self._wait = wait
-        # For starting and ending; the app's thread never takes it.
+        # Taken to start or to end the app. The app's own thread never takes it. `here()` returns the lock of the
+        # current process, so that a fork gets a fresh one.
         self._lock = _setup_locks.setdefault(app, SetupLock())
         self._stop: Callable[[], object] | None = None  # stops the app's thread, if this object has started it
         self._starter_pid = 0  # the process that has started the thread
@@ -241,12 +248,13 @@ class SyncApp:
         self, method: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Like `call`, but if the app is not running, run the method in a temporary event loop and start nothing."""
+        # Only outside of a handler's child process and of any event loop.
         if (
             handler_process.CALL_PARENT is None
             and asyncio._get_running_loop() is None
             and self.app._current_run is None
         ):
-            with self._lock.here():  # or another thread would start the app under this call
+            with self._lock.here():  # Otherwise another thread could start the app during this call.
                 if self.app._current_run is None:
                     return run_in_this_thread(await_with_loop(method(*args, **kwargs)))
         return self.call(method, *args, **kwargs)
@@ -267,15 +275,18 @@ class SyncApp:
         """Call an async method of the app or of one of its components, wait for it, and return its result."""
         if asyncio._get_running_loop() is not None:
             raise RuntimeError(self._advice_for_async_code(method))
-        with expose_caller_stack():
+        with expose_caller_stack():  # Warnings can then name the caller's line.
             return self._call(method, *args, **kwargs)
 
     def _call(self, method: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Run a method where it belongs, and wait for its result.
+        """Run a method where it belongs, and wait for its result. The first of these cases that applies decides:
 
-        That is the first of these that applies: a test's copy of the app; the loop of the handler whose connection is
-        passed as ``using=``; this thread, for another ``using=``; the parent of a handler's child process; the app's
-        own loop.
+        - Under tests, a copy of the app may take the call.
+        - `using=` is the transaction of an `async def` handler of another app. The call runs in that handler's event
+          loop.
+        - `using=` is a connection of the caller. The call runs in this thread, to which that connection belongs.
+        - This is a handler's child process. The call is sent to the parent process.
+        - Otherwise the call runs in the app's own event loop, which is started if necessary.
         """
         while (test_copy := self._copy_for_tests()) is not None:
             method_of_copy = (
@@ -292,12 +303,15 @@ class SyncApp:
                 kwargs["using"] = connection
                 if not CURRENT_WORKER.get().in_thread:  # the connection of an `async def` handler
                     return run_in_loop(CURRENT_WORKER.get().task.get_loop(), method(*args, **kwargs))
+        # `with_thread_connection` replaces Django's proxy `connection` with this thread's real connection.
         if not isinstance(
             using := with_thread_connection(cast("PublishOptions", kwargs)).get("using"), HandlerTransaction | None
         ):
             needs_loop = self._needs_loop(method, using)  # an event loop may be needed, but no running app
             return run_in_this_thread(method(*args, **kwargs), needs_loop)
         if handler_process.CALL_PARENT is not None and self._is_copy_of_parents_app():
+            # A bound method cannot be sent. So send the index of its object and its name, and the caller's language for
+            # lazy translations.
             owners = [id(owner) for owner in _method_owners(self.app)]
             if (owner := id(getattr(method, "__self__", None))) not in owners:
                 raise TypeError(f"a child process can call methods of the app and its components, not {method!r}")
@@ -346,12 +360,15 @@ class SyncApp:
         return None if sandbox is None else sandbox.copy_for(self.app, self._subscribe is False)
 
     def _needs_loop(self, method: object, using: object) -> bool:
-        """Build the app. Return False if a call awaits nothing but the blocking connection of Django."""
+        """Return whether a call needs an event loop. It also builds the app, if that has not happened.
+
+        No loop is needed if the call awaits nothing but the blocking connection of Django.
+        """
         built = self.app.build()
         if getattr(method, "__qualname__", "") not in ("App.publish", "Jobs.get", "Jobs.details"):
             return True
         has_middleware = any(path.transmitter.has_middleware for path in built.publish_paths.values())
-        if has_middleware or not hasattr(using, "vendor"):
+        if has_middleware or not hasattr(using, "vendor"):  # Django's connections have `vendor`.
             return True
         return any(isinstance(broker, CallerTransactions) and broker.needs_loop for broker in built.brokers.values())
 
@@ -370,8 +387,12 @@ class SyncApp:
                     time.sleep(_POLL_SECONDS)
 
     def _is_copy_of_parents_app(self) -> bool:
-        """Return whether the app is this child's copy of the one that runs its handlers."""
-        handlers = vars(self.app)["_handlers"]  # not built here, because the command line may have given it brokers
+        """Return whether the app is this child process's copy of the app that runs its handlers in the parent.
+
+        That is so if the app has one of the handlers that this child has imported.
+        """
+        # The app is not built here, because the command line may have given it brokers.
+        handlers = vars(self.app)["_handlers"]
         declared = [
             declaration for router in handlers if isinstance(router, Router) for declaration in router.declarations()
         ]
@@ -380,6 +401,7 @@ class SyncApp:
 
     def _ensure_running(self) -> asyncio.AbstractEventLoop:
         """Return the loop in which the app runs. Start the app if there is none."""
+        # A handler of the running app calls from its thread.
         if (
             CURRENT_WORKER.get(None) is not None
             and (offload := self.app.build().offload).loop
@@ -387,6 +409,7 @@ class SyncApp:
         ):
             return offload.loop  # without the lock, because `close` may be waiting for this handler
         with self._lock.here():
+            # The run was inherited through a fork.
             if self.app._current_run is not None and self.app._run_pid != os.getpid():
                 self._reset_after_fork(self.app._run_pid)
             elif (loop := self._running_loop()) is not None:
@@ -412,10 +435,14 @@ class SyncApp:
                 "pass through a fork: call close() of the SyncApp before it, or publish only after it"
             )
         _inherited_runs.append(dict(vars(self.app)))
+        # Subscribe only if this object had started the parent's run.
         self._rebuild(subscribes=self._starter_pid == parent_pid)
 
     def _rebuild(self, subscribes: bool) -> None:
-        """Have the app built again. A process that a handler runs in, or has forked, must not take messages."""
+        """Have the app built again. Without `subscribes`, it runs no subscriber.
+
+        That is for a process that a handler runs in or has forked, which must not take messages.
+        """
         if not subscribes:
             self.app.settings.only = []
         self.app._rebuild()
@@ -432,7 +459,7 @@ class SyncApp:
 
         An error of the start is raised here.
         """
-        start_result: list[asyncio.AbstractEventLoop | BaseException] = []
+        start_result: list[asyncio.AbstractEventLoop | BaseException] = []  # The thread appends its loop, or its error.
 
         async def run() -> None:
             loop = asyncio.get_running_loop()
@@ -479,8 +506,10 @@ def _method_owners(app: App) -> list[object]:
 async def _call_in_parent(
     app: App, owner: int, name: str, args: Sequence[object], kwargs: dict[str, object], language: str | None
 ) -> object:
-    """Run a child process's call in the parent: the method `name` of the object at index `owner`
-    of `_method_owners`.
+    """Run a child process's call in the parent.
+
+    `name` is the method, and `owner` the index of its object in `_method_owners`. `language` is the child's language
+    for lazy translations.
     """
     work = getattr(_method_owners(app)[owner], name)(*args, **kwargs)
     return await (work if language is None else in_language(language, work))

@@ -1,4 +1,8 @@
-"""`Jobs` for code that blocks: ``SyncApp(app).jobs``."""
+"""`Jobs` for code that blocks: ``SyncApp(app).jobs``.
+
+`Jobs` keeps the state and the result of messages by their id. Each method here passes the async method of the same name
+to `SyncApp.call`, and waits for it.
+"""
 
 from __future__ import annotations
 
@@ -41,9 +45,11 @@ class SyncJobs:
     def _call(self, method: Callable[..., Coroutine[Any, Any, T]], id: str | int | UUID, using: object) -> T:
         """Call a method of `Jobs`.
 
-        If this thread's ``atomic()`` has locked the store's SQLite file, use its connection.
+        If this thread's `atomic()` has locked the store's SQLite file, the call uses that transaction's connection. The
+        app's own connection would wait for the lock in vain.
         """
         app = self._app.app
+        # Not in a handler's child process or in a handler's transaction.
         if using is None and handler_process.CALL_PARENT is None and current_unit() is None and sqlite_transactions():
             using = locking_connection(app.build().brokers[self._jobs.store])
         return self._app.call(method, id, using=using)

@@ -1,4 +1,7 @@
-"""Jobs: the state, progress, result and cancellation of a message by its id, and one message after a set of them."""
+"""Jobs: messages with a stored record, by whose id you can read their state, progress and result, or cancel them.
+
+A set of jobs can also publish one further message when all of them have ended.
+"""
 
 from streamfw.contracts.store.jobs import JobState, JobStore
 

@@ -1,7 +1,13 @@
-"""Cancels and retries a selection of jobs, for the dashboard and Django's admin.
+"""Cancels and retries the jobs that an operator has selected in the dashboard or in Django's admin.
 
-Each action returns the keys of the jobs that it has left as they were, each with the reason. A job's key is its id in
-the store.
+A *job* is a message whose state is kept as a record in a store. Its *key* is its id in that store. A `Ledger` reads and
+cancels the records. There are three actions:
+
+- `cancel_jobs` cancels jobs that have not ended.
+- `requeue_jobs` retries jobs that have failed for good, by putting their dead letters back into the queue.
+- `retry_jobs_now` ends the delay of jobs that wait for their next attempt.
+
+Each action returns the keys of the jobs that it could not change, each with a reason for the operator.
 """
 
 from __future__ import annotations
@@ -37,13 +43,18 @@ def can_cancel(job: Job) -> bool:
 
 
 def can_retry(job: Job, is_letter: bool) -> bool:
-    """Return whether a job has become a dead letter, or waits for its next attempt."""
+    """Return whether a job can be retried: it has become a dead letter (`is_letter`), or waits for its next attempt."""
     return is_letter or job.state == "retrying"
 
 
 async def read_jobs(store: Connection, keys: Sequence[str]) -> list[tuple[JobRecord, Job]]:
-    """Return those of these jobs that exist, in their order. `keys`: the ids that `list_jobs` has returned."""
+    """Return the record and the `Job` for each of `keys` that exists, in the order of `keys`.
+
+    `keys` are the ids that `list_jobs` has returned.
+    """
+    # A stored key is always printable ASCII.
     distinct = [key for key in dict.fromkeys(keys) if key.isascii() and key.isprintable()]
+    # Also read the reports, which are separate rows that say that a job's handler is running.
     rows = await Ledger.of(store).records.read([*distinct, *map(report_key, distinct)]) if distinct else ()
     records = JobRecord.among(rows)
     reports = Report.among(rows)
@@ -55,6 +66,7 @@ async def cancel_jobs(store: Connection, keys: Sequence[str]) -> dict[str, str]:
     ledger = Ledger.of(store)
 
     async def cancel(key: str) -> str:
+        # Return why the job was not cancelled, or an empty string if it was.
         try:
             return "" if await ledger.cancel(key) else "it has ended"
         except BrokerError as error:
@@ -65,7 +77,11 @@ async def cancel_jobs(store: Connection, keys: Sequence[str]) -> dict[str, str]:
 
 
 def is_dead_letter_of(message: Message, record: JobRecord) -> bool:
-    """Return whether this is the dead letter of a job, and not that of another group with the same message."""
+    """Return whether `message` is the dead letter of this job.
+
+    Several groups can fail on the same message, and their dead letters then have the same id. The job's own dead letter
+    has the header that restarts this job, or comes from the group that wrote the record.
+    """
     if not is_dead_letter(message) or key_of(message.message_id) != record.key:
         return False
     return text_of(message, ROUND_HEADER) == record.next_round or group_of(message) == record.owner
@@ -75,12 +91,14 @@ async def requeue_jobs(store: Connection, letters: DeadLetters, records: Sequenc
     """Requeue the dead letters of jobs. `letters` may be on another broker than the records. Raises `BrokerError`."""
     jobs = {record.key: record for record in records}
     letters_by_key = defaultdict[str, list[Message]](list)
-    # A requeue takes every dead letter with an id, so a search must also reach a later one of another group.
+    # Step 1: find the dead letters. A broker requeues every dead letter with a given id, including those of other
+    # groups. So the search does not stop at the first match.
     candidates, is_cut = await find_dead_letters(
         letters, jobs, is_enough=lambda letters_read: False, max_count=MAX_SEARCHED_LETTERS
     )
     for letter in candidates:
         letters_by_key[key_of(letter.message_id)].append(letter)
+    # Step 2: leave out each job whose dead letter is missing, or cannot be requeued alone.
     unchanged: dict[str, str] = {}
     for key, record in jobs.items():
         own_letters = [dead_letter for dead_letter in letters_by_key[key] if is_dead_letter_of(dead_letter, record)]
@@ -95,6 +113,7 @@ async def requeue_jobs(store: Connection, letters: DeadLetters, records: Sequenc
     chosen = [key for key in jobs if key not in unchanged]
     if not chosen:
         return unchanged
+    # Step 3: requeue the rest. `with_job_reopening` also sets the records of jobs with a history back to "waiting".
     try:
         requeued = await with_job_reopening(letters, store).requeue(
             [letters_by_key[key][0].message_id for key in chosen]
@@ -111,9 +130,10 @@ async def requeue_jobs(store: Connection, letters: DeadLetters, records: Sequenc
 
 
 async def retry_jobs_now(connection: Connection, subscription: Subscription, keys: Sequence[str]) -> dict[str, str]:
-    """Cut short the delays of jobs that wait for a retry. `connection`: that of their queue. Raises `BrokerError`."""
+    """End the delays of jobs that wait for a retry. `connection` is the broker of their queue. Raises `BrokerError`."""
     unchanged: dict[str, str] = {}
-    # Each call searches the queue, and returns only a count. The delay of a task can always be cut short, unless it is
+    # Each call of `retry_now` searches the queue and returns only a count, so a failure can be traced to its job only
+    # with one call per job. Django tasks share one call, because their delay can always be ended unless it is already
     # over.
     batches = [keys] if is_task_queue(subscription.name) else [[key] for key in keys]
     for batch in batches:

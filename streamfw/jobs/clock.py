@@ -1,7 +1,7 @@
 """Estimates the time of the store that keeps the records of jobs, without a query for each reading.
 
-A store writes when a job was created and when it ended, and a worker writes when it started. Durations are only true if
-all three come from one clock.
+The store sets the times at which a job was created and ended, but a worker sets the time at which it started. Durations
+are only correct if all three come from one clock, so the worker uses this estimate instead of its machine's clock.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ _TOLERANCE_SECONDS: Final = 0.05  # by which two clocks may differ and count as 
 
 
 class StoreClock:
-    """Follows the last reading of the store's clock with the clock of the running event loop, which does not jump."""
+    """The store's time, extrapolated from its last reading with the event loop's monotonic clock."""
 
     def __init__(self) -> None:
         self.loop_time = asyncio.get_running_loop().time
@@ -26,11 +26,15 @@ class StoreClock:
 
         `requested_at` is the `loop_time` before the request.
         """
+        # As in NTP, assume that the store has read its clock in the middle of the round trip.
         self._uncertainty = (self.loop_time() - requested_at) / 2
         self._offset = store_time - requested_at - self._uncertainty
 
     def now(self) -> float:
-        """Return the store's time. If this machine's clock agrees with it, that is the more exact one."""
+        """Return the store's time.
+
+        If this machine's clock agrees with the estimate, use that clock, which is more exact.
+        """
         estimate = self.loop_time() + self._offset
         local_time = time.time()
         return local_time if abs(estimate - local_time) <= self._uncertainty + _TOLERANCE_SECONDS else estimate

@@ -1,4 +1,12 @@
-"""`Jobs`, the component that a program declares to keep records of its jobs, and through which it queries them."""
+"""`Jobs`, the component that a program declares to keep records of its jobs, and through which it queries them.
+
+A *job* is a message whose state (waiting, running, done, ...) is kept as a record in a database, the *store*. A *set*
+is a group of jobs, its *members*. When all members have ended, one *final message* is published.
+
+`Jobs` only holds and validates the options. Each build of an app creates a `JobMonitor`, called the *keeper* here,
+which writes the records. The methods of `Jobs` find the keeper of the running app and delegate to it, or to its
+`Ledger`, which reads and cancels records.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +77,8 @@ class Jobs(Component):
       runs in such a transaction has no record.
     """
 
-    detailed: ClassVar[bool] = False  # for integrations: see `history`
+    # A subclass for an integration sets this to also keep each job's input and attempts; see `history`.
+    detailed: ClassVar[bool] = False
 
     def __init__(
         self, *names: str, keep: timedelta = timedelta(days=1), store: str = APP_STORE, group: str | None = None
@@ -77,9 +86,9 @@ class Jobs(Component):
         self.names = tuple(map(name_text, names))
         self.keep = keep
         self.store = enum_value(store)
-        self._store_option = self.store
+        self._store_option = self.store  # as the user gave it; `use_store` resolves it into `store`
         self.group = enum_value(group)
-        # For each build of an app, the object that does the work.
+        # The `JobMonitor` of each build of an app that uses this object, by its `id`.
         self._keepers = WeakValueDictionary[int, JobMonitor]()
 
     def use_store(self, store: str | None) -> None:
@@ -92,7 +101,9 @@ class Jobs(Component):
 
     def check(self, use: ComponentUse) -> Iterable[str]:
         """See `Component.check`."""
+        # Typed as `object`, here and below, because a user may have passed anything.
         names: tuple[object, ...] = self.names
+        # A common mistake: `Jobs(handler)`.
         if declared := [declaration for argument in names for declaration in declarations(argument)]:
             handler = declared[0].handler_name
             name = declared[0].name
@@ -103,7 +114,7 @@ class Jobs(Component):
         if not isinstance(keep, timedelta) or not timedelta(0) < keep <= timedelta(days=36500):
             yield f"keep={keep!r}: a timedelta above 0 and up to 100 years is needed, as in keep=timedelta(days=1)"
         store: object = self.store
-        if not isinstance(store, str) or any(character in store for character in ":/@"):
+        if not isinstance(store, str) or any(character in store for character in ":/@"):  # a URL has these characters
             yield "store= is the name of one of the app's brokers"
         elif store not in use.brokers:
             yield f"{describe_unknown_broker(store)} that could store the records{near(store, use.brokers)}"
@@ -113,8 +124,8 @@ class Jobs(Component):
     def _keeper(self, allow_stopped: bool = False) -> JobMonitor:
         """Return the `JobMonitor` of the app that runs in this event loop, or raise `NotRunning`.
 
-        With `allow_stopped`, that of any build will do, because a call on the caller's transaction needs no running
-        app.
+        With `allow_stopped`, return the `JobMonitor` of any build. A call on the caller's own transaction needs no
+        running app.
         """
         # Under gevent, a call with using= has no event loop.
         loop = asyncio._get_running_loop()
@@ -138,6 +149,7 @@ class Jobs(Component):
         """
         if using is None:
             return await self._keeper().ledger.get(id_text(id))
+        # `transaction_optional` accepts a connection that has no open transaction, which is enough for a read.
         with transaction_optional(using):
             return await self._keeper(allow_stopped=True).ledger_of(using).get(id_text(id))
 
@@ -177,6 +189,7 @@ class Jobs(Component):
         commits, and a rollback undoes it.
         """
         if using is None:
+            # This and `check_using` detect a write that would escape the ORM transaction around the call.
             check_effect("a call of jobs.cancel")
             return await self._keeper().cancel(id_text(id))
         check_using("a call of jobs.cancel", using)
@@ -209,6 +222,7 @@ class Jobs(Component):
         if name not in self.names:
             raise ValueError(f"publish_all({name!r}): members need records: add the name to Jobs(..)")
         unique_key = id_text(unique_key)
+        # `unique_key` is optional, so the dummy "key" passes the test in its place.
         for option, text in (("then", then), ("unique_key", "key" if unique_key is None else unique_key)):
             if not isinstance(text, str) or not text or (option == "then" and not text.isprintable()):
                 raise ValueError(f"publish_all: {option}={text!r}: text is needed, and it is not empty")

@@ -28,13 +28,19 @@ async def find_dead_letters(
     max_count: int | None = None,
     first_limit: int = 1000,
 ) -> FoundDeadLetters:
-    """Return the dead letters whose ids have these keys (see `key_of`). Raises `BrokerError`.
+    """Return the dead letters whose message ids have these `keys`. Raises `BrokerError`.
 
-    A database selects all of them itself, unless a key is a digest. Otherwise `read_dead_letters` reads the oldest dead
-    letters, with `is_enough`, `max_count` and `first_limit`. By default it stops when each key has a dead letter.
+    The key of a message is normally its id. For a very long or unprintable id, it is a hash (see `key_of`). There are
+    two ways to search:
+
+    - A database broker selects all matches by id. This needs real ids, so no key may be a hash.
+    - Otherwise `read_dead_letters` scans from the oldest dead letter. It starts with `first_limit` of them, and reads
+      more until `is_enough` accepts those read so far or `max_count` is reached. By default, it is enough if each key
+      has a dead letter.
     """
     wanted = set(keys)
     are_ids = all(key_of(key) == key for key in wanted)
+    # `_with_ids` returns None if the broker cannot select by id.
     if (
         are_ids
         and 0 < len(wanted) <= _MAX_IDS_PER_STATEMENT

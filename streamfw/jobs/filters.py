@@ -1,11 +1,15 @@
-"""Chooses the jobs of a list or a count: by the names of their messages, or by the name of a Django task.
+"""Selects the jobs for a list or a count, either by the name of their messages or by the name of a Django task.
 
-A store has a *record* for each job. A running handler also writes a *report*, a second row of the same table. A
-*position* is a row's time and key, by which lists are sorted and paged.
+A store has one *record* for each job. A running handler also writes a *report*, a second row of the same table, and
+only a report has the state ``running``. A *position* is a row's pair of creation time and key, by which lists are
+sorted and paged.
 
-The index of tasks is sorted by task, state and time, so a list of all states merges one short range per state. A report
-has no input, and so no task. The candidates for ``running`` are therefore the reports of all tasks, of which there are
-about as many as workers.
+Many Django tasks share one message name. The name of the task is at the start of the message's body, which the record
+stores as its *input*. The store has an index on that start, sorted by task, state and time. So a list of all states of
+one task merges one short range per state.
+
+A report has no input, and so is not in that index. For ``running``, the reports of all tasks are therefore read, and
+`keep_matching` filters them afterwards. That is cheap, because there are about as many reports as workers.
 """
 
 from __future__ import annotations
@@ -33,7 +37,10 @@ class JobFilter:
         self._names = names
 
     async def newest(self, state: JobState | None, before: Position, limit: int) -> Sequence[Record]:
-        """Return the newest rows before a position; see `Records.newest`. Reports may be about other jobs too."""
+        """Return the newest rows before a position; see `Records.newest`.
+
+        Reports among them may belong to jobs outside this filter. Pass the rows to `keep_matching` to remove those.
+        """
         rows = [row for name in self._names for row in await self._records.newest(name, state, before, limit)]
         return sorted(rows, key=lambda row: row.position, reverse=True)[:limit]
 
@@ -45,8 +52,8 @@ class JobFilter:
         return sorted(positions, reverse=True)[:limit]
 
     async def keep_matching(self, rows: Sequence[Record]) -> Sequence[Record]:
-        """Return those results of `newest`, or their jobs, that belong to this filter."""
-        return rows
+        """Return the rows that belong to this filter. `rows` are results of `newest`, or the records of their jobs."""
+        return rows  # the query has already filtered by name
 
 
 class _TaskFilter(JobFilter):
@@ -69,7 +76,10 @@ class _TaskFilter(JobFilter):
         return await self._indexed_positions(state, before, limit)
 
     async def _indexed_positions(self, state: JobState | None, before: Position, limit: int) -> Sequence[Position]:
-        """Return the newest positions of this task's jobs from the index of tasks, in one state or in all."""
+        """Return the newest positions of this task's jobs from the index of tasks.
+
+        With `state` None, merge all states.
+        """
         by_key: dict[str, Position] = {}  # by key, because a job may change its state between two reads
         for key in index_keys(self._task):
             for each_state in STATES if state is None else [state]:
@@ -85,9 +95,10 @@ class _TaskFilter(JobFilter):
 
 
 async def filter_of(records: Records, name: str | None, queues: Sequence[str] = ()) -> JobFilter:
-    """Return the filter for the name of a message or, if no job has that, for the name of a task.
+    """Return the filter for `name`, which a user has typed and may be the name of a message or of a Django task.
 
-    `queues` are the message names of a project's tasks. With them, the filter selects only tasks.
+    It is taken as the name of a message if a job has that name, and else as the name of a task. `queues` are the
+    message names to which a Django project publishes its tasks. If they are given, the filter selects only tasks.
     """
     if name is None:
         return JobFilter(records, queues or [None])
@@ -97,6 +108,7 @@ async def filter_of(records: Records, name: str | None, queues: Sequence[str] = 
         # A probe: it raises if the store has no index of tasks.
         await records.task_positions(b"", "done", FIRST_PAGE, 1)
     except (BrokerRefused, Unsupported):  # an app without tasks needs no index for them
+        # The missing index is an error only if the project uses tasks, or the newest jobs include one.
         if queues or any(is_task_queue(row.name) for row in await records.newest(None, None, FIRST_PAGE, _SAMPLE_SIZE)):
             raise
         return JobFilter(records, [name])
@@ -104,7 +116,10 @@ async def filter_of(records: Records, name: str | None, queues: Sequence[str] = 
 
 
 async def tasks_of(records: Records, rows: Sequence[Record]) -> dict[str, str]:
-    """Return the name of the task for those of these jobs and reports that have one, by the key of the job."""
+    """Return the names of the Django tasks that these records and reports belong to, by the key of the job.
+
+    Jobs that are no tasks are left out.
+    """
     names = {job_key(row.key): row.name for row in rows if is_task_queue(row.name)}
     with suppress(BrokerRefused, Unsupported):  # a store without the column has no tasks
         starts = await records.detailed().input_starts(list(names), HEAD_BYTES) if names else {}
@@ -116,10 +131,11 @@ async def task_names(records: Records, limit: int) -> list[str]:
     """Return the first `limit` names of the tasks that have a record. It reads one entry of the index per name."""
     names = set[str]()
     after = b""
+    # A skip scan: find any job of the next task in the index, and read the task's name from the start of its input.
     for _ in range(limit):
         if (key := await records.next_task(after)) is None:
             break
         if (start := (await records.detailed().input_starts([key], HEAD_BYTES)).get(key)) is not None:
             after = index_key(start) or after
-            names.add(task_name_in("tasks..", start) or "")
+            names.add(task_name_in("tasks..", start) or "")  # "tasks.." stands for any queue of tasks
     return sorted(names - {""})

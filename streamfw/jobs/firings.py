@@ -1,4 +1,7 @@
-"""Adds the job record for a manual firing of a schedule by `App.fire`. The app need not run."""
+"""Adds the job record for a run of a schedule (a *firing*) that was triggered by hand with `App.fire`.
+
+With the record, the caller can follow the firing like any other job. The app need not be running.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +21,10 @@ logger = logging.getLogger("streamfw")
 
 
 def keeper_of_firings(components: Iterable[object], name: str) -> JobMonitor | None:
-    """Return the `JobMonitor` among a built app's components, or None if manual firings of this schedule are no jobs.
+    """Return the app's `JobMonitor`, the component that writes job records.
 
-    `name` is the schedule's queue.
+    Return None if the app has none, or if the subscriber of this schedule keeps no records. `name` is the schedule's
+    queue.
     """
     return next(
         (
@@ -33,7 +37,10 @@ def keeper_of_firings(components: Iterable[object], name: str) -> JobMonitor | N
 
 
 async def record_firing(keeper: JobMonitor, store: AbstractAsyncContextManager[Connection], name: str, id: str) -> None:
-    """Add the record of a published firing. A failure is only logged, because the caller must not fire again."""
+    """Add the record of a published firing. A failure is only logged, because the caller must not fire again.
+
+    `store` opens a connection to the broker with the records. `name` and `id` are the firing's queue and message id.
+    """
     record = JobRecord(key_of(id), name, "waiting", keep=keeper.sender.keep_open)
     try:
         async with store as connection:

@@ -1,11 +1,17 @@
-"""The input and the attempts of a job, which a subclass of `Jobs` with ``detailed = True`` keeps.
+"""The history of a job's attempts, which is kept if a subclass of `Jobs` sets ``detailed = True``.
 
-An attempt (`Run`) enters the column `history` of the job's record with the write that stores its outcome, so it costs
-no statement. Until then it is in the *report*, the row that a handler writes if it runs long enough. A *round* is a
-series of attempts; a requeue of the job's dead letter starts the next one.
+The history is a JSON list of `Run` objects, one per attempt, in the column `history` of the job's record. A *round* is
+a series of attempts, counted from 1. A requeue of the job's dead letter starts the next round.
 
-A killed process stores no outcome. Its report names the attempt. Without a report, only `Message.attempt` shows it, and
-the attempt has no worker. That also counts the messages that such a process had only fetched.
+`runs_of` assembles the attempts from three sources:
+
+- The record has each attempt whose outcome was stored. The attempt is added by the same write as the outcome, so it
+  costs no extra statement.
+- The *report*, a second row that is written for a handler that runs long enough, has the running attempt. If the
+  process is killed, the attempt remains there, and counts as *lost*.
+- A process that is killed before it writes a report leaves only a gap in the numbers of `Message.attempt`. The gap is
+  filled with lost attempts without a worker. This also counts messages that the process had fetched but not yet
+  started.
 """
 
 from __future__ import annotations
@@ -27,7 +33,8 @@ from streamfw.errors.job_tracebacks import class_path, cut_middle, full_tracebac
 from .job import Job, JobFailed
 from .records import JobRecord, Report
 
-NO_RUNS: Final = b"[]"  # the first history of a record, which also shows that its input is stored
+# The history of a new record. Unlike a missing history, it shows that the record's input is stored.
+NO_RUNS: Final = b"[]"
 MAX_RUNS: Final = 1000
 MAX_HISTORY_BYTES: Final = 512 * 1024
 _SHORT_TRACEBACK_BYTES: Final = 200  # to which old tracebacks are cut if the history is too large
@@ -38,7 +45,7 @@ class WorkerLost(StreamError):
 
 
 class Wrapped(Exception):
-    """Raised from an error that must not end the app, such as `SystemExit`. The history has that cause instead."""
+    """Replaces an error that must not end the app, such as `SystemExit`. The history shows the `__cause__` instead."""
 
 
 class Run(msgspec.Struct, omit_defaults=True):
@@ -46,7 +53,8 @@ class Run(msgspec.Struct, omit_defaults=True):
 
     - `worker`: ``host:pid``, or empty if unknown. `started`: seconds since 1970.
     - `error_class`: ``module.Name``.
-    - `round`, `attempt`: those of its message. `counted`: the next delivery has the next `attempt`.
+    - `round`, `attempt`: the round and the attempt number of the message. `counted`: whether this run has used up its
+      number. If not, the next delivery has the same `attempt`.
     """
 
     worker: str
@@ -87,6 +95,7 @@ class Details(msgspec.Struct):
         return failures
 
 
+# Set while a handler runs: the function that returns the details of its job.
 CURRENT_DETAILS: Final[ContextVar[Callable[[], Details] | None]] = ContextVar("streamfw_details", default=None)
 _HISTORY_DECODER: Final = msgspec.json.Decoder(list[Run])
 
@@ -128,9 +137,10 @@ def was_lost(run: Run) -> bool:
 
 
 def _with_missing_runs(runs: list[Run], round: int, last_attempt: int, started_at: float) -> list[Run]:
-    """Return `runs`, followed by a lost attempt for each one of the round up to `last_attempt` that has left
-    no trace.
+    """Return `runs`, followed by a lost attempt for each number of this round, up to `last_attempt`, that
+    `runs` lacks.
     """
+    # The highest attempt number that this round has used up. A run that was not counted has not used up its number.
     last_known = runs[-1].attempt - (not runs[-1].counted) if runs and runs[-1].round == round else 0
     if last_attempt <= last_known:
         return runs
@@ -139,21 +149,26 @@ def _with_missing_runs(runs: list[Run], round: int, last_attempt: int, started_a
 
 
 def runs_of(record: Record | None, report: Report | None, *, is_alive: bool, starting: Run | None = None) -> list[Run]:
-    """Return the attempts of a job.
+    """Return all attempts of a job, oldest first, including those of killed processes.
 
-    - `report`: that of its handler. `is_alive`: that handler is alive.
-    - `starting`: the attempt that starts now. It is not among those returned.
+    - `record`, `report`: the job's two rows, as far as they exist.
+    - `is_alive`: whether the handler that wrote `report` still runs. If not, its attempt is shown as lost.
+    - `starting`: an attempt that starts now. It is not returned, but its number reveals missing earlier attempts.
     """
     runs: list[Run] = []
     if record is not None:
         runs = _HISTORY_DECODER.decode(record.history or NO_RUNS)
         if report is not None and (report.name, report.state) == (record.name, "running"):
+            # The worker and the start time identify an attempt. The report's last entry is its handler's own attempt,
+            # and the entries before it are lost attempts. If the record has that last entry, the report is out of date.
             stored = {(run.worker, run.started) for run in runs}
             reported = _HISTORY_DECODER.decode(report.history or NO_RUNS)
             if reported and (reported[-1].worker, reported[-1].started) not in stored:
                 runs += [run for run in reported[:-1] if (run.worker, run.started) not in stored]
                 runs.append(reported[-1] if is_alive else _as_lost(reported[-1]))
-        if record.state in ("dead", "dropped", "expired"):  # it may have ended without its handler
+        if record.state in ("dead", "dropped", "expired"):  # the job may have ended without a call of its handler
+            # Fill the gap before the final attempt. The record of an expired job already has the number before that
+            # attempt.
             runs = _with_missing_runs(runs, record.round, record.attempt - (record.state != "expired"), record.changed)
     return (
         runs if starting is None else _with_missing_runs(runs, starting.round, starting.attempt - 1, starting.started)
@@ -170,6 +185,7 @@ def encode_history(runs: Sequence[Run]) -> bytes:
         return msgspec.json.encode([runs[0]])
     parts = [msgspec.json.encode(run) for run in runs[-MAX_RUNS:]]
     excess = sum(map(len, parts)) + len(parts) + 1 - MAX_HISTORY_BYTES  # the JSON list adds commas and two brackets
+    # First shorten tracebacks, oldest first, except that of the last attempt.
     for index, run in enumerate(runs[-MAX_RUNS:-1]):
         if excess <= 0:
             break
@@ -178,6 +194,7 @@ def encode_history(runs: Sequence[Run]) -> bytes:
         )
         excess -= len(parts[index]) - len(short_part)
         parts[index] = short_part
+    # Then drop whole attempts, oldest first, until only the last one is left.
     while excess > 0 and parts[1:]:
         excess -= len(parts.pop(0)) + 1
     return b"[" + b",".join(parts) + b"]"

@@ -55,6 +55,7 @@ class Finished(msgspec.Struct, Generic[T]):
     marks: str = ""
 
     def __post_init__(self) -> None:
+        # Expand `marks` into the two lists: the character at index N stands for the member with the id "<set id>.N".
         marks = self.marks
         self.marks = ""
         for index, mark in enumerate(marks):

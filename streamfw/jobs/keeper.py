@@ -1,12 +1,21 @@
-"""Writes the job records of a running app in groups, and monitors the handlers that run jobs.
+"""Writes the job records of a running app in batches, and monitors the handlers that run jobs.
+
+A *job* is a message whose state is kept as a *record* in a database, the *store*. A *set* is a group of jobs, its
+*members*. When all members have ended, the set's *final message* is published. An app has one `JobMonitor`, and each
+subscriber's `JobRecorder` tells it when a handler starts and ends.
 
 Theory of operation
-    The records of finished and retried jobs gather in `pending`, and `flush` writes them together before their messages
-    are settled. A quick job costs no other write. A timer *ticks* every `TICK_SECONDS` seconds. A handler that still
-    runs at a tick gets a second record, its *report*, which must be renewed. So a killed process leaves no job running,
-    and the report never touches a row of the handler's transaction.
 
-    Each tick also reads the records of the running handlers, to find cancellations. The ticks go on during a drain.
+The records of finished and retried jobs gather in `pending`, and `flush` writes them together before their messages are
+settled. A quick job costs no other write.
+
+A timer fires every `TICK_SECONDS` seconds, also during a graceful stop. Each such *tick* does three things:
+
+- It writes a *report* for each handler that still runs. A report is a second row, which says "running" and expires
+  unless it is renewed. So a killed process leaves no job running. And because the row is separate, the write never
+  touches a row of the handler's transaction.
+- It reads the records of the running handlers, and cancels each handler whose job has been cancelled.
+- Every few seconds it starts a *sweep*, which sends overdue final messages and deletes old records.
 """
 
 from __future__ import annotations
@@ -99,9 +108,17 @@ class Attempt(msgspec.Struct):
 
 
 class JobMonitor(Component):
-    """The component that `Jobs` adds to each build of an app.
+    """The component that `Jobs` adds to each build of an app. It stores records, and cancels the handlers of cancelled
+    jobs.
 
-    It stores records, and cancels the handlers of cancelled jobs.
+    It works with:
+
+    - `sender`: adds the records of published jobs, and has the options of `Jobs`.
+    - `sets`: publishes sets and their final messages.
+    - `ledger`: reads and cancels jobs. Its `records` are the store's table. It exists after `begin`.
+    - `clock`: estimates the store's time. It exists after `begin`.
+
+    The recorders of the subscribers write directly to `attempts` and `pending`.
     """
 
     name = "jobs"
@@ -109,15 +126,19 @@ class JobMonitor(Component):
     def __init__(self, sender: JobSender) -> None:
         self.sender = sender
         self.sets = JobSets(sender)
-        self.attempts: dict[str, Attempt] = {}  # by the job's key, until their outcome is in `pending`
+        # The attempts that have started and whose outcome is not yet in `pending`, by the job's key.
+        self.attempts: dict[str, Attempt] = {}
         self.pending: dict[str, JobRecord | Report] = {}  # records that are not stored yet, by their keys
         self.handled_names: set[str] = set()  # the queues whose subscribers in this app keep records
-        self.manual_only_schedules: set[str] = set()  # their firings have records only if `App.fire` has made them
-        # For each call of a handler: when it was last cancelled, and whether more than once.
+        # The queues of schedules whose runs are jobs only if `App.fire` has triggered them.
+        self.manual_only_schedules: set[str] = set()
+        # The cancelled handler calls that have not returned yet. A call is identified by its `Progress`. The value is
+        # when it was last cancelled, and whether it was cancelled more than once.
         self._cancelled_calls: dict[Progress, tuple[float, bool]] = {}
         self.loop: asyncio.AbstractEventLoop | None = None  # set while the app runs
-        self._tasks = supervisor_of(self)
-        self._troubles: dict[str, Trouble] = {}  # by the description of a background step
+        self._tasks = supervisor_of(self)  # runs the background tasks
+        # For each background step, by its description: its current failure, which health reports.
+        self._troubles: dict[str, Trouble] = {}
         self._sweep_at = 0.0  # the loop's time of the next scan for complete sets and old records
         self._release_at = 0.0  # the loop's time of the next scan for sets to release
         self._read_clock_at = 0.0  # the loop's time of the next query for the store's time
@@ -201,10 +222,13 @@ class JobMonitor(Component):
                 for record in jobs_and_sets(await self.ledger.records.read([key_of(id)])).values():
                     await self.check_sets([record.key if isinstance(record, SetRecord) else record.tag])
 
-        async def cancel_again() -> None:  # on SQLite, the cancellation was a part of the handler's transaction
+        # On SQLite, the cancellation was part of the handler's transaction, so a rollback has undone it.
+        async def cancel_again() -> None:
             await self.ledger.cancel(id)
             await follow_up()
 
+        # Inside a handler's transaction, run `follow_up` after the commit, or `cancel_again` after a rollback. Outside
+        # of one, run `follow_up` now.
         await add_step(follow_up, otherwise=cancel_again)
         return True
 
@@ -217,8 +241,10 @@ class JobMonitor(Component):
             for group in split_into_writes(list(self.pending.values()), _MAX_ROWS_PER_WRITE):
                 written = await self.ledger.records.put(group)
                 tags.update(written.values())  # the tag of a member is the key of its set
-                # A cancelled record stays until its message has ended, and a final record that the store has refused
-                # shows that end too.
+                # The store refuses to overwrite a cancelled record with another final state. Such a record is kept for
+                # long, because its message may still arrive. The refused write shows that the message has now ended, so
+                # write the record again as "cancelled", with the marker `MESSAGE_GONE` and the normal retention. A
+                # record that has ended in another way refuses this write too.
                 ended_after_cancel = [
                     record for record in group if record.key not in written and record.state not in OPEN
                 ]
@@ -228,28 +254,33 @@ class JobMonitor(Component):
                 ]:
                     await self.ledger.records.put(ended_after_cancel)
                 for record in group:
-                    if self.pending.get(record.key) is record:
+                    if self.pending.get(record.key) is record:  # a newer record may have replaced it during the write
                         del self.pending[record.key]
         await self.check_sets(tags)
 
     def flush_soon(self) -> None:
-        """Store the pending records without waiting for a settlement, which a retry in the process does not have."""
+        """Store the pending records in the background.
+
+        Normally they are stored before a settlement, but a message that is retried within the process is not settled.
+        """
         self._start_step("storing records", self.flush)
 
     async def check_sets(self, tags: Iterable[str | None]) -> None:
-        """Send the final messages of the complete sets among these tags.
+        """Send the final message of each set that these record tags refer to, if all its members have ended.
 
-        After a failure, the next tick sweeps all sets and reports the error.
+        The tag of a member is the key of its set. Other tags are ignored. A failure is not raised. Instead, the next
+        tick sweeps all sets and reports the error.
         """
         if set_keys := [tag for tag in tags if is_id(tag)]:
             try:
                 await self.sets.finish_complete(set_keys)
-            except Exception:  # also of publish middleware
+            except Exception:  # publish middleware can raise anything
                 self._sweep_at = 0.0
 
     # -- ticks
 
     def _tick(self) -> None:
+        """Schedule the next tick, and start this tick's work in background tasks."""
         assert self.loop is not None
         self._timer = self.loop.call_later(TICK_SECONDS, self._tick)
         self._report_running()
@@ -263,6 +294,7 @@ class JobMonitor(Component):
                 self._start_step("reading the clock", self._read_clock)
 
     async def _read_clock(self) -> None:
+        """Query the store's time, and correct `clock` with it."""
         asked_at = self.clock.loop_time()
         self.clock.record(await self.ledger.records.now(), asked_at)
         self._read_clock_at = asked_at + _CLOCK_INTERVAL
@@ -279,7 +311,7 @@ class JobMonitor(Component):
         )
         try:
             await step()
-        except Exception as error:  # also of publish middleware
+        except Exception as error:  # publish middleware can raise anything
             trouble.failed(error if isinstance(error, BrokerError | PublishError) else repr(error))
         else:
             trouble.worked()
@@ -290,20 +322,22 @@ class JobMonitor(Component):
 
         A handler that has run for less than a quarter of a tick is left out.
         """
-        keep = self.sender.keep + REPORT_LEASE
+        keep = self.sender.keep + REPORT_LEASE  # `REPORT_LEASE`: the seconds for which a report counts as alive
         for key, attempt in self.attempts.items():
             now = attempt.slot.clock()
             if not _is_running(attempt) or now - attempt.slot.started_at < TICK_SECONDS / 4:
                 continue
             if (
                 attempt.reported is None
-                or now - attempt.reported > REPORT_LEASE / 4
+                or now - attempt.reported > REPORT_LEASE / 4  # renew well before it expires
                 or attempt.shown is not attempt.progress.reported
             ):
                 attempt.reported = now
                 attempt.shown = attempt.progress.reported
                 self.pending[report_key(key)] = attempt.report("running", keep)
-            if not attempt.known:  # its publisher has no Jobs
+            # The job has no record, because its publisher does not use `Jobs`. A report is only shown together with a
+            # record, so add one.
+            if not attempt.known:
                 attempt.known = True
                 first_record = JobRecord(
                     key, attempt.record.name, "waiting", keep=self.sender.keep_open, input=attempt.record.input
@@ -325,31 +359,43 @@ class JobMonitor(Component):
             for attempt in self.attempts.values()
             if attempt.progress.cancelled and attempt.returned is None
         }
+        # Rebuilding the dict also forgets the calls that have returned.
         self._cancelled_calls = {
             call: self._cancel_if_due(worker, self._cancelled_calls.get(call)) for call, worker in calls.items()
         }
 
     def _cancel_if_due(self, worker: WorkerState, last_cancel: tuple[float, bool] | None) -> tuple[float, bool]:
-        """Cancel a handler, unless it still has time to clean up. Return its new entry of `_cancelled_calls`."""
+        """Cancel a handler, unless it still has time to clean up. Return its new entry of `_cancelled_calls`.
+
+        `last_cancel` is its previous entry, or None. The first cancellation is immediate. The second follows after
+        `_CLEANUP_SECONDS`, and further ones every `_RECANCEL_INTERVAL`.
+        """
         now = worker.clock()
         if last_cancel is not None:
             cancelled_at, was_repeated = last_cancel
-            if worker.in_thread:  # its providers clean up after the thread
+            # A thread cannot be interrupted, and the handler's providers clean up only after it. So restart the time
+            # for cleanup.
+            if worker.in_thread:
                 return now, was_repeated
             if now - cancelled_at < (_RECANCEL_INTERVAL if was_repeated else _CLEANUP_SECONDS):
                 return last_cancel
-        worker.cancel("spoiled", CANCELLED_BY_JOB)
+        worker.cancel("spoiled", CANCELLED_BY_JOB)  # "spoiled": the handler cannot undo this cancellation
         return now, last_cancel is not None
 
     async def _prune(self) -> None:
-        """Release the sets whose final message has ended, if that is due, and remove all expired records."""
+        """Delete all expired records.
+
+        Before that, if it is due, *release* the sets whose final message has ended, which lets their records expire.
+        """
         if self.ledger.records.seals and (now := asyncio.get_running_loop().time()) >= self._release_at:
             await release_ended(self.ledger.records)
             self._release_at = now + min(self.sender.keep, _MAX_RELEASE_INTERVAL)
+        # A full batch means that there may be more.
         while await self.ledger.records.prune(_MAX_ROWS_PER_WRITE) >= _MAX_ROWS_PER_WRITE:
             pass
 
 
 def _is_running(attempt: Attempt) -> bool:
     """Return whether a handler runs, and does not wait for a thread, a process or its transaction."""
+    # The worker's clock is stopped during such a wait, and `started_at` is then infinite.
     return attempt.returned is None and attempt.slot.started_at < math.inf

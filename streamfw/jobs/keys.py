@@ -1,7 +1,12 @@
 """The keys and tags of the records in a store of jobs.
 
-A *key* identifies a record, and a *tag* joins several, such as the members of a set. The key of a job or a set is its
-id, or a digest of that. All other keys and tags begin with a space, so they never collide with an id.
+One table holds jobs, sets of jobs, and auxiliary rows. A *key* is the primary key of a row. A *tag* is a label that
+several rows share, so that they can be found together. For example, the members of a set have the set's key as their
+tag.
+
+The key of a job or a set is its message id. If that id is not *plain* (1 to 200 printable ASCII characters, not
+starting with a space or ``#``), the key is ``#`` and a hash of the id. All other keys and tags begin with a space, so
+they never collide with an id.
 """
 
 from __future__ import annotations
@@ -14,7 +19,7 @@ FINAL_SUFFIX: Final = ".then"  # the id of a set's final message is the id of th
 
 
 def digest(*texts: str) -> str:
-    """Return 32 characters that stand for these texts."""
+    """Return a hash of these texts, as 32 hex digits."""
     return hashlib.sha256(ascii(texts).encode()).hexdigest()[:32]
 
 
@@ -36,7 +41,7 @@ def is_digest(text: str) -> bool:
 
 
 def is_id(key: str | None) -> TypeGuard[str]:
-    """Return whether a key or a tag stands for an id. A tag that does is the set of its record."""
+    """Return whether a key or a tag is the key of a job or a set. A tag that is one names the set of its record."""
     return key is not None and key[0] != " "
 
 
@@ -51,12 +56,12 @@ def report_key(key: str) -> str:
 
 
 def open_sets_tag(name: str) -> str:
-    """Return the tag that the sets of a queue have until they are closed."""
+    """Return the tag of the sets of the queue `name` whose final message has not been sent yet."""
     return f" sets {digest(name)}"
 
 
 def claim_key(address: str, name: str, unique_key: str) -> str:
-    """Return the key of the record by which a set claims a unique key. That record has the set as its tag."""
+    """Return the key of the record that reserves a `unique_key` for a set. That record has the set's key as its tag."""
     return f" set {digest(address, name, unique_key)}"
 
 

@@ -1,8 +1,11 @@
 """Finds, awaits and cancels jobs in a store, without an app.
 
-The state of a job comes from two records: its own, and the `Report` that a worker renews while the handler runs.
-`job_of` combines them. A set is *sealed* when its final message is published, and from then on has the state of that
-message.
+A *job* is a message whose state is kept as a record in the store. That record never says "running". Instead, a worker
+writes a second row, the `Report`, and renews it while the handler runs. `job_of` combines the two rows into the `Job`
+that a user sees.
+
+A *set* is a group of jobs, its *members*. When all members have ended, the set's *final message* is published, which is
+a job too. The set is then *sealed*: its own record says ``done``, and users see the state of the final message instead.
 """
 
 from __future__ import annotations
@@ -74,14 +77,18 @@ class Ledger:
         return [row for row in await self.read(list(keys)) if row is not None]
 
     async def key_of(self, id: str) -> str:
-        """Return the key for an id. A list shows the key of an id that is not plain, so that is accepted too."""
+        """Return the key of the record for an id.
+
+        The key of a very long or unprintable id is a hash. Lists show that hash in place of the id, so it is accepted
+        as `id` too.
+        """
         key = key_of(id)
         if is_digest(id) and not await self._read_existing(key):
             return id
         return key
 
     async def sets_of(self, records: Sequence[Record]) -> dict[str, str]:
-        """Return the id of its set for each of these records that is a member or a final message."""
+        """Return the set's id for each of these records that is a member or a final message, by the record's key."""
         set_ids = {record.key: record.tag for record in records if is_id(record.tag)}
         if keys := [record.key.removesuffix(FINAL_SUFFIX) for record in records if record.key.endswith(FINAL_SUFFIX)]:
             set_ids |= {
@@ -119,7 +126,7 @@ class Ledger:
     async def _with_set_state(self, job: Job) -> Job:
         """Add the members and the state of a set to its `Job`.
 
-        Unless it was cancelled before, a set has the state of its final message once that exists.
+        Once the final message exists, the set has the state of that message, unless the set was cancelled before.
         """
         members = await self.members(job.id)
         job = replace(job, members=dict(Counter(members.values())), then=job.id + FINAL_SUFFIX)
@@ -127,6 +134,7 @@ class Ledger:
             return replace(job, state="running")
         if job.state != "done" or (final := await self.get(job.id + FINAL_SUFFIX)) is None:
             return job
+        # The members have already run, so the set must not fall back to "waiting".
         state = "running" if members and final.state == "waiting" else final.state
         return replace(
             final, id=job.id, name=job.name, state=state, created=job.created, members=job.members, then=job.then
@@ -147,6 +155,7 @@ class Ledger:
 
     async def members(self, id: str) -> dict[str, JobState]:
         """Return the ids and states of the members of a set."""
+        # Skips the row of a unique key.
         return {key: state for key, state in (await self.records.tagged(key_of(id))).items() if is_id(key)}
 
     async def _deciding_record(self, id: str) -> JobRecord | SetRecord | None:
@@ -172,6 +181,7 @@ class Ledger:
         started_at = loop.time()
         delay = _POLL_DELAYS[0]
         while True:
+            # Poll with a growing delay until the job has ended. Transient errors are retried until the timeout.
             try:
                 record = await self._deciding_record(id)
             except BrokerError as error:
@@ -188,6 +198,7 @@ class Ledger:
                 raise TimeoutError(f"job {id!r} has not ended within {timeout:g} s{await self._describe_wait(id)}")
             await asyncio.sleep(min(delay, seconds_left))
             delay = min(1.5 * delay, _POLL_DELAYS[1])
+        # `NOT_STORED`: it succeeded, but has no result.
         if record.state != "done" or record.error.startswith(NOT_STORED):
             raise JobFailed(await self._failed_job(id, record))
         try:
@@ -197,7 +208,10 @@ class Ledger:
         return value
 
     async def _failed_job(self, id: str, deciding: JobRecord | SetRecord) -> Job:
-        """Return a job that has failed. A set is shown as by `get`, unless it has changed meanwhile."""
+        """Return the `Job` for a `JobFailed`. `deciding` is the record from `_deciding_record`.
+
+        For a set, return what `get` shows, unless the state has changed meanwhile.
+        """
         if isinstance(deciding, SetRecord) or deciding.key == id + FINAL_SUFFIX:
             with suppress(BrokerError):
                 if (job := await self.get(id)) is not None and job.state == deciding.state:
@@ -224,19 +238,23 @@ class Ledger:
     async def cancel(self, id: str) -> bool:
         """Cancel a job or a set, and return whether it was still open.
 
-        The processes that handle the members of a set then send its final message, once the set is complete. If that
-        message exists already, it is the one that is cancelled.
+        The processes that handle the members of a set then send its final message, once the set is complete. If the
+        final message exists already, this call cancels that message instead of the set.
         """
         key = await self.key_of(id)
         tried_key = None
-        # SQLite waits for its lock only before a first read, so write first.
+        # In a caller's transaction, write before reading. SQLite waits for its write lock only if the transaction has
+        # not read yet.
         if self._is_joined and await self.records.cancel(key):
             return True
+        # Usually one pass. If a set is sealed between the read and the write, a second pass cancels its final message.
         while (record := await self._deciding_record(id)) is None or (record.state in OPEN and record.key != tried_key):
-            # A record that cannot be read may be in the calling handler's transaction.
+            # A record that the read has not found may be uncommitted in the calling handler's transaction, so try
+            # anyway.
             tried_key = key if record is None else record.key
             if await self.records.cancel(tried_key):
-                # After that, no subscriber relies on an earlier read.
+                # Subscribers cache a record for `read_ahead` seconds. Wait that long, so that no handler starts after
+                # this call has returned.
                 if self.records.read_ahead and not self._is_joined:
                     await asyncio.sleep(self.records.read_ahead)
                 return True
@@ -250,15 +268,17 @@ def job_of(
 ) -> Job:
     """Return the job of a record. Its handler may have a report in the store, and a newer one in this process."""
     if stored_report is not None and record.state == "retrying" and stored_report.changed < record.changed:
-        stored_report = None  # a killed process has left it, before the last attempt
+        stored_report = None  # left by a killed process before the last attempt, so it is stale
     report = local_report or stored_report
     state = record.state
     error = record.error
-    latest: Record = record
+    latest: Record = record  # the row that supplies the attempt number, the progress and the start
+    # A report counts only if it belongs to the same queue and the same round (a requeue starts a new round).
     if report is not None and (report.name, report.round) == (record.name, record.round):
         if state in OPEN and report.state == "running":
             latest = report
             state, error = ("running", error) if report.age < REPORT_LEASE else ("retrying", _PROCESS_STOPPED)
+        # Cancelled while it ran: only the report knows the attempt.
         elif state == "cancelled" and record.started is None:
             latest = report
     return Job(

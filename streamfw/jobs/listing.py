@@ -1,9 +1,11 @@
-"""The list of jobs, as the command line and the dashboard show it.
+"""Lists jobs page by page, as the command line and the dashboard show them.
 
-Theory of operation
-    A store has an index for each filter, and a cursor is a position in them. A record does not say that its handler
-    runs: a report beside it does. So a page reads *candidates* from an index, and keeps those whose state, as
-    `Ledger.get` shows it, is the wanted one. The candidates for ``running`` are the reports.
+Paging uses keyset pagination. A store has an index for each filter, sorted by *position*: the pair of creation time and
+key. A cursor is such a position.
+
+The state in the index is not always the state that a user sees. A job's record never says "running". A second row, the
+*report* of its handler, says that. So a page reads *candidates* from an index, combines each with its other row as
+`Ledger.get` does, and keeps those that are in the wanted state. The candidates for ``running`` are the reports.
 """
 
 from __future__ import annotations
@@ -26,9 +28,9 @@ from .records import Report, jobs_and_sets
 
 __all__ = ["MOST", "STATES", "JobPage", "list_jobs"]
 
-MOST: Final = 1000  # jobs of one page
-_MAX_READS_PER_PAGE: Final = 4  # reads of candidates
-# A position: the time of creation in microseconds, and the key in hex.
+MOST: Final = 1000  # the largest number of jobs on one page
+_MAX_READS_PER_PAGE: Final = 4  # reads of candidates, after which a page is returned short
+# The text form of a position: the time of creation in microseconds, a hyphen, and the key in hex.
 _CURSOR: Final = re.compile(r"([0-9]{1,16})-((?:[0-9a-f]{2}){1,255})")
 
 
@@ -78,13 +80,16 @@ async def list_jobs(
         raise ValueError(f"a page has 1 to {MOST} jobs, not {limit}")
     ledger = Ledger.of(connection)
     position = FIRST_PAGE if before is None else _parse_cursor(before)
-    if state not in ("running", "retrying") and until < position[0] / 1e6:  # a report is later than its job
+    # Start directly at `until`. That is not possible for the states whose candidates include reports, because a report
+    # is created later than its job.
+    if state not in ("running", "retrying") and until < position[0] / 1e6:
         position = round(max(until, 0.0) * 1e6), ""
     page = JobPage()
     listed = list[Record]()
     job_filter = await filter_of(ledger.records, name, queues)
     for _ in range(_MAX_READS_PER_PAGE):
         missing_count = limit - len(listed)
+        # Read one more than is needed, to learn whether an older page exists.
         candidates = [
             candidate
             for candidate in await _read_candidates(job_filter, state, position, missing_count + 1)
@@ -133,7 +138,8 @@ async def _jobs_in_state(
     ledger: Ledger, candidates: Sequence[Record], state: JobState | None
 ) -> list[tuple[Record, Job]]:
     """Return the records and jobs of the candidates that are in this state."""
-    # The report of each job, and the job of each report.
+    # Read the other row of each pair: the report of each job, and the job of each report. Only an open or cancelled job
+    # is affected by its report.
     counterparts = [
         report_key(candidate.key) if candidate.is_job else job_key(candidate.key)
         for candidate in candidates
@@ -149,7 +155,7 @@ async def _jobs_in_state(
         if (record := records.get(job_key(candidate.key))) is None:
             continue
         if not candidate.is_job and record.state == state == "retrying":
-            continue  # its record is a candidate too
+            continue  # the job's record is a candidate too, so this report would list it twice
         job = job_of(record.key, record, reports.get(record.key))
         if state in (None, job.state):
             matches.append((record, job))

@@ -1,4 +1,11 @@
-"""Looks up one job with its result, history and members, as the command line and the dashboard show it."""
+"""Looks up one job with its result, history and members, as the command line and the dashboard show it.
+
+A *job* is a message whose state is kept as a record in a store. A *set* is a group of jobs, its *members*, and its
+*final message* is published when all of them have ended. A job has *details* if its record also keeps the message's
+body (the *input*) and the history of attempts. A *firing* is one run of a schedule.
+
+`look_up_job` gathers everything into a `JobView`, whose methods format it as text.
+"""
 
 from __future__ import annotations
 
@@ -58,12 +65,12 @@ class JobView(msgspec.Struct):
 
     @property
     def is_open(self) -> bool:
-        """Whether it can be cancelled."""
+        """Whether the job has not ended, and so can be cancelled."""
         return self.job.state in OPEN
 
     @property
     def task(self) -> str | None:
-        """Its name, if it is a task of Django."""
+        """The name of the Django task that the job runs, or None if it is no task."""
         return task_name_in(self.job.name, self.input)
 
     def facts(self) -> list[tuple[str, str]]:
@@ -89,13 +96,16 @@ class JobView(msgspec.Struct):
         return [(label, text) for label, text in texts.items() if text]
 
     def input_text(self) -> str:
-        """Return the body of its message as printable text, or nothing."""
+        """Return the body of the job's message as printable text, or an empty string if it is not stored."""
         return (
             "" if self.input is None else body_text(self.input, is_cut=self.input_is_cut, max_chars=MAX_SHOWN_CHARS + 1)
         )
 
     def attempts(self) -> list[tuple[str, str]]:
-        """Return a heading for each attempt, and its traceback or nothing. Both are printable."""
+        """Return a heading and a traceback for each attempt, both printable.
+
+        The traceback is empty without an error.
+        """
         entries = []
         for number, run in enumerate(self.history, 1):
             started = f"{datetime.fromtimestamp(run.started, UTC):%Y-%m-%d %H:%M:%S} UTC"
@@ -105,7 +115,7 @@ class JobView(msgspec.Struct):
         return entries
 
     def result_text(self) -> str:
-        """Return the result as printable text, or nothing."""
+        """Return the result as printable text, or an empty string if there is none."""
         return "" if self.result in (None, b"null") else body_of(Message(name="", body=self.result))
 
 
@@ -144,13 +154,17 @@ async def look_up_job(connection: Connection, id: str, *, whole_input: bool = Fa
     if job.state == "done":
         with suppress(TimeoutError, JobFailed, UnknownJob):  # it may have changed meanwhile
             view.result = await ledger.result(id, bytes, timeout=0)
+    # The firing of a periodic task only enqueues that task. Its result is the task's id, as a JSON string.
     if job.name.startswith(FIRINGS_PREFIX) and view.result:
         view.enqueued = await ledger.get(view.result.decode(errors="replace").strip('"'))
+    # Add the input and the history.
     with suppress(BrokerRefused, Unsupported):  # a store without the columns has no job with details
         detailed = ledger.records.detailed()
+        # Only a set has `then`.
         if job.then is None and (details := await Ledger(detailed).details(id, with_input=whole_input)) is not None:
             view.input = details.input
             view.history = details.history
+            # Read one byte more than is shown, to learn whether the input goes on.
             if (
                 not whole_input
                 and (start := (await detailed.input_starts([key], MAX_SHOWN_CHARS + 1)).get(key)) is not None
@@ -159,6 +173,7 @@ async def look_up_job(connection: Connection, id: str, *, whole_input: bool = Fa
                 view.input_is_cut = len(start) > MAX_SHOWN_CHARS
     if job.members:
         members = await ledger.members(id)
+        # Sort by state, and then by the number at the end of the id: comparing lengths first puts ".9" before ".10".
         listed_keys = heapq.nsmallest(
             _MAX_LISTED_MEMBERS,
             members,

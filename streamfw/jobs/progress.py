@@ -29,16 +29,19 @@ class Progress:
     def report(self, value: object) -> None:
         """Make `value` the job's `Job.progress`. The call does not wait for the store, which gets the latest value
         four times per second. Raises `TypeError` if it is no JSON value, and `ValueError` above 4,096 bytes."""
-        reported = JsonCodec().encode([value])[1:-1]  # in a list, so that bytes are encoded as a JSON value too
+        # Encode it inside a list, so that bytes become a JSON value too, and then strip the brackets.
+        reported = JsonCodec().encode([value])[1:-1]
         if len(reported) > MAX_PROGRESS_BYTES:
             raise ValueError(
                 f"progress of {len(reported)} bytes: at most {MAX_PROGRESS_BYTES} are stored; report a summary"
             )
+        # `CALL_PARENT` is set only in a child process. It runs a function in the parent, which writes to the store.
         if reported != self.reported and handler_process.CALL_PARENT is not None:
             handler_process.CALL_PARENT(_report_in_parent, self.id, reported)
         self.reported = reported
 
 
+# The `Progress` of the handler call that runs in this context.
 PROGRESS: Final[ContextVar[Progress]] = ContextVar("streamfw_progress")
 
 

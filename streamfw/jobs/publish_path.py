@@ -1,7 +1,8 @@
-"""The protocol through which jobs publish their messages.
+"""The interface through which the jobs package publishes messages.
 
-The engine's publishing code calls `JobSender`, which in turn must publish. That code lies in a higher layer, so this
-package cannot import it.
+The engine's publishing code calls `JobSender` to add job records, and `JobSender` in turn must publish. The engine lies
+in a higher layer, which this package may not import. So `JobPath` declares the part of the engine's `PublishPath` that
+jobs need. Its operations are declared as read-only properties that return a function.
 """
 
 from __future__ import annotations
@@ -31,11 +32,13 @@ class JobPath(Protocol):
 
     @property
     def waiting(self) -> WaitingMessages | None:
-        """The broker's delayed and unique messages, if the app's store keeps them."""
+        """The delayed and unique messages that wait for this broker in the app's store, or None if the store keeps
+        none.
+        """
 
     @property
     def stamps(self) -> bool:
-        """Whether the outbox gives each publish a stamp."""
+        """Whether the outbox adds a header that identifies each publish, by which its repeated sends are recognised."""
 
     @property
     def caller_transaction(self) -> Callable[[object], UnitOfWork | None]:

@@ -1,17 +1,27 @@
-"""The job records of one subscriber: reads them before the handler runs, and records how each message ends.
+"""Keeps the job records of one subscriber: reads them before the handler runs, and records how each message ends.
 
-Theory of operation
-    One read serves the workers that wait and the next ready messages, and stays valid for `Records.read_ahead` seconds.
-    A cancellation returns only after that time, so no handler starts after it.
+A *job* is a message whose state is kept as a *record* in a database, the *store*. Brokers deliver at least once, and a
+job can be cancelled while its message waits. So the record decides whether the handler runs at all. A message passes
+these steps:
 
-    A message whose job has ended gets the same outcome again, without its handler. A job starts a new *round* when its
-    dead letter is requeued. The dead letter carries the number of that round in a header, which distinguishes a
-    requeued message from a repeated delivery. A *copy* is a second delivery of a job that this process is still
-    handling.
+- Before the handler, `_admit` reads the record. If the job has already ended, the message gets the same outcome again,
+  and the handler is not called.
+- During the handler, the job is an `Attempt` in the app's `JobMonitor`, which reports it as running and cancels it on
+  request.
+- After the handler, the outcome becomes a *pending* record in the monitor, which writes it before the message is
+  settled. If the handler has a transaction in the store, a success is written in that transaction instead.
 
-A firing, a request, a forwarded message, and a message from a program without `Jobs` get their record only here. In an
-own table, a job that has failed for the last time runs once more if its process is killed before the row is marked as
-dead.
+To save queries, one read fetches the records for all waiting workers and for the next prefetched messages. The result
+stays valid for `Records.read_ahead` seconds. A cancellation returns only after that time, so no handler starts after
+it.
+
+A job starts a new *round* when its dead letter is requeued. The dead letter carries the number of that round in a
+header, which distinguishes a requeued message from a repeated delivery. A *copy* is a second delivery of a job that
+this process is still handling.
+
+Normally the publisher creates the record. The run of a schedule (a *firing*), a request, a forwarded message, and a
+message from a program without `Jobs` get their record only here. If a user's own table serves as the queue, a job that
+has failed for the last time runs once more if its process is killed before the row is marked as dead.
 """
 
 from __future__ import annotations
@@ -99,9 +109,11 @@ _NOT_READ: Final = _CachedRead(valid_until=0.0)
 
 
 class _Lookup(Struct, gc=False):
-    """One read for each job of a call.
+    """The result of `_look_up_records` for one call of a handler.
 
-    `busy_keys`: the keys that must wait for a copy. `started_at`: the monotonic time at which the lookup started.
+    - `reads`: one for each job of the call, in order.
+    - `busy_keys`: the jobs that must wait, because this process is still handling another delivery of them.
+    - `started_at`: the monotonic time at which the lookup started.
     """
 
     reads: Sequence[_CachedRead]
@@ -112,7 +124,8 @@ class _Lookup(Struct, gc=False):
 def job_name(name: str, source: object, names: Collection[str]) -> str:
     """Return the name under which a subscriber's jobs are published.
 
-    That may be another of the `names` of `Jobs`, if the broker routes it to the subscriber's source.
+    That is normally the subscriber's own `name`. With a routing broker it may be another of the `names` of `Jobs`: the
+    first that the broker routes to the subscriber's source.
     """
     if name not in names and isinstance(source, Routed):
         with suppress(ValueError, Unsupported):  # the broker reports wrong bindings
@@ -121,10 +134,20 @@ def job_name(name: str, source: object, names: Collection[str]) -> str:
 
 
 class JobRecorder:
-    """Keeps the job records of one subscriber. It wraps the handler's call, and implements the pump's
-    `OutcomeRecorder`.
+    """Keeps the job records of one subscriber.
 
-    - `eager`: a success is stored before its handler's call returns, because an inbox marks the message then.
+    The build hooks it in at three places:
+
+    - `before_limits` and `around` wrap the handler's call, outside and inside of the subscriber's limits.
+    - `keep_result` and `store_success` are middleware.
+    - `record` and `store` implement `OutcomeRecorder` for the *pump*, the subscriber's loop that fetches and settles
+      messages.
+
+    The arguments:
+
+    - `using`: describes the subscriber.
+    - `eager`: store a success before the handler's call returns. This is needed with an inbox, which marks the message
+      as handled at that point.
     - `publishes`: the subscriber publishes the results of its handler.
     """
 
@@ -133,7 +156,7 @@ class JobRecorder:
     def __init__(self, monitor: JobMonitor, using: UsingSubscriber, eager: bool, publishes: bool = False) -> None:
         self._publishes_results = publishes
         self._monitor = monitor
-        self._where = using.where
+        self._where = using.where  # names the subscriber in log lines
         self._is_eager = eager
         self._components = [middleware for middleware in using.middleware if isinstance(middleware, Component)]
         subscription = using.subscription
@@ -143,13 +166,14 @@ class JobRecorder:
         self._keeps_details = monitor.sender.detailed
         self._attempts: dict[int, Attempt] = {}  # by the `id` of their delivery, until its outcome is recorded
         self._cached_reads: dict[str, _CachedRead] = {}  # records that were read ahead, by key
-        # The monotonic time at which the current period ends. A period lasts as long as a read is valid.
+        # To size the read-ahead, used records are counted in periods that last as long as a read is valid. This is the
+        # monotonic time at which the current period ends.
         self._period_ends_at = 0.0
         self._used_in_period = 0  # the number of records that handlers have needed in this period
         self._used_in_last_period = 0  # the same for the period before
         self._warned = set[str]()  # the texts of the warnings that were logged
-        self._read = Combined(self._read_ahead)
-        # A schedule whose firings are jobs only if `App.fire` has made them.
+        self._read = Combined(self._read_ahead)  # concurrent calls share one call of `_read_ahead`
+        # Whether this is a schedule whose firings are jobs only if `App.fire` has triggered them.
         self._is_manual_only = self._name in monitor.manual_only_schedules
         self._job_key = _job_key_if_marked if self._is_manual_only else _job_key
         if not self._is_manual_only:
@@ -171,8 +195,11 @@ class JobRecorder:
                 outcomes = await self._admit(deliveries, worker, progress, attempts)
             except BrokerError as error:
                 return NotBegun(error)
+            # Skip the handler if a message must not reach it, or if the deadline has passed during the read. `NotYet`
+            # keeps a message in this process for the given seconds, without using an attempt.
             if outcomes or (worker.deadline and worker.is_past_deadline()):
                 return _uncalled_batch(deliveries, outcomes) if is_batch else outcomes.get(id(message), NotYet(0.0))
+            # Register the attempts, so that the monitor reports them as running and can cancel them.
             for attempt in attempts:
                 self._attempts[id(attempt.delivery)] = attempt
                 self._monitor.attempts[attempt.record.key] = attempt
@@ -185,6 +212,8 @@ class JobRecorder:
             try:
                 return await call(message)
             except (Exception, asyncio.CancelledError) as error:
+                # If the job was cancelled, the error results from that, and becomes the outcome `Cancelled`. The
+                # exception is an error with which a message still succeeds, such as a raised `Ack`.
                 if not progress.cancelled or keeps_writes(message, error):
                     raise
                 outcomes = {id(attempt.delivery): Cancelled() for attempt in attempts if attempt.cancelled is not None}
@@ -219,9 +248,9 @@ class JobRecorder:
     ) -> dict[int, Outcome]:
         """Decide which messages the handler may get, and append an `Attempt` for each of their jobs to `attempts`.
 
-        Return the outcomes of the messages that the handler must not get, by the `id` of their delivery. Without
-        `progress` this is only the check before the limits: no attempt is added, and the reads stay cached for the next
-        call.
+        Return the outcomes of the messages that the handler must not get, by the `id` of their delivery.
+        `before_limits` passes None as `progress`. Then no attempt is added, and the reads stay cached for the second
+        check in `around`.
         """
         jobs = [(delivery, key) for delivery in deliveries if (key := self._job_key(delivery)) is not None]
         self._used_in_period += len(jobs)
@@ -230,6 +259,7 @@ class JobRecorder:
         outcomes: dict[int, Outcome] = {}
         started = self._monitor.clock.now()
         for (delivery, key), read in zip(jobs, lookup.reads, strict=True):
+            # The claim on the message has ended, or a copy is being handled. Look again in 50 ms.
             if delivery.lost or key in lookup.busy_keys:
                 outcomes[id(delivery)] = NotYet(0.05)
                 continue
@@ -241,9 +271,11 @@ class JobRecorder:
                 self._warn_once(_FOREIGN_ID_WARNING, delivery, stored.name, stored.owner)
                 continue
 
+            # The record that this attempt will store. Its round (0 here) is set next, and its outcome sets its state.
             record = JobRecord(key, self._name, "retrying", 0, self._group, _attempt_number(delivery), started=started)
             record.round = self._round_of(delivery, key, stored)
             runs = self._history_with_new_run(record, stored, read.report) if self._keeps_details else None
+            # The job has ended. Only a requeued dead letter may run it again.
             if stored is not None and stored.state not in OPEN:
                 if not _is_requeued(record, stored):
                     outcomes[id(delivery)] = self._outcome_of_ended_job(delivery, stored)
@@ -257,7 +289,11 @@ class JobRecorder:
         return outcomes
 
     async def _look_up_records(self, jobs: Sequence[tuple[Delivery, str]], worker: WorkerState) -> _Lookup:
-        """Take the records that were read ahead. If one is missing or stale, read them all."""
+        """Return the stored records of these jobs, from the cache. If one is missing or stale, read them all.
+
+        The worker's clock is stopped during I/O, so that the wait does not count as the handler's time.
+        """
+        # The new attempt is appended to the stored history, so the previous attempt must be written first.
         if self._keeps_details and any(self._has_unstored_attempt(key) for _, key in jobs):
             worker.stop_clock()
             await self._monitor.flush()
@@ -296,7 +332,9 @@ class JobRecorder:
 
         Warn if the message is newer than that end, because then its id was used twice.
         """
-        expects_message = (ended.keep or math.inf) > self._monitor.sender.keep  # such a cancellation is kept for longer
+        # A cancelled job whose message has not arrived yet is kept for longer than `keep`. Its late message is
+        # expected, and no sign of a reused id.
+        expects_message = (ended.keep or math.inf) > self._monitor.sender.keep
         if delivery.timestamp > ended.changed and not expects_message:
             self._warn_once(_REUSED_ID_WARNING, delivery, ended.state)
         if ended.state == "done":
@@ -307,6 +345,7 @@ class JobRecorder:
     def _history_with_new_run(
         self, record: JobRecord, stored: Record | None, report: Report | None
     ) -> list[history.Run]:
+        """Return the job's earlier attempts, followed by the attempt that starts now."""
         run = history.new_run(record)
         return [*history.runs_of(stored, report, is_alive=False, starting=run), run]
 
@@ -328,7 +367,7 @@ class JobRecorder:
         return record.owner != self._group
 
     def _is_busy(self, key: str, delivery: Delivery | None = None) -> bool:
-        """Return whether this process handles a copy of a message, or has not stored its end yet."""
+        """Return whether this process handles another delivery of this job, or has not stored the job's end yet."""
         if (other := self._monitor.attempts.get(key)) is not None and other.delivery is not delivery:
             return other.returned is None or other.slot.clock() - other.returned < _COPY_WAIT_SECONDS
         return key in self._monitor.pending and self._monitor.pending[key].state not in OPEN
@@ -337,6 +376,7 @@ class JobRecorder:
         """Return the reads of these keys. If that needs a query, also read those of the next ready messages."""
         now = time.monotonic()
         valid_until = now + self._monitor.ledger.records.read_ahead
+        # Start a new period of counting used records.
         if now >= self._period_ends_at:
             self._period_ends_at = valid_until
             self._used_in_last_period = self._used_in_period
@@ -345,16 +385,20 @@ class JobRecorder:
         valid_reads = {key: read for key, read in self._cached_reads.items() if now < read.valid_until}
         if missing := {key for key in keys if key not in valid_reads}:
             fresh = await self._read_from_store(missing.union(self._keys_to_read_ahead(valid_reads)), valid_until)
-            # Others were used meanwhile.
+            # Other workers have taken entries from the cache during the query. Do not put those back.
             valid_reads = {key: valid_reads[key] for key in valid_reads.keys() & {*self._cached_reads, *keys}}
             valid_reads |= fresh
         reads = [valid_reads[key] for key in keys]
+        # A read is used once. Cache only what the caller does not get now.
         self._cached_reads = {key: valid_reads[key] for key in valid_reads.keys() - keys if not self._is_busy(key)}
         return reads
 
     def _keys_to_read_ahead(self, cached_keys: Collection[str]) -> list[str]:
-        """Return the keys to read ahead: twice as many as the handlers have lately used in the time that a read lasts.
-        Leave out the records that this process is about to change."""
+        """Return the keys of the prefetched messages whose records the next query should include.
+
+        Their number is about twice as many as the handlers have lately used in the time that a read stays valid.
+        Records that this process is about to change are left out.
+        """
         if not self._monitor.ledger.records.read_ahead:
             return []
         count = min(_MAX_READ_AHEAD, 2 * max(self._used_in_period, self._used_in_last_period) + 8)
@@ -375,7 +419,7 @@ class JobRecorder:
         asked_at = self._monitor.clock.loop_time()
         rows = await self._monitor.ledger.records.read([*keys, *run_keys])
         if rows:
-            self._monitor.clock.record(rows[0].changed + rows[0].age, asked_at)
+            self._monitor.clock.record(rows[0].changed + rows[0].age, asked_at)  # `changed + age` is the store's "now"
         by_key = {row.key: row for row in rows}
         reports = Report.among(by_key.values()) if run_keys else {}
         return {key: _CachedRead(valid_until, by_key.get(key), reports.get(key) if reports else None) for key in keys}
@@ -384,7 +428,7 @@ class JobRecorder:
 
     @stores_result
     async def keep_result(self, message: Message, call_next: Next) -> object:
-        """Keep the value that the handler of a single message returns."""
+        """Middleware that puts the return value of a single message's handler into the job's record."""
         attempt = self._attempts.get(id(message))
         if attempt is None:
             return await call_next(message)
@@ -395,21 +439,23 @@ class JobRecorder:
         return result
 
     async def store_success(self, message: Any, call_next: Next) -> object:
-        """Store that the job is done, in the handler's transaction if that is in the store, or before the mark of an
-        inbox.
+        """Middleware that stores that a job is done, if that cannot wait until the message is settled.
 
-        This is the outermost middleware, so only the commit can still change the verdict.
+        This is the outermost middleware, so only the commit can still change the outcome.
         """
         try:
             result = await call_next(message)
-        except MAY_SUCCEED as raised:
+        except MAY_SUCCEED as raised:  # `Ack` and `PartialFailure`, which can mean success
             result = raised
         is_batch = isinstance(message, MessageBatch)
         attempts = [
             attempt for attempt in map(self._attempts.get, map(id, messages_of(message))) if attempt is not None
         ]
+        # Nothing to store: no message is a job, the handler was not called ("refused"), or the call has failed.
         if not attempts or CURRENT_WORKER.get().phase == "refused" or not keeps_writes(message, result):
             return result
+        # Case 1: the handler's transaction (`unit`) is in the store. Write the records in it, so that both commit
+        # together. `add_step` runs a function after the commit.
         if message.unit is not None and (records := self._monitor.sender.joined_records()) is not None:
             done_records = {attempt.record.key: self._record_after(attempt, ACK) for attempt in attempts}
             written = await records.put(list(done_records.values()))
@@ -417,22 +463,26 @@ class JobRecorder:
                 return NotYet(0.0)
             await add_step(partial(self._after_commit, attempts, set(written.values())))
         elif message.unit is not None:
+            # Case 2: the transaction is in another database. Once it has committed, the job is done even if it was
+            # cancelled.
             await add_step(partial(_overrule_cancellations, attempts))
         elif self._is_eager and not is_batch:
+            # Case 3: there is no transaction, but an inbox is about to mark the message as handled.
             await self._store_at_once(attempts[0])
         return result
 
     def _set_result(self, record: JobRecord, result: object, delivery: Delivery) -> None:
         """Encode a result into the record.
 
-        If it cannot be stored, raise `DeadLetter`, or only warn where that would do harm.
+        If the result cannot be stored, raise `DeadLetter`. In the two cases below, a dead letter would do harm, so only
+        warn.
         """
         try:
             record.value = _encode_result(result)
         except DeadLetter as refusal:
             if self._is_manual_only:  # a schedule must not fail only when it is fired by hand
                 self._warn_once(_NO_RESULT_WARNING, delivery, refusal.reason)
-            # Others have the result, and a requeue would repeat it.
+            # The result is also published or sent as a reply, and a requeue of the dead letter would repeat that.
             elif self._publishes_results or _asks_for_reply(delivery):
                 record.error = one_line(f"{NOT_STORED}{refusal.reason}"[:1024])
                 self._warn_once(_UNSTORED_RESULT_WARNING, delivery, record.error)
@@ -460,7 +510,10 @@ class JobRecorder:
     # -- after the handler
 
     def record_verdict(self, message: Message, error: BaseException | None, outcome: Outcome) -> None:
-        """Put the error of a failed attempt into the job's history. See `Policy`, which reports each verdict."""
+        """Put the error of a failed attempt into the job's history.
+
+        The subscriber's `Policy` calls this whenever it has turned a handler's result or `error` into an `outcome`.
+        """
         attempt = self._attempts.get(id(message))
         if attempt is not None and outcome is ACK:  # a rule has acknowledged the message, so it has no result
             attempt.record.value = None
@@ -472,6 +525,7 @@ class JobRecorder:
 
         A dead letter is returned with the header of its next round. See `OutcomeRecorder.record`.
         """
+        # `SETTLED`: the transaction of the handler has settled the message.
         record = self._record_outcome(delivery, ACK if outcome is SETTLED else outcome)
         if record is not None and isinstance(outcome, Retry | Release):
             self._monitor.flush_soon()
@@ -497,26 +551,31 @@ class JobRecorder:
         if (attempt := self._attempts.pop(id(delivery), None)) is not None:
             if monitor.attempts.get(attempt.record.key) is attempt:
                 del monitor.attempts[attempt.record.key]
+            # A report says that the handler is running. Overwrite it, now that the handler has ended.
             if attempt.reported is not None:
                 last_report = attempt.report("waiting", monitor.sender.keep)
                 monitor.pending[last_report.key] = last_report
+        # The success is stored already, or this is a duplicate within a batch (see `_mark_copies`).
         if attempt is not None and (attempt.stored or (attempt.is_copy and outcome is ACK)):
             return None
         if isinstance(outcome, Release):
             if attempt is None or attempt.runs is None or isinstance(outcome, NotBegun | NotYet):
                 return None
-            record = self._record_after(attempt, outcome)  # a drain has interrupted it, which only the history shows
+            # A graceful stop has interrupted the handler. Only the history shows that.
+            record = self._record_after(attempt, outcome)
         elif attempt is not None:
             record = self._record_after(attempt, outcome)
         elif (key := self._job_key(delivery)) is not None:
+            # The message has ended before `around` registered an attempt for it.
             record = JobRecord(
                 key, self._name, "waiting", _round_in_headers(delivery, key), self._group, _attempt_number(delivery)
             )
             self._apply_outcome(record, outcome)
-            if record.state in ("cancelled", "expired"):  # before this attempt
+            if record.state in ("cancelled", "expired"):  # the job has ended before this attempt, so it does not count
                 record.attempt -= 1
         else:
             return None
+        # Do not overwrite a pending final state of the same or a later round.
         if (
             (earlier := monitor.pending.get(record.key)) is None
             or earlier.state in OPEN
@@ -574,7 +633,7 @@ def _is_requeued(record: JobRecord, ended: Record) -> bool:
 def _add_details(record: JobRecord, stored: Record | None, delivery: Delivery, started: float) -> None:
     """Set when the job was created, and its input if the store does not have that yet."""
     record.created = started if stored is None else stored.created
-    if stored is None or stored.history is None:  # its publisher keeps no details
+    if stored is None or stored.history is None:  # the publisher has stored no input
         record.input = bytes(delivery.body)
 
 
@@ -587,8 +646,11 @@ def _uncalled_batch(deliveries: Sequence[Delivery], outcomes: dict[int, Outcome]
 
 
 def _mark_copies(attempts: Sequence[Attempt]) -> None:
-    """Mark the messages that repeat a job within their batch. Middleware such as an inbox leaves a copy out, which
-    acknowledges the copy even if the handler fails. So only the first message can tell that the job is done."""
+    """Set `is_copy` on each message whose job already occurs earlier in the batch.
+
+    Middleware such as an inbox removes a duplicate from the batch, which acknowledges it even if the handler then
+    fails. So only the first message can show that the job is done.
+    """
     keys: set[str] = set()
     for attempt in attempts:
         attempt.is_copy = attempt.record.key in keys
@@ -596,14 +658,19 @@ def _mark_copies(attempts: Sequence[Attempt]) -> None:
 
 
 def _overrule_cancellations(attempts: Sequence[Attempt]) -> None:
-    """Let the ends of these jobs replace a cancellation. Their transaction, which is in another database than the
-    records, has committed."""
+    """Let the success of these jobs overwrite a cancellation that was stored meanwhile.
+
+    Their transaction, which is in another database than the records, has committed, so the work is done.
+    """
     for attempt in attempts:
         attempt.record.round += 1  # a record of a later round replaces any earlier one
 
 
 def _job_key(delivery: Delivery) -> str | None:
-    """Return the key of a message, or None if it has no id of its own."""
+    """Return the key of a message's record, or None if the message cannot be a job.
+
+    It cannot if it has no id, or only one that its source has made up and that another message may have too.
+    """
     if not delivery.message_id or delivery.local_id or delivery.timed_id or delivery.id_is_position():
         return None
     return key_of(delivery.message_id)
@@ -620,11 +687,15 @@ def _attempt_number(delivery: Delivery) -> int:
 
 
 def _round_in_headers(delivery: Delivery, key: str) -> int:
-    """Return the round in the headers, or 0. The header names its job, because a handler may pass its headers on."""
+    """Return the round from a message's header ``"<round> <job key>"``, or 0.
+
+    The header names its job, because a handler may pass its headers on to another message.
+    """
     try:
         number, _, job_key = delivery.headers.get(ROUND_HEADER, "").partition(" ")
     except ArgumentError:
         return 0
+    # Up to 8 digits always fit into an integer column.
     return int(number) if job_key == key and number.isascii() and number.isdigit() and len(number) < 9 else 0
 
 
@@ -636,7 +707,11 @@ def _asks_for_reply(delivery: Delivery) -> bool:
 
 
 def _repeated_outcome(ended: Record) -> Outcome:
-    """Return the outcome for another delivery of a job. The first one's dead letter may never have been made."""
+    """Return the outcome for a repeated delivery of a job that has ended.
+
+    A dead job gets `DeadLetter` again, because the first delivery's process may have died before it made the dead
+    letter.
+    """
     if ended.state == "dead":
         return DeadLetter(ended.error)
     return ACK if ended.state == "done" else Cancelled() if ended.state == "cancelled" else Drop()

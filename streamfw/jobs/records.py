@@ -2,6 +2,9 @@
 
 A store keeps all of them in one table, and returns each as a plain `Record`. `among` picks one type out of a read. A
 *set* is a group of jobs, its *members*. When all of them have ended, its *final message* is published.
+
+A record's `tag` groups it with others, and its `keep` is the number of seconds until it may be deleted. A job's *round*
+rises each time its dead letter is requeued. A set is *sealed* when its final message is published.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ __all__ = [
     "jobs_and_sets",
 ]
 
-FINALS_TAG: Final = " finals"  # the tag of the final messages whose sets are still retained
+FINALS_TAG: Final = " finals"  # The tag of a final message for as long as the records of its set must not expire.
 MESSAGE_GONE: Final = b"gone"  # the value of a cancelled job whose message has ended
 DEAD_LETTERED: Final = b"dead letter"  # the value of an expired job whose message has become a dead letter
 _FOREVER_SECONDS: Final = 100 * 365 * 86400.0
@@ -91,7 +94,8 @@ class SetRecord(Record):
     def sealed(self, keep: float) -> SetRecord:
         """Return this set as it is stored once its final message is published.
 
-        It has no tag then, and its value is `keep`.
+        The set then has no tag, and does not expire by itself. The seconds of `keep` are saved in `value`, from which
+        `keep_after_end` reads them.
         """
         state = self.state if self.state == "cancelled" else "done"
         return replace(self, state=state, tag=None, value=msgspec.json.encode(keep), keep=_FOREVER_SECONDS)
@@ -108,7 +112,7 @@ class SetRecord(Record):
 
 
 class SetKeyClaim(Record):
-    """The unique key of a set. It has that set as its `tag`, and so is removed with the members."""
+    """Reserves a `unique_key` for a set. Its `tag` is the set's key, so it is removed together with the members."""
 
     @staticmethod
     def of(record: SetRecord, key: str) -> SetKeyClaim:

@@ -2,6 +2,9 @@
 
 This applies to jobs with details, whose records keep a history. The command line and the dashboard wrap their dead
 letters with `with_job_reopening`.
+
+A job's record counts *rounds*: a requeue starts the next one. The dead letter of a job has the header `ROUND_HEADER`,
+which names that next round. A dead letter without it belongs to no job.
 """
 
 from __future__ import annotations
@@ -25,7 +28,8 @@ from .records import JobRecord, Report
 from .sender import OPEN_JOB_EXTRA_KEEP
 
 logger = logging.getLogger("streamfw")
-_MAX_DEAD_LETTERS: Final = 10_000  # that are read; the jobs of later ones stay dead until they start
+# The most dead letters that a requeue reads. The jobs of later ones stay "dead" until their handler starts.
+_MAX_DEAD_LETTERS: Final = 10_000
 _MAX_ROWS_PER_READ: Final = 100  # low, because the rows have histories
 
 
@@ -35,7 +39,7 @@ def with_job_reopening(letters: DeadLetters, connection: Connection) -> DeadLett
 
 
 class _ReopeningDeadLetters(DeadLetters):
-    """Passes every call on to other dead letters, and reopens the jobs of those that are requeued."""
+    """Wraps a broker's `DeadLetters`. It delegates every call, and `requeue` also reopens the jobs."""
 
     def __init__(self, letters: DeadLetters, store: JobStore) -> None:
         self._letters = letters
@@ -74,7 +78,7 @@ class _ReopeningDeadLetters(DeadLetters):
         ).letters
 
     async def requeue(self, message_ids: Sequence[str] | None = None) -> int:
-        chosen = await self._letters_to_requeue(message_ids)
+        chosen = await self._letters_to_requeue(message_ids)  # read them first, because the requeue removes them
         requeued_count = await self._letters.requeue(message_ids)
         if requeued_count >= len(chosen):  # otherwise some were gone, and it is unknown which
             rounds = {
@@ -112,8 +116,8 @@ async def reopen_jobs(records: Records, rounds: dict[str, str]) -> None:
 def _reopened_record(dead: JobRecord, report: Report | None) -> JobRecord:
     """Return the waiting record for the next round of a dead job.
 
-    The history is written only if the report adds attempts of killed processes to it, because a quick worker may have
-    added an attempt meanwhile.
+    The history is written only if the `report`, the row of the job's last running handler, adds attempts of killed
+    processes to it. Otherwise the column is left alone, because a quick worker may have added an attempt meanwhile.
     """
     history = encode_history(runs_of(dead, report, is_alive=False))
     record = JobRecord(

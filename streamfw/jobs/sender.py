@@ -1,10 +1,23 @@
-"""Adds the records of jobs when their messages are published, and cancels those whose messages are replaced or removed.
+"""Adds the records of jobs when their messages are published, and cancels the jobs whose messages are replaced or
+removed.
 
-A record is added after its message was accepted, or in the same transaction. So a publisher that dies leaves no record
-without a message. If the handler is faster than the publisher, its own write makes the record.
+A *job* is a message whose state is kept as a *record* in a database, the *store*. The engine's publishing code calls
+`JobSender` for every name that is listed in `Jobs`. A `JobPath` is the route to one broker. A `unit` (of work) is a
+transaction, and ``using=`` is the publish option by which a caller passes its own.
 
-A *unique* message has a key, of which only one message may wait. `Placed` says whether the broker has stored it as new,
-has kept the earlier message instead, or has replaced that.
+A record is added after the broker has accepted its message, or in the same transaction. So a publisher that dies leaves
+no record without a message. If the handler is faster than the publisher, the handler's own write creates the record.
+
+A *unique* message has a key, and only one message with that key may wait. `Placed.how` is the broker's answer, and
+decides what happens to the records:
+
+- ``"new"``: no such message waited. The new job gets a record.
+- ``"replaced"``: the broker has removed the waiting message, so that message's job is cancelled.
+- ``"kept"``: the broker has discarded the new message. If the waiting message belongs to a cancelled job, it would
+  never run, so the new message is sent again to replace it.
+
+With an outbox, that answer comes only later, when the *relay* forwards the message from the store to the broker. See
+`after_forward`.
 """
 
 from __future__ import annotations
@@ -90,18 +103,22 @@ async def cancel_discarded(store: Callable[[], Connection], message: Outgoing, p
 
     This also works in an app without `Jobs`.
     """
+    # Nothing was discarded if the message is new, or if the broker has kept an earlier send of this same message.
     if placed.how == "new" or (placed.how == "kept" and placed.message_id == message.message_id):
         return
     records = JobStore.of(store()).jobs()
     for record in await records.read([key_of(message.message_id)]):
+        # Only a job of this queue that is tagged with a unique key is affected. A tag that is an id names a set
+        # instead.
         if record.name != message.name or record.tag is None or is_id(record.tag):
             continue
         if placed.how == "kept":
             if not await _must_replace(records, message, placed):
                 await records.cancel(record.key)
         elif message.unique is not None and message.message_id in message.unique.replaced:
-            # The message has replaced itself, so the relay has sent it twice. The lost first reply named the replaced
-            # job, which is most likely the previous job with this unique key.
+            # The message has replaced itself, so the relay has sent it twice. The broker's first reply named the
+            # replaced job, but was lost. That job is most likely the last one before this with the same unique key,
+            # which is what `but=` selects.
             await records.cancel(record.tag, but=record.key)
         await _cancel_replaced(records, message)
 
@@ -141,7 +158,7 @@ class JobSender:
         self.names = names
         self.broker_of = broker_of
         self.keep = keep
-        self.keep_open = keep + OPEN_JOB_EXTRA_KEEP  # the same as `keep`, for the record of an unfinished job
+        self.keep_open = keep + OPEN_JOB_EXTRA_KEEP  # the seconds for which the record of an unfinished job stays
         self._connection: Connection | None = None
 
     def open(self, connection: Connection, ledger: Ledger, cancel: Callable[[str], Awaitable[bool]]) -> None:
@@ -149,7 +166,7 @@ class JobSender:
 
         async def add(rows: Sequence[Record]) -> Sequence[None]:
             await add_records(ledger.records, rows)
-            return [None] * len(rows)
+            return [None] * len(rows)  # `Combined` needs one result per item
 
         self._connection = connection
         self.ledger = ledger
@@ -184,12 +201,17 @@ class JobSender:
         return self.joined_records(path, path.caller_transaction(using))
 
     def joined_records(self, path: JobPath | None = None, using: UnitOfWork | None = None) -> Records | None:
-        """Return the records in the caller's transaction, or else in the handler's transaction if that runs in the
-        store. Return None if there is no such transaction."""
+        """Return the records as seen from the transaction that a publish takes part in, or None if there is none.
+
+        That is the caller's transaction `using`, or else the running handler's transaction if it is in the store.
+        Raises `Rejected` if `using` belongs to another database than the store.
+        """
         if path is None or using is None:
             unit = CURRENT_UNIT.get(None)
             is_in_store = unit is not None and unit.belongs_to(self.connection)
             return self.records(self.connection, unit) if is_in_store else None
+        # An `OutboxUnit` writes to the store on behalf of another broker. Any other transaction must be the store's
+        # own.
         if path.broker not in (
             self.atomic_brokers if isinstance(using, OutboxUnit) else (self.store, self._store_alias)
         ):
@@ -197,6 +219,7 @@ class JobSender:
         caller = using.store if isinstance(using, OutboxUnit) else using
         if isinstance(caller, CallerUnit):
             return self._with_details(caller.jobs())
+        # Identifies the memory broker's transactions.
         is_in_memory = isinstance(caller, UnitOfWork) and caller._cheap_savepoints
         return self.records(self.connection, cast(UnitOfWork, caller) if is_in_memory else None)
 
@@ -209,10 +232,11 @@ class JobSender:
         if (records := self.joined_records(path, using)) is not None:
             yield records
             return
-        steps = Steps()
+        steps = Steps()  # collects the callbacks that run after the commit or the rollback
         committed = False
         try:
             async with own_transaction(self.connection) as unit:
+                # Make it the current transaction, so that the publishes inside the block join it.
                 token = CURRENT_UNIT.set(unit)
                 steps_token = CURRENT_STEPS.set(steps)
                 try:
@@ -220,18 +244,24 @@ class JobSender:
                 finally:
                     CURRENT_UNIT.reset(token)
                     CURRENT_STEPS.reset(steps_token)
-                await unit.finish(ACK)
+                await unit.finish(ACK)  # commits
             committed = True
         finally:
             steps.committed = committed
             await steps.run()
 
     def unique_scope(self, path: JobPath) -> str:
-        """Return the scope of a broker's unique keys. Apps with different brokers may share the store."""
+        """Return the scope of a broker's unique keys: its address, or an empty string if the broker is the store.
+
+        Apps with different brokers may share the store, and their unique keys must not collide.
+        """
         return "" if path.broker in (self.store, self._store_alias) else path.origin.target
 
     async def unique_scopes(self, path: JobPath, using: UnitOfWork | None = None) -> list[str]:
-        """Return all scopes in which a unique key of a broker may be, the one for new keys first."""
+        """Return all scopes in which a unique key of a broker may be, the one for new keys first.
+
+        There can be several, because a broker's address changes when a server is added to or removed from its cluster.
+        """
         own_scope = self.unique_scope(path)
         if path.waiting is None:
             return [own_scope, *partial_addresses_of(own_scope)]
@@ -263,6 +293,7 @@ class JobSender:
         `published_at`: the monotonic time before their send.
         """
         first = messages[0]
+        # The statement that stored the message has stored its record too; see `offer_record`.
         if self.detailed and isinstance(first.using, CallerUnit) and first.using.has_record:
             return None
         rows = [self.waiting_record(path, message) for message in messages]
@@ -271,6 +302,8 @@ class JobSender:
             if first.using is None and path.broker not in self.atomic_brokers:
                 await add_step(partial(self._end_removed, rows, published_at))
             return None
+        # No transaction in the store. `add_step` runs each step now, or after the commit if the handler has a
+        # transaction elsewhere.
         try:
             await add_step(lambda: self._add(rows))
             await add_step(partial(self._end_removed, rows, published_at))
@@ -279,7 +312,10 @@ class JobSender:
             raise OutcomeUnknown(reason, name=first.name, message_id=first.message_id) from error
 
     async def _end_removed(self, rows: Sequence[Record], published_at: float) -> None:
-        """End the jobs whose records have come too late for a removal of their messages; see `removals`."""
+        """End the jobs whose messages an operator has removed before their records were written; see `removals`.
+
+        Only a slow publish needs this. The removing side waits long enough to see the records of a quick one.
+        """
         if time.monotonic() - published_at < PROMPT_PUBLISH_SECONDS:
             return
         try:
@@ -293,6 +329,7 @@ class JobSender:
         message.headers = message.headers.merged({JOB_HEADER: "1"})
         assert unique is not None
         published_at = time.monotonic()
+        # Step 1: send without replacing. Go on to step 2 only if the broker has kept the message of a cancelled job.
         if unique.if_waiting != "replace":
             await path.send(message)
             if unique.placed is None or unique.placed.how != "kept":
@@ -300,14 +337,16 @@ class JobSender:
             caller_records = self.joined_records(path, message.using) if message.using else None
             if not await _must_replace(caller_records or self.ledger.records, message, unique.placed):
                 return None
-        # In one transaction, the lock on the unique key keeps the records in the order of their messages.
+        # Step 2: send as a replacement. If possible, the message and the records share one transaction, in which the
+        # lock on the unique key keeps the records in the order of their messages. They are separate if the broker
+        # cannot join a transaction of the store, or if the handler's transaction is in another database.
         is_separate = path.broker not in self.atomic_brokers or (
             CURRENT_UNIT.get(None) is not None and self.joined_records() is None
         )
         if self.atomic_brokers.get(path.broker) is not None and (
             path.waiting is None or not path.waiting.takes(message)
         ):
-            is_separate = True  # without `store`, an outbox takes no unique message
+            is_separate = True  # an outbox takes a unique message only if the app's store keeps it waiting
         try:
             async with (
                 nullcontext(self.ledger.records)
@@ -346,6 +385,7 @@ class JobSender:
         joined_records = None if using is None else self.caller_records(using)
         if message_id is not None:
             return await self._cancel_undeliverable(name, message_id, joined_records)
+        # Cancel by unique key. `but=""` limits that to the newest open job with the key.
         for address in await self.unique_scopes(path, None if using is None else path.caller_transaction(using)):
             if await (joined_records or self.ledger.records).cancel(
                 unique_tag(address, name, unique_key or ""), but=""
@@ -355,7 +395,8 @@ class JobSender:
     async def _cancel_undeliverable(self, name: str, message_id: str, joined_records: Records | None = None) -> None:
         """Cancel the job of a message that will never be delivered, and let its record expire after `keep`.
 
-        For other cancelled jobs, the arrival of the message shortens the record's life.
+        Any other cancelled record is kept until its message arrives, so that it can stop the handler. This message
+        never will.
         """
         key = key_of(message_id)
         records = joined_records or self.ledger.records

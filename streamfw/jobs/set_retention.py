@@ -1,13 +1,17 @@
 """Keeps the records of a set of jobs from expiring until its final message has ended.
 
-A *set* is the jobs of one `Jobs.publish_all`, its *members*. When all have ended, one *final message* is published. A
-*held* record does not expire.
+A *set* is the jobs of one `Jobs.publish_all`, its *members*. When all have ended, one *final message* is published. Its
+handler may read the members' results, even after a long backlog or after a requeue of its dead letter. So the records
+are *held*, which means that they have no expiry, and go through these steps:
 
-The transaction that publishes the final message *seals* the set. Its members stay held, and so is the record of that
-message. The records of all final messages have one tag. A sweep reads them now and then, and *releases* the sets whose
-message has ended and is no dead letter. `keep` counts from that end, so the sweep need not hurry.
+- The transaction that publishes the final message *seals* the set. The members stay held. The record of the final
+  message is held too, and gets the tag `FINALS_TAG`.
+- A periodic scan of that tag (`release_ended`) *releases* each set whose final message has ended and is no dead letter.
+  Its records then expire `keep` seconds after that end, so the scan need not hurry.
+- If the final message is a dead letter, the set is released when an operator purges it (`release_purged`).
 
-The set's own record is not held but kept for a very long time. A process of an earlier release takes it for closed.
+The set's own record is not held, but has a very long `keep`. That way, a process with an earlier version of streamfw
+regards the set as closed.
 """
 
 from __future__ import annotations
@@ -27,7 +31,7 @@ _SETS_PER_READ: Final = 100  # the rows of such a read include results
 
 
 async def release_ended(records: Records) -> None:
-    """Release the sets whose final message has ended, or has not arrived in the time that any job expects it."""
+    """Release the sets whose final message has ended, or has been waiting for longer than an open job is kept."""
     keys = [key for key, state in (await records.tagged(FINALS_TAG)).items() if state not in ("retrying", "dead")]
     for start in range(0, len(keys), _SETS_PER_READ):
         for final, set_record in await _read_held_sets(records, keys[start : start + _SETS_PER_READ]):
@@ -47,16 +51,20 @@ async def release_purged(connection: Connection, letters: Iterable[Message]) -> 
 
 
 async def release_removed(records: Records, purged: Set[tuple[str, str | None]]) -> None:
-    """Release the sets whose dead final messages are gone. `purged`: keys, each with its group if that is known."""
+    """Release the sets whose final messages were dead letters and have been purged.
+
+    `purged` has the key of each purged dead letter, with the group that failed, or None if that is unknown.
+    """
     keys = sorted({key for key, _ in purged if key.endswith(FINAL_SUFFIX)})
     for start in range(0, len(keys), _SETS_PER_READ):
         for final, set_record in await _read_held_sets(records, keys[start : start + _SETS_PER_READ]):
+            # The purged dead letter must be that of the group that wrote the record (`owner`), or of an unknown group.
             if final.is_letter and purged & {(final.key, final.owner), (final.key, None)}:
                 await _release_set(records, final, set_record)
 
 
 async def _read_held_sets(records: Records, keys: list[str]) -> list[tuple[JobRecord, SetRecord]]:
-    """Return those of these final messages that are still held, each with its set."""
+    """Return the record of each final message in `keys` that is still held, together with the record of its set."""
     rows = await records.read([*keys, *(key.removesuffix(FINAL_SUFFIX) for key in keys)])
     finals = JobRecord.among(rows)
     sets = SetRecord.among(rows)
@@ -77,4 +85,5 @@ def _is_over(final: JobRecord, set_record: SetRecord) -> bool:
 async def _release_set(records: Records, final: JobRecord, set_record: SetRecord) -> None:
     """Let a set's records expire when its `keep` has passed since the last change of the final message."""
     seconds_left = max(0.0, set_record.keep_after_end - final.age)
+    # The last argument is for cancelled members whose messages may still arrive. They stay longer.
     await records.release(set_record.key, final.key, seconds_left, seconds_left + OPEN_JOB_EXTRA_KEEP)

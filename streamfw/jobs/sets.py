@@ -1,16 +1,20 @@
-"""Publishes sets of jobs, and the *final message* that follows a set once all its members have ended.
+"""Publishes sets of jobs, and the *final message* that follows a set once all its jobs have ended.
 
-Theory of operation
-    One transaction of the store has the record of a set, those of its members, and their messages. A set is complete
-    when no record of a member is open, so a repeated delivery changes nothing.
+This is fan-out and fan-in: `Jobs.publish_all` publishes, say, one job per page (the set's *members*), and the final
+message starts the handler that joins the pages. The state of each job is a *record* in a database, the *store*.
 
-    After a member's end is committed, its process checks whether the set is complete. So the last one always finds
-    that, and handlers never lock the set. One transaction then *seals* the set and publishes its final message, and
-    only one process succeeds in that. If a process dies before its check, the sweep of another one finds the set. See
-    `release_ended` for what follows.
+One transaction of the store writes the record of the set, the records of its members, and their messages. Each member's
+record has the set's key as its `tag`. A set is complete when no member is open. There is no counter, so a repeated
+delivery changes nothing.
 
-    No id is used twice, because records, marks of an inbox and dead letters can outlast their set. A unique key is one
-    more record, which has the set as its tag, and so is removed with it.
+After a member's end is committed, its process checks whether the set is complete. So the process of the last member
+always sees the complete set, and handlers never lock the set. One transaction then *seals* the set, which marks it as
+finished, and publishes its final message. Only one process can succeed in that. If a process dies before its check, the
+periodic `sweep` of another process finds the set. See `release_ended` for when the records expire.
+
+No id is used twice, because records, an inbox's marks of handled messages, and dead letters can outlast their set. So a
+`unique_key` is not the id, but one more record. That record has the set's key as its tag, and so is removed with the
+set.
 """
 
 from __future__ import annotations
@@ -50,7 +54,9 @@ _UNRECORDED_WARNING: Final = (
 class _FinalMessagePlan(msgspec.Struct):
     """Describes the final message of a set. It is stored as the value of the set's record.
 
-    `size`: the number of members. `origin`: the publisher of the set. `relayed`: the members have passed an outbox.
+    `name`, `broker`: where the message goes. `size`: the number of members. `value`: the user's value as JSON.
+    `origin`: the app that published the set, and the address of its broker. `relayed`: the members have passed through
+    an outbox.
     """
 
     name: str
@@ -64,7 +70,8 @@ class _FinalMessagePlan(msgspec.Struct):
     def to_message(self, key: str, marks: str, cancelled: bool = False) -> Outgoing:
         """Return the message whose body is a `Finished`.
 
-        It is JSON with any codec, because any process may have to make it.
+        `marks` has ``+`` for each member that is done, and ``-`` for each other. The body is JSON whatever the app's
+        codec is, because any process may have to build it.
         """
         body = msgspec.json.encode({"value": self.value, "id": key, "cancelled": cancelled, "marks": marks})
         headers = Headers.of(self.headers).merged({CONTENT_TYPE: "application/json"})
@@ -72,6 +79,7 @@ class _FinalMessagePlan(msgspec.Struct):
 
 
 def _encode_value(value: object, then: str, key: str) -> msgspec.Raw:
+    # Encode it inside a list, so that bytes become a JSON value too, and then strip the brackets.
     try:
         return msgspec.Raw(JsonCodec().encode([value])[1:-1])
     except Exception as error:
@@ -122,7 +130,8 @@ class JobSets:
         broker = self._sender.broker_of(broker, then)
         then_path = self._atomic_path(broker)
         unit = None if using is None else path.caller_transaction(using)
-        path.note_publish(name, using, unit)
+        path.note_publish(name, using, unit)  # warns if this publish escapes the transaction around it
+        # Step 1: encode and check the members and the final message.
         key = new_message_id()
         messages: list[Outgoing] = []
         headers = Headers(options.get("headers") or ())
@@ -140,7 +149,9 @@ class JobSets:
         plan.relayed = self._sender.atomic_brokers[broker] is not None
         record = SetRecord.create(key, name, msgspec.json.encode(plan))
 
+        # Step 2: write everything in one transaction.
         async with self._sender.transaction(path, unit) as records:
+            # An empty set is finished at once. A store that cannot seal gets it as an ordinary finished record.
             if not messages and not records.seals:
                 record.state = "done"
                 record.tag = None
@@ -148,8 +159,9 @@ class JobSets:
             if unique_key is not None:
                 key_to_claim = await self._key_to_claim(records, path, unit, name, unique_key)
                 key, is_new = await records.claim(SetKeyClaim.of(record, key_to_claim))
-                if not is_new:
+                if not is_new:  # an earlier call has published this set
                     return key
+                # The store may have answered with the id of a concurrent call, so use the returned id.
                 record.key = key
                 for index, message in enumerate(messages):
                     message.message_id = f"{key}.{index}"
@@ -173,12 +185,17 @@ class JobSets:
     async def _key_to_claim(
         self, records: Records, path: JobPath, unit: UnitOfWork | None, name: str, unique_key: str
     ) -> str:
-        """Return the key of a unique key's record. One that is stored under any address of the broker comes first."""
+        """Return the key of the record that reserves `unique_key`.
+
+        That key includes the broker's address, and a broker may have had several. Prefer an address under which the
+        record exists already.
+        """
         claims = [claim_key(address, name, unique_key) for address in await self._sender.unique_scopes(path, unit)]
         stored = await records.read(claims) if len(claims) > 1 else ()
         return stored[0].key if stored else claims[0]
 
     async def _publish_members(self, records: Records, path: JobPath, key: str, messages: list[Outgoing]) -> None:
+        """Add the records of the members, which do not expire yet, and send their messages. Raise the first error."""
         await add_records(records, [self._sender.first_record(message, key, None) for message in messages])
         for start in range(0, len(messages), 5000):
             for refusal in filter(None, await path.send_all(messages[start : start + 5000])):
@@ -189,7 +206,7 @@ class JobSets:
     ) -> None:
         """Add the record of a set's final message, and publish it.
 
-        If the store seals sets, the record stays until it is released.
+        If the store can seal sets, the record gets no expiry. `release_ended` finds it by its tag, and sets one later.
         """
         message.using = using
         final = self._sender.waiting_record(path, message)
@@ -221,7 +238,8 @@ class JobSets:
         """Seal a set, or close it in a store that cannot seal. Return whether this process has done it, and so must
         send the final message.
 
-        A set that was cancelled meanwhile is read again by the process that has cancelled it.
+        Sealing also fails if the set was cancelled after `record` was read. The process that cancelled it then reads it
+        again and finishes it.
         """
         if records.seals:
             return await records.seal(record.sealed(self._sender.keep), record.state)
@@ -230,13 +248,15 @@ class JobSets:
     async def _finish_set(self, key: str) -> None:
         """Seal a complete set and publish its final message, in one transaction."""
         sender = self._sender
-        for record in SetRecord.among(await sender.ledger.records.read([key])).values():
+        for record in SetRecord.among(await sender.ledger.records.read([key])).values():  # at most one
             states = await sender.ledger.records.tagged(key)
             if record.tag is None or any(state in OPEN for state in states.values()):
-                return  # closed meanwhile, or a member was requeued
+                return  # sealed meanwhile, or a member was requeued
             plan = msgspec.json.decode(record.value or b"", type=_FinalMessagePlan)
             marks = "".join(["+" if states.get(f"{key}.{index}") == "done" else "-" for index in range(plan.size)])
-            # Apps with different brokers may share the store. So the message takes the same path as the members.
+            # Apps with different brokers may share the store, so the final message must take the same route as the
+            # members. If this is another app than the publisher, and only one of the two uses an outbox, leave the set
+            # to another process.
             path = self._atomic_path(plan.broker)
             outbox = sender.atomic_brokers[plan.broker]
             if plan.relayed != (outbox is not None) and plan.origin and plan.origin.app != path.origin.app:
@@ -244,6 +264,8 @@ class JobSets:
             async with sender.transaction(path) as records:
                 if await self._seal(records, record):
                     outbox_unit = None
+                    # Write the message to the outbox in this transaction, addressed to the broker of the set's
+                    # publisher.
                     if outbox is not None and plan.relayed and (unit := CURRENT_UNIT.get()) is not None:
                         outbox_unit = OutboxUnit(outbox, unit, plan.broker, plan.origin, stamped=path.stamps)
                     await self._publish_final(

@@ -1,11 +1,11 @@
-"""What a page shows beside a list of jobs: the number in each state, and the start of each input.
+"""Counts jobs by state and reads the start of their inputs, for the pages that list jobs.
 
-Theory of operation
-    All states share a budget of index entries, so a store with a million jobs is read no more than one with a thousand.
-    Each round divides the rest of the budget among the states that may have more. So the rare states are counted
-    exactly, and the common ones get what is left.
+An exact count would scan every job. Instead, all states share a budget of index entries, so a store with a million jobs
+is read no more than one with a thousand. Each pass divides the rest of the budget among the states that may have more
+jobs. So the rare states are counted exactly, and the common ones get what is left and are shown as, say, ``400+``.
 
-    A running job is found twice, by its record and by its report. It counts once, in the state that `Ledger.get` shows.
+A running job has two rows: its record, and the *report* by which its handler says that it runs. Both are found, but the
+job counts once, in the state that `Ledger.get` shows.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from .keys import job_key, report_key
 from .ledger import job_of
 from .records import JobRecord, Report
 
-# Index entries that are counted; half as many for one name, which has only a part of the jobs.
+# The index entries that one count may read. A count for one name gets half, because it covers only some of the jobs.
 COUNT_BUDGET: Final = 500
-INPUT_PREVIEW_BYTES: Final = 160  # of an input in a list
+INPUT_PREVIEW_BYTES: Final = 160  # how much of a message's body a list shows
 
 
 class JobCount(NamedTuple):
@@ -41,7 +41,9 @@ class JobCount(NamedTuple):
     def __str__(self) -> str:
         if self.is_exact:
             return f"{self.number:,}"
-        return f"{self.number // 100 * 100 or self.number:,}+"  # rounded, so that it does not change with other states
+        # Round down to hundreds, so that the number does not change whenever other states use a little more of the
+        # budget.
+        return f"{self.number // 100 * 100 or self.number:,}+"
 
 
 async def count_jobs(
@@ -51,7 +53,7 @@ async def count_jobs(
     records = JobStore.of(connection).jobs()
     job_filter = await filter_of(records, name, queues)
     states: dict[str, JobState] = {}  # by the key of a job or a report
-    cursors = dict.fromkeys(STATES, FIRST_PAGE)
+    cursors = dict.fromkeys(STATES, FIRST_PAGE)  # for each state that may have more jobs, where to read on
     budget_left = COUNT_BUDGET if name is None else COUNT_BUDGET // 2
     while cursors and budget_left >= len(cursors):
         share = budget_left // len(cursors)
@@ -67,7 +69,7 @@ async def count_jobs(
     # Jobs whose true state follows only from both their record and their report.
     keys_to_read = {job_key(key) for key, state in states.items() if state == "running"}
     if "running" in inexact_states:  # any open job may have a report that was not read
-        inexact_states.add("retrying")
+        inexact_states.add("retrying")  # a job with an expired report counts as retrying
         keys_to_read.update(job_key(key) for key, state in states.items() if state in OPEN)
     counts = Counter(state for key, state in states.items() if job_key(key) not in keys_to_read)
     counts.update(await _read_states(records, job_filter, sorted(keys_to_read)))

@@ -3,6 +3,10 @@
 It supports groups, keys, delays, attempts, dead letters and back-pressure. Its messages live as long as the broker
 object, or as long as any broker of the same name. Use it for tests, for a first version of a project, and for programs
 whose messages may be lost with the process.
+
+`MemoryBroker` holds the options. `MemoryConnection` adapts the broker contracts to a `MemoryStore`, which has all the
+data: for each name (a *topic*), one queue per group. `MemorySource` fetches from such a queue. The broker also serves
+as a store for the inbox, jobs, schedules and rate limits, so tests need no database.
 """
 
 from __future__ import annotations
@@ -63,6 +67,7 @@ from .tracked import MemoryTrackedMessages
 from .transaction import MemoryTransaction
 
 _named_stores: WeakValueDictionary[str, MemoryStore] = WeakValueDictionary()  # by the name in ``memory://name``
+# The two guarantees that do not hold for an ordered subscriber here, and the reason that reports show.
 _ONE_PROCESS = Exemption(
     ("processes share", "free process"),
     "if several apps in the process have the same group, one app works and the others stand by",
@@ -168,7 +173,8 @@ class MemoryConnection(
 ):
     """The connection of a `MemoryBroker`.
 
-    It implements `streamfw.broker.Connection` and the optional contracts on one `MemoryStore`.
+    It implements `streamfw.broker.Connection` and the optional contracts on one `MemoryStore`. A method without a
+    docstring is described in the base class that declares it.
     """
 
     def __init__(self, broker: MemoryBroker, store: MemoryStore) -> None:
@@ -211,22 +217,24 @@ class MemoryConnection(
         results: list[PublishError | None] = []
         timestamp = wall_time()
         deadline = asyncio.get_running_loop().time() + self._broker.publish_timeout
-        is_full = False
+        is_full = False  # once a message has found no room, all later ones fail too, to keep their order
         store = self._store
         for message in messages:
             error = self._permanent_error(message)
-            # A broadcast without a listener is accepted and dropped, so that a test app records it.
+            # `kept` means that the message waits for a group that subscribes later. Without `kept` or a group, this is
+            # a broadcast without a listener. It is accepted and dropped, so that a test app records it.
             if error is None and (message.kept or store.has_groups(message.name)):
                 size = _message_size(message)
                 if message.unique is not None:  # bounded by its keys, so it does not wait for capacity
                     message.unique.placed = store.add_unique(message, size, timestamp, message.unique)
+                # There is room, and no publisher waits.
                 elif not is_full and not store.publish_lock.locked() and self._has_capacity(message, size):
                     store.add(message, size, timestamp)
                 elif is_full or not await self._store_when_free(message, size, timestamp, deadline):
                     is_full = True
                     error = self._capacity_error(message)
             results.append(error)
-        return results if any(results) else ()
+        return results if any(results) else ()  # an empty result means that all were accepted
 
     async def withdraw(self, name: str, group: str) -> int:
         self.require_open()
@@ -244,7 +252,7 @@ class MemoryConnection(
     def preview(self, message: Outgoing) -> PublishError | None:
         """Return the error that a publish would get, or None, without storing the message.
 
-        A unique message also learns where it would be placed.
+        For a unique message, also set `unique.placed` to what the publish would do with it.
         """
         if message.unique is not None:
             message.unique.placed = self._store.add_unique(message, 0, 0.0, message.unique, dry_run=True)
@@ -290,7 +298,7 @@ class MemoryConnection(
         An empty store accepts any message, because otherwise a large one would wait for ever.
         """
         store = self._store
-        copies = len(store.queues(message.name))
+        copies = len(store.queues(message.name))  # each group gets its own copy
         fits = store.count + copies <= self._broker.max_messages
         return (fits and store.bytes + size * copies <= self._broker.max_bytes) or not store.count
 
@@ -347,6 +355,10 @@ class MemoryConnection(
         return self._store.rates
 
     async def define_schedule(self, schedule: str, rule: str, now: float) -> str | None:
+        """Store a schedule's rule.
+
+        If it replaces another rule, return the old one, and skip the firings before `now`.
+        """
         last = await self.fired(schedule, now)
         stored_rule = self._store.rules.setdefault(schedule, rule)
         if stored_rule == rule:
@@ -365,6 +377,10 @@ class MemoryConnection(
         return self._store.schedules.setdefault(schedule, now)
 
     async def fire(self, schedule: str, last: float, at: float, firings: Sequence[Outgoing]) -> bool:
+        """Advance a schedule from `last` to `at` and publish its firings, as a compare-and-set.
+
+        Return False if the schedule is no longer at `last`, because another app has fired it.
+        """
         self.require_open()
         if self._store.schedules.get(schedule) != last:
             return False
@@ -416,6 +432,7 @@ class MemoryConnection(
         See `streamfw.discarding.delayed_messages`.
         """
         now = self._store.clock()
+        # The key is (topic, unique key).
         return [
             message_id for key, (_, message_id, until) in self._store.unique.items() if key[0] == name and until > now
         ]
@@ -425,12 +442,16 @@ class MemoryConnection(
         self._store.end_windows(name, set(message_ids))
 
     async def remove(self, subscription: Subscription, removal: Removal) -> AsyncIterator[Portion]:
-        """See `Discarding.remove`. The sources are in this process, so only messages in a handler stay."""
+        """See `Discarding.remove`.
+
+        All sources are in this process, so only the messages whose handlers run are not removed.
+        """
         self.require_open()
         queue = self._store.topics.get(subscription.name, {}).get(subscription.group)
         if queue is None:
             return
         sources = [member for member in queue.members if isinstance(member, MemorySource)]
+        # First return prefetched messages to the queue. `claimed` counts those that stay with their handlers.
         claimed = sum(source.release_for_removal(removal) for source in sources)
         yield Portion(self._store.discard(queue, removal, subscription.dead_letter), claimed=claimed)
 
@@ -442,14 +463,14 @@ class MemoryConnection(
         if self._has_begun:
             self._has_begun = False
             self._store.remove_connection()
-        self._store.wake_publisher()
+        self._store.wake_publisher()  # a publisher that waits for capacity must notice the close
 
 
 def _queue_status(queue: MemoryQueue, now: float) -> QueueStatus:
     delayed = queue.not_due(now)
     ready = [stored for stored in queue.waiting_messages() if stored.seq not in delayed]
     members = [member for member in queue.members if isinstance(member, MemorySource)]
-    epoch = wall_time() - now
+    epoch = wall_time() - now  # turns a time of the store's clock into seconds since 1970
     oldest_ready_at = min(
         [stored.timestamp - epoch if stored.due is None else stored.due for stored in ready], default=now
     )

@@ -1,4 +1,16 @@
-"""The memory broker's store of job records. `Records` describes the methods, and `Record` the fields."""
+"""The memory broker's store of job records. The contract `Records` describes the methods, and `Record` the fields.
+
+`JobTable` holds the data, and `MemoryRecords` is a view of it, with or without a transaction. The terms of the contract
+are:
+
+- A record is *open* until its job has ended.
+- A *tag* groups records. The *members* of a set of jobs have the set's key as their tag.
+- `keep` is the number of seconds after its last change at which a record expires. With None, it is *retained*: it has
+  no expiry yet.
+- A set is *sealed* when the message that follows it is published. It is *released*, which gives its records an expiry,
+  when that message has ended.
+- A *position* is the pair of creation time and key, by which lists are sorted.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +36,7 @@ def _list_keys(record: Record) -> Sequence[_ListKey]:
     by_state: list[_ListKey] = [(None, record.state), (record.name, record.state)]
     if record.is_job:
         return [(None, None), (record.name, None), *by_state]
+    # Of the rows that are no jobs, only the reports of running handlers are listed.
     return by_state if record.state == "running" else []
 
 
@@ -40,7 +53,10 @@ class JobTable:
         self._lists: dict[_ListKey, list[Position]] | None = None  # sorted positions; built on first use
 
     def positions(self, name: str | None, state: JobState | None) -> Sequence[Position]:
-        """Return the sorted positions of a list. The lists cost nothing before the first call."""
+        """Return the sorted positions of the records with this name and state. None stands for any.
+
+        The index is built by the first call, so it costs nothing in a program that never lists jobs.
+        """
         if self._lists is None:
             self._lists = defaultdict(list)
             for record in sorted(self.rows.values(), key=lambda record: record.position):
@@ -81,7 +97,7 @@ class MemoryRecords(Records):
     In a transaction, a write returns its result at once, and takes effect at the commit.
     """
 
-    read_ahead = 0.0
+    read_ahead = 0.0  # reading costs nothing, so subscribers need not cache records
     seals = True
 
     def __init__(self, table: JobTable, clock: Callable[[], float], unit: UnitOfWork | None) -> None:
@@ -91,7 +107,7 @@ class MemoryRecords(Records):
         self._unit = unit
 
     def detailed(self) -> Records:
-        return self
+        return self  # these records always keep the input and the history
 
     def _now(self) -> float:
         return self._table.epoch + self._clock()
@@ -111,7 +127,8 @@ class MemoryRecords(Records):
         """Store a record unless its key exists. An existing record without a tag only joins the set of the new one."""
         if (stored := self._rows.get(record.key)) is None:
             self._put(record)
-        # A member that was handled while its commit waited for capacity.
+        # The new record is a member of a set. Its handler has already stored a record, while the publishing transaction
+        # waited for capacity during its commit.
         elif record.keep is None and stored.tag is None:
             self._table.store(replace(stored, tag=record.tag, keep=None))
 
@@ -132,6 +149,7 @@ class MemoryRecords(Records):
         return [record.key for record in added]
 
     async def claim(self, record: Record) -> tuple[str, bool]:
+        """Add a record unless its key exists. Return the tag that the key has, and whether the key is new."""
         if (stored := self._rows.get(record.key)) is not None:
             return stored.tag or "", False
         tag = self._table.claimed.setdefault(record.key, record.tag or "")
@@ -146,6 +164,10 @@ class MemoryRecords(Records):
         return {record.key: self._rows.get(record.key, record).tag for record in allowed}
 
     async def cancel(self, key: str, but: str | None = None) -> bool:
+        """Cancel the open records that have `key` as their key or tag. Return whether there were any.
+
+        With `but`, cancel only one of them: the newest that was not created after the record `but`.
+        """
         keys = [
             candidate
             for candidate in (key, *self._table.open_keys_by_tag.get(key, ()))
@@ -168,6 +190,7 @@ class MemoryRecords(Records):
             await self._write(self._put, [replace(stored, state="cancelled")])
 
     async def close(self, key: str, keep: float, keep_cancelled: float) -> bool:
+        """Finish the retained set `key`, and give it and its members an expiry. Return False if it is not retained."""
         if (stored := self._rows.get(key)) is None or stored.keep is not None:
             return False
         now = self._now()
@@ -187,16 +210,21 @@ class MemoryRecords(Records):
         released = []
         for record in records:
             expects_message = record.state == "cancelled" and record.value is None
+            # `keep` counts from `changed`, so add the time that has passed since then.
             released.append(replace(record, keep=now - record.changed + (keep_cancelled if expects_message else keep)))
         return released
 
     async def seal(self, record: Record, state: JobState) -> bool:
+        """Replace a retained set with `record`, if the set is still in `state`. Return whether it was."""
         if (stored := self._rows.get(record.key)) is None or stored.keep is not None or stored.state != state:
             return False
         await self._write(self._table.store, [replace(record, created=stored.created, changed=self._now())])
         return True
 
     async def release(self, key: str, final: str, keep: float, keep_cancelled: float) -> None:
+        """Give an expiry to the sealed set `key`, its members, and the record `final` of the message that
+        follows it.
+        """
         if (stored := self._rows.get(final)) is not None and stored.keep is None:
             members = self._with_expiry([replace(stored, tag=None), *self._members(key)], keep, keep_cancelled)
             await self._write(self._table.store, [*members, *self._with_expiry([self._rows[key]], keep, keep)])
@@ -233,6 +261,7 @@ class MemoryRecords(Records):
         return min(later)[1] if later else None
 
     async def complete(self, keys: Sequence[str]) -> Sequence[str]:
+        """Return the sets among `keys` that are still retained and have no open member."""
         retained = [record.key for record in map(self._rows.get, keys) if record is not None and record.keep is None]
         return [key for key in retained if key not in self._table.open_keys_by_tag]
 

@@ -1,4 +1,9 @@
-"""The memory broker's store for an inbox: the marks of handled messages, and the claims on those being handled."""
+"""The memory broker's store for an inbox, which makes a handler skip duplicate messages.
+
+A *mark* records that a consumer has handled a message id. While the handler runs, its process (the *owner*) has a
+*claim* on the id, a lease that keeps other processes away. One `Mark` object holds both. The contract `Marks` describes
+the methods.
+"""
 
 from __future__ import annotations
 
@@ -31,10 +36,10 @@ class Mark(msgspec.Struct):
 
 
 class MemoryMarks(Marks):
-    """Implements `Marks`.
+    """Implements `Marks` on a dict of the store, whose keys are (consumer, message id).
 
-    The store has them by consumer and message id. An entry with an empty consumer names the process that now uses an
-    owner's name.
+    An owner can have a stable name, which a restarted process takes over together with its claims. The entry with the
+    key ("", name) records which process now has that name.
     """
 
     tagged = True
@@ -44,6 +49,7 @@ class MemoryMarks(Marks):
         self._marks = store.marks
 
     async def add(self, consumer: str, ids: Sequence[str], unit: UnitOfWork | None = None) -> Collection[str]:
+        """Mark these ids as handled, at the commit if there is a transaction. Return the ids that had no mark yet."""
         unmarked = [
             message_id for message_id in dict.fromkeys(ids) if not self._is_handled(consumer, MarkId.of(message_id))
         ]
@@ -69,11 +75,13 @@ class MemoryMarks(Marks):
         return {message_id for message_id in ids if self._is_handled(consumer, MarkId.of(message_id))}
 
     async def own(self, owner: str) -> None:
+        """Record that the process `owner` now has its stable name, in place of any earlier process."""
         self._marks["", owner_name(owner)] = Mark(self._clock(), owner)
 
     async def claim(self, consumer: str, ids: Sequence[str], owner: str, lease: float) -> Mapping[str, float]:
+        """Claim these ids for `lease` seconds. Return those that could not be claimed."""
         now = self._clock()
-        # For each id that is not claimed: the seconds left of another's claim, or 0 if it is handled.
+        # For each such id: the seconds left of another process's claim, or 0 if the message is already handled.
         unavailable: dict[str, float] = {}
         name = owner_name(owner)
         if name and self._marks["", name].owner != owner:
@@ -82,6 +90,7 @@ class MemoryMarks(Marks):
             mark = self._marks.setdefault((consumer, mark_id.message_id), Mark(now))
             if self._is_handled(consumer, mark_id):
                 unavailable[mark_id] = 0.0
+            # Another process has a claim that has not expired, and it is not a predecessor with this owner's name.
             elif mark.owner != owner and mark.claimed_until > now and (not name or owner_name(mark.owner) != name):
                 unavailable[mark_id] = mark.claimed_until - now
             else:
@@ -105,7 +114,7 @@ class MemoryMarks(Marks):
             if mark is not None and mark.owner == owner:
                 mark.owner = ""
                 mark.claimed_until = 0.0
-                if not mark.tags:
+                if not mark.tags:  # it was only a claim
                     del self._marks[consumer, mark_id.message_id]
 
     async def prune(self, age: float, limit: int) -> int:
@@ -116,12 +125,14 @@ class MemoryMarks(Marks):
         now = self._clock()
 
         def is_expired(consumer: str, mark: Mark) -> bool:
+            # A mark with its own `keep` expires by that. Others expire by `age`, but only for the given consumers.
             keep = age if mark.keep is None and consumer in consumers else mark.keep
             return keep is not None and max(mark.marked_at + keep, mark.claimed_until) < now
 
         return self._remove(is_expired, limit)
 
     def _remove(self, is_expired: Callable[[str, Mark], bool], limit: int) -> int:
+        # `key[0]` is the consumer. The entries for owner names have an empty one, and are never removed.
         expired_keys = list(
             islice((key for key, mark in self._marks.items() if key[0] and is_expired(key[0], mark)), limit)
         )

@@ -1,4 +1,8 @@
-"""Supports ``using=session`` in the memory broker, where the session is a part of a handler's transaction."""
+"""Supports ``publish(.., using=session)`` in the memory broker, for an ORM session inside a handler's transaction.
+
+A real database undoes such a publish when the session rolls back. To behave alike, each operation is run through the
+session's connection, as if it were a statement, and only then passed to the handler's `MemoryTransaction`.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +18,7 @@ from streamfw.message import Outgoing
 from streamfw.outcome import Outcome
 
 T = TypeVar("T")
+# Accepts a session with any database driver, because no SQL is sent.
 _ANY_DRIVER = Drivers(None, lambda driver: True, "", "")
 
 
@@ -32,6 +37,7 @@ class SessionUnit(UnitOfWork, UniqueMessages):
         self._caller = caller_connections(using, _ANY_DRIVER)[0]
 
     def _run_in_session(self, work: Callable[[], Awaitable[T]]) -> Awaitable[T]:
+        """Run `work` where the session would run a statement. The driver's connection itself is not needed."""
         return self._caller.run_on_driver(lambda driver: work())
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:

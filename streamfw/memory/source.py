@@ -1,4 +1,12 @@
-"""The source of the memory broker: it takes messages from one queue, and settles them."""
+"""The source of the memory broker: it fetches messages from one queue for one subscriber, and settles them.
+
+The caller is the subscriber's *pump*, the loop that fetches deliveries, runs their handlers and settles them. A fetched
+message leaves the queue, and stays in `_in_flight` until it is settled or put back. The pump may *hold* a delivery in
+the process, for example during the delay of a retry. In an ordered subscriber, the deliveries of one key form a *lane*,
+and run one after another.
+
+The contract `Source` describes the methods that have no docstring here.
+"""
 
 from __future__ import annotations
 
@@ -48,10 +56,11 @@ class MemorySource(Source):
         self._in_flight: dict[int, MemoryDelivery] = {}  # the unsettled deliveries, by tag
         self._stopped = False
         self._closed = False
+        # A subscriber that is ordered or has a limit needs the queue for itself.
         queue.join(self, self._is_ordered or subscription.permits is not None)
         queue.in_work[self] = lambda: [delivery.stored.seq for delivery in self._in_flight.values()]
         self._pump = subscription.pump
-        self._pump.on_crowded = self._on_pump_full
+        self._pump.on_crowded = self._on_pump_full  # called when held deliveries fill the pump
 
     def _on_pump_full(self) -> None:
         asyncio.get_running_loop().call_soon(self._release_held)
@@ -62,14 +71,16 @@ class MemorySource(Source):
             self._requeue(self._pump.take_waiting(lambda _: True, for_room=True))
 
     def release_for_removal(self, removal: Removal) -> int:
-        """Return the deliveries that an operator is removing to the queue, unless their handlers have started.
+        """Put the deliveries that an operator is removing back into the queue, so that the removal finds them there.
 
-        Return how many stay.
+        Deliveries whose handlers have started stay. Return their number.
         """
 
         def is_removed(delivery: Delivery) -> bool:
             return removal.takes(delivery.message_id)
 
+        # First take the held deliveries, with all others of their lanes to keep the order. Then take the prefetched
+        # ones.
         lanes = {delivery.lane for delivery in self._in_flight.values() if is_removed(delivery)} - {None}
         self._requeue(self._pump.take_waiting(lambda delivery: is_removed(delivery) or delivery.lane in lanes))
         self._requeue(map(Waiting, self._pump.take_back(is_removed)))
@@ -82,10 +93,13 @@ class MemorySource(Source):
             delivery = cast(MemoryDelivery, entry.delivery)
             due = now + entry.seconds if entry.seconds else None
             del self._in_flight[delivery.tag]
+            # Update the due time, from which the message's age counts, if the message was delayed, interrupted or
+            # retried.
             if due is not None or delivery.interrupted or delivery.stored.attempt != delivery.attempt - 1:
                 delivery.stored.due = due or now
-            delivery.stored.attempt = delivery.attempt - 1
+            delivery.stored.attempt = delivery.attempt - 1  # the next fetch adds 1 again
             delivery.stored.last_error = delivery.last_error
+            # Later messages of the key must not overtake this retry.
             if due is not None and entry.holds_key:
                 self._queue.block_key(delivery.key, due)
             self._queue.requeue(delivery.stored, due)
@@ -106,7 +120,8 @@ class MemorySource(Source):
                     return self._make_deliveries(taken)
                 await queue.wait(self)
         finally:
-            # A wake lets one source take messages. If it leaves some or was stopped, it wakes the next.
+            # The queue wakes only one source at a time. Pass the wake-up on, in case this source has left messages
+            # behind or was stopped.
             queue.wake()
 
     def _make_deliveries(self, messages: list[StoredMessage]) -> list[MemoryDelivery]:
@@ -136,6 +151,8 @@ class MemorySource(Source):
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:
         self._connection.require_open()
+        # Plain acknowledgements are the hot path. Their `count` and `size` are summed, to free the capacity in one
+        # call.
         pop = self._in_flight.pop
         count = 0
         size = 0
@@ -197,6 +214,7 @@ class MemorySource(Source):
         self._closed = True
         self._stopped = True
         in_flight = list(self._in_flight.values())
+        # Held deliveries of an ordered subscriber go back with their delays. All others go back as ready.
         self._requeue(self._pump.take_waiting(lambda _: True) if self._is_ordered else ())
         self._requeue([Waiting(delivery) for delivery in self._in_flight.values()])
         for delivery in in_flight:
@@ -213,10 +231,10 @@ class MemorySource(Source):
         return Health(True)
 
     async def due_messages(self) -> Collection[Hashable]:
-        """See `Source.due_messages`.
+        """Return an identity for the first messages that are due. See `Source.due_messages`.
 
-        They include the messages of a key that waits for a retry, because a fetch takes those too, to put them behind
-        it.
+        They include the messages of a key that waits for a retry, because a fetch takes those too, and puts them behind
+        the retry.
         """
         if not self._queue.serves(self):
             return ()

@@ -1,19 +1,32 @@
-"""The messages of a memory broker: topics, one queue per group, and their size.
+"""The data of a memory broker: its topics, one queue per group, and the capacity that their messages use.
 
-Theory of operation
-    A published message gets a sequence number, `seq`, and becomes one `StoredMessage` in the queue of each group of its
-    topic. A topic without groups has one queue under the empty name. The first group to register renames it.
+`MemoryStore` has the topics. A `MemoryQueue` has the messages of one topic for one group. A *source* is the object
+through which one subscriber fetches from a queue.
 
-    In a queue, new messages with priority 0 are in a deque, in order. All others (with another priority, released, or
-    delayed and now due) are in a heap by (priority, number). `take` merges the two, so a released message comes before
-    later ones.
+A published message gets a sequence number, `seq`, and becomes one `StoredMessage` in the queue of each group of its
+topic. A topic without groups has one queue under the empty name. The first group to register renames it.
 
-    Delayed messages are in a second heap, by `clock`. A queue sets one timer, for the earliest of them, and only while
-    a source waits. A busy source promotes the due messages when it fetches. The clock is not the loop's, because
-    uvloop's stands still during an iteration of the loop and counts whole milliseconds, so a message could seem due too
-    early. Tests set another clock that agrees with the loop's timers.
+A queue keeps each message in one of three places:
 
-    No function here suspends. Waiting means a future, which is resolved by a new message or by freed capacity.
+- A deque has the new messages with priority 0, in order. This is the fast path.
+- The *ready heap*, sorted by (priority, seq), has all other messages that are due: those with another priority, those
+  that were put back, and those whose delay is over. `take` merges it with the deque, so a message that was put back
+  comes before later ones.
+- The *delayed heap*, sorted by due time, has the rest.
+
+A queue sets one timer, for the earliest delayed message, and only while a source waits. A busy source moves the due
+messages to the ready heap when it fetches. Due times use `clock` and not the loop's clock. uvloop's clock stands still
+during an iteration of the loop and counts whole milliseconds, so a message could seem due too early. Tests set another
+clock that agrees with the loop's timers.
+
+For an ordered subscriber, a key is *blocked* while one of its messages waits for a retry. Later messages of the key
+join the delayed heap with exactly the retry's due time. That equal time is how the code recognises them.
+
+A *unique key* allows only one waiting message per topic and key. It may have a *window*, a time after the publish
+during which the key stays taken even if its message is done.
+
+No function here suspends while it changes data. Waiting means a future, which is resolved by a new message or by freed
+capacity.
 """
 
 from __future__ import annotations
@@ -74,8 +87,8 @@ class StoredMessage(msgspec.Struct, gc=False):
 
     - `seq`: the message's sequence number, the same in every queue.
     - `size`: the bytes that it takes of the capacity.
-    - `may_ask`, `may_expire`: see `Delivery`.
-    - `due`: when it is due by `clock`, unless that is its `timestamp`.
+    - `may_ask`, `may_expire`: whether it has a header with a reply address, or with an expiry. See `Delivery`.
+    - `due`: when it is due, by `clock`. None if it has been due since its `timestamp`.
     - `attempt`: the number of deliveries that ended in a retry.
     """
 
@@ -120,7 +133,7 @@ class MemoryQueue:
         self.clock = clock
         self.owner: object | None = None  # the only source that may take messages, if one needs the queue for itself
         self.in_work: dict[object, Callable[[], Iterable[int]]] = {}
-        """For each source, returns the numbers of its current deliveries."""
+        """For each source, a function that returns the sequence numbers of its unsettled deliveries."""
         self._new_messages: deque[StoredMessage] = deque()  # those with priority 0, in order
         # (priority, seq, message) for all other ready messages.
         self._ready_heap: list[tuple[int, int, StoredMessage]] = []
@@ -134,7 +147,7 @@ class MemoryQueue:
         self._largest_size = 1  # in bytes, of all messages so far; with it, `take` can often skip adding up sizes
 
     def __len__(self) -> int:
-        """The number of ready and delayed messages, without current deliveries."""
+        """The number of ready and delayed messages. Fetched messages do not count."""
         return len(self._new_messages) + len(self._ready_heap) + len(self._delayed_heap)
 
     @property
@@ -193,6 +206,7 @@ class MemoryQueue:
     def retry_now(self, message_ids: Collection[str]) -> int:
         """Make these retries due, with the messages behind them. Return their number."""
         retries = [(stored, blocks_key) for stored, _, blocks_key in self.retries() if stored.message_id in message_ids]
+        # The (key, due time) of each lifted block. The messages that wait behind the retry have the same pair.
         unblocked = {
             (stored.key, self._blocked_keys.pop(stored.key, None)) for stored, blocks_key in retries if blocks_key
         }
@@ -204,11 +218,13 @@ class MemoryQueue:
         return len(retries)
 
     def remove_and_unblock(self, seqs: set[int], due: float | None = None) -> list[StoredMessage]:
-        """Like `remove`, for messages that end or get another time.
+        """Like `remove`, for messages that are cancelled or rescheduled and may be blocking their key.
 
-        A key that one of them blocks is then free, or stays blocked until `due`.
+        Without `due`, such a key becomes free, and the messages behind it are ready at once. With `due`, the key and
+        those messages stay blocked until then.
         """
         blockers: dict[str | None, int] = {}  # for each blocked key, the sequence number of the retry that blocks it
+        # Among the messages with the key's due time, the one with the lowest sequence number is the retry itself.
         for due_at, seq, stored in sorted(self._delayed_heap) if self._blocked_keys else ():
             if self._blocked_keys.get(stored.key) == due_at:
                 blockers.setdefault(stored.key, seq)
@@ -247,9 +263,11 @@ class MemoryQueue:
         taken: list[StoredMessage] = []
         bytes_left = max_bytes
         while len(taken) < limit and (new_messages or ready_heap):
+            # Compare (priority, seq). Everything in the deque has priority 0.
             from_heap = bool(ready_heap) and (not new_messages or ready_heap[0][:2] < (0, new_messages[0].seq))
             first = ready_heap[0][2] if from_heap else new_messages[0]
-            due = self._blocked_keys.get(first.key)
+            due = self._blocked_keys.get(first.key)  # not None: the key is blocked, so the message is delayed instead
+            # Stop at the byte limit, but always take at least one message.
             if due is None and (bytes_left := bytes_left - first.size) < 0 and taken:
                 break
             if from_heap:
@@ -275,7 +293,7 @@ class MemoryQueue:
     def not_due(self, now: float) -> set[int]:
         """Return the sequence numbers of the messages whose time has not come.
 
-        Those behind a blocked key count as due.
+        A message that only waits behind the retry of its key counts as due.
         """
         later = [(stored, due) for due, _, stored in self._delayed_heap if due > now]
         return {
@@ -289,6 +307,7 @@ class MemoryQueue:
         removed = [stored for stored in self.waiting_messages() if stored.seq in seqs]
         if removed:
             self._new_messages = deque(stored for stored in self._new_messages if stored.seq not in seqs)
+            # A sorted list is a valid heap.
             self._ready_heap = sorted(entry for entry in self._ready_heap if entry[1] not in seqs)
             self._delayed_heap = sorted(entry for entry in self._delayed_heap if entry[1] not in seqs)
         return removed
@@ -332,7 +351,10 @@ class MemoryQueue:
             waiter.set_result(None)
 
     def wake(self) -> None:
-        """Wake the longest waiting source if there is a message. A source that has taken some calls it for the next."""
+        """Wake the longest waiting source, or the owner, if a message is ready.
+
+        Only one source is woken. After its fetch, it calls this again for the next one.
+        """
         if not self._waiters or not (self._new_messages or self._ready_heap):
             return
         member = self.owner if self.owner is not None else next(iter(self._waiters))
@@ -365,7 +387,11 @@ class MemoryQueue:
 
 
 class MemoryStore:
-    """The topics and all other state of one memory broker, or of all brokers with one name."""
+    """The topics and all other state of one memory broker, or of all brokers with one name.
+
+    Besides messages, it has the tables of the features that need a store: schedules, rate limits, the inbox's marks of
+    handled messages, job records, and the messages of `Tracked`. Other modules implement those features.
+    """
 
     __slots__ = (
         "__weakref__",
@@ -455,7 +481,10 @@ class MemoryStore:
         return any(group != NO_GROUP for group in self.topics.get(name, ()))
 
     def withdraw(self, name: str, group: str, keep_topic: bool) -> int:
-        """Remove a group and its waiting messages. `keep_topic`: the topic keeps new messages for the next group."""
+        """Remove a group and its waiting messages, and return their number.
+
+        `keep_topic`: if this was the last group, the topic stays and collects new messages for the next group.
+        """
         queue = self.topics.get(name, {}).pop(group, None)
         if queue is None:
             return 0
@@ -478,33 +507,41 @@ class MemoryStore:
     def add_unique(
         self, message: Outgoing, size: int, timestamp: float, unique: Unique, dry_run: bool = False
     ) -> Placed:
-        """Store one message for each group for which none with its unique key waits, or replace those that do.
+        """Publish a message with a unique key, and return whether it is new, was discarded, or has replaced another.
 
-        With `dry_run`, store nothing, and only return how the message would be placed.
+        With ``if_waiting="replace"``, all waiting messages with the key are removed. Otherwise only the groups for
+        which none waits get the new message. With `dry_run`, store nothing, and only return how the message would be
+        placed.
         """
         now = self.clock()
         replaces = unique.if_waiting == "replace"
+        # Step 1: find the earlier messages with this key that still wait, in any group's queue.
         seqs, latest_id, window_ends_at = self.unique.get((message.name, unique.key), _UniqueKeyState(set()))
         queues = list(self.topics.get(message.name, {}).values()) if seqs else []
         waiting = [(queue, stored) for queue in queues for stored in queue.waiting_messages() if stored.seq in seqs]
+        # A retry is no reason to discard the new message.
         unattempted = [(queue, stored) for queue, stored in waiting if not stored.attempt and not replaces]
         # The queues that need no new message, because a valid one waits there.
         covered = {queue for queue, stored in unattempted if not has_expired(stored.headers, wall_time())}
+        # If the key's latest message has expired in every queue, its window no longer counts.
         expired = {queue for queue, stored in unattempted if stored.message_id == latest_id} - covered
         if expired and len(expired) == len(queues):
             window_ends_at = 0.0
         covers_all = bool(covered) and len(covered) == len(queues)
+        # Step 2: decide, by the rule that all brokers share.
         placed = placement(unique, message.message_id, latest_id, bool(waiting), covers_all, window_ends_at > now)
         unique.replaced = tuple({stored.message_id for _, stored in waiting}) if replaces else ()
         if dry_run or placed.how == "kept":
             return placed
+        # Step 3: add the message to all queues, and take it out again where a valid one waits.
         if replaces:
             self.remove(message.name, seqs)
         self.add(message, size, timestamp)
         for queue in covered:
             if queue.remove({self._last_seq}):
                 self.free(1, size)
-        # A message in flight may wait again, as a retry.
+        # Step 4: remember every message of the key that may wait later. That includes those in flight, which may return
+        # as a retry.
         may_wait = {self._last_seq, *(stored.seq for _, stored in waiting), *(seqs & _seqs_in_flight(queues))}
         window_ends_at = now + unique.window if unique.window else 0.0
         self.unique[message.name, unique.key] = _UniqueKeyState(may_wait, message.message_id, window_ends_at)
@@ -540,6 +577,7 @@ class MemoryStore:
         if unique_key is not None:
             del self.unique[name, unique_key]
         else:
+            # `key[0]` is the topic.
             self.unique = {
                 key: state for key, state in self.unique.items() if (key[0], state.message_id) != (name, message_id)
             }
@@ -564,7 +602,10 @@ class MemoryStore:
         return has_moved
 
     def discard(self, queue: MemoryQueue, removal: Removal, dead_letter: str | None) -> list[str]:
-        """Remove waiting messages of one queue, and end the windows of their unique keys. Return their ids."""
+        """Remove the waiting messages of one queue that an operator has selected, and return their ids.
+
+        If `removal` asks for that, they move to the queue `dead_letter`. The windows of their unique keys end.
+        """
         removed = queue.remove_and_unblock(
             {stored.seq for stored in queue.waiting_messages() if removal.takes(stored.message_id)}
         )
@@ -587,7 +628,7 @@ class MemoryStore:
     ) -> None:
         """Move a message of `queue` that failed at `attempt` to the dead-letter queue `name`.
 
-        The limits do not apply. Its capacity is already taken, and settling must not wait.
+        The store's capacity is not checked. The message already occupies its share, and a settlement must not wait.
         """
         headers = dead_letter_headers(
             stored.headers,

@@ -1,5 +1,8 @@
-"""The memory broker's store for `Tracked`, which keeps a published message and sends it again until it
-is acknowledged.
+"""The memory broker's store for `Tracked`, which keeps a published message and sends it again until it is acknowledged.
+
+The consumer acknowledges a message with a *receipt*. A row waits for the receipt that the message's `TRACKED` header
+names. In all methods, `again` is the number of seconds until the next resend. The contract `TrackedMessages` describes
+the methods.
 """
 
 from __future__ import annotations
@@ -45,6 +48,7 @@ class MemoryTrackedMessages(TrackedMessages):
             self._rows.setdefault(key, TrackedRow(broker, message, now, now + resend_after))
 
     async def end(self, ids: Sequence[str]) -> None:
+        """Stop tracking these messages, whichever receipts they wait for."""
         for key in [key for key, row in self._rows.items() if row.message.message_id in ids]:
             del self._rows[key]
 
@@ -53,11 +57,15 @@ class MemoryTrackedMessages(TrackedMessages):
             self._rows.pop(f"{receipt} {message_id}", None)
 
     async def overdue(self) -> Sequence[tuple[str, float]]:
+        """Return each broker that has overdue messages, with the seconds by which the oldest one is overdue."""
         now = self._clock()
         # After sorting, the dict keeps the longest time of each broker.
         return list(dict(sorted((row.broker, now - row.due) for row in self._rows.values() if row.due <= now)).items())
 
     async def due(self, broker: str, again: float, limit: int) -> Sequence[Message]:
+        """Return up to `limit` messages that must be sent again now, and postpone their next resend by
+        `again` seconds.
+        """
         now = self._clock()
         due_rows = [row for row in self._rows.values() if row.broker == broker and row.due <= now][:limit]
         for row in due_rows:
@@ -74,5 +82,6 @@ class MemoryTrackedMessages(TrackedMessages):
         ]
 
     async def waiting(self) -> tuple[int, float]:
+        """Return the number of tracked messages, and the age of the oldest in seconds."""
         now = self._clock()
         return len(self._rows), max((now - row.stored_at for row in self._rows.values()), default=0.0)

@@ -1,4 +1,12 @@
-"""A transaction of the memory broker. It collects publishes and other effects, and applies them when it commits."""
+"""A transaction of the memory broker. It collects publishes and other effects, and applies them when it commits.
+
+It lets tests run handlers with ``transaction=`` without a database. Nothing is visible to others before `finish`, but
+each call returns at once what it would do: whether a publish is accepted, or whether a cancellation finds its message.
+
+A test may pair it with a real database connection, or an ORM may use one during the transaction (the base class calls
+that a `loan`). Savepoints are then passed on to that connection. A *unique key* allows only one waiting message with
+that key.
+"""
 
 from __future__ import annotations
 
@@ -58,6 +66,7 @@ class MemoryTransaction(UnitOfWork, UniqueMessages):
 
     publishes = True
     _cheap_savepoints = True
+    # The methods that use the connection while a handler runs. They take turns with joined ORM sessions.
     _statements = ("publish", "execute", "_change")
     watch: StatementWatch  # pyright: ignore[reportIncompatibleVariableOverride]
     savepoint: Callable[[str], Awaitable[Undo]] | None = None
@@ -76,6 +85,7 @@ class MemoryTransaction(UnitOfWork, UniqueMessages):
         self._publisher = publisher
         self.watch = StatementWatch()
         self._steps: list[tuple[Outgoing | _MessageChange, Callable[[], bool]]] = []  # publishes and changes, in order
+        # (the function to call at the commit, whether it is still valid).
         self._effects: list[tuple[Callable[[], None], Callable[[], bool]]] = []
         self._undo: dict[str, Undo] = {}  # by the name of the savepoint
         self._has_ended = False
@@ -90,7 +100,7 @@ class MemoryTransaction(UnitOfWork, UniqueMessages):
 
     async def execute(self, sql: str, values: Sequence[object]) -> None:
         """Take a savepoint, or roll back to one, on the connection of the ORM or the test."""
-        command, _, name = sql.rpartition(" ")
+        command, _, name = sql.rpartition(" ")  # as in "rollback to savepoint NAME"
         if command not in ("savepoint", "rollback to savepoint"):
             return await super().execute(sql, values)
         await self.join()
@@ -106,6 +116,7 @@ class MemoryTransaction(UnitOfWork, UniqueMessages):
         """See `UnitOfWork.publish`."""
         if self._has_ended:
             return too_late(messages)
+        # `refusals` returns an error for each message if the transaction can no longer be used.
         if refused := await refusals(self, messages):
             return refused
         errors = [self._preview(message) for message in messages]
@@ -119,7 +130,7 @@ class MemoryTransaction(UnitOfWork, UniqueMessages):
 
     def _unit_of_session(self, using: object) -> UnitOfWork | None:
         """Return a unit of work for ``using=`` if that is an ORM session in this transaction, or else None."""
-        # A connection of Django needs none, because its commit hooks show a rollback.
+        # A Django connection, recognised by `vendor`, needs no wrapper, because its commit hooks show a rollback.
         is_django = hasattr(using, "vendor")
         if self.loan is None or is_django or not self.loan._covers(using):
             return None
@@ -145,6 +156,7 @@ class MemoryTransaction(UnitOfWork, UniqueMessages):
         await self.join()
         assert self._store is not None
         target = change.name, change.message_id, change.unique_key
+        # The message waits in the store, and this transaction has not cancelled it already.
         is_stored = self._store.any_waiting(change.name, self._store.find_seqs(*target)) and not self._has_cancelled(
             *target
         )
@@ -174,7 +186,12 @@ class MemoryTransaction(UnitOfWork, UniqueMessages):
         return messages
 
     def _apply_unique_key(self, message: Outgoing) -> bool:
-        """Apply a unique key to the earlier messages of this transaction. Return False if another message is kept."""
+        """Correct `unique.placed` for what this transaction has done so far. Return whether the message is to be
+        stored.
+
+        `preview` has set `placed` from the committed messages only. This transaction may have cancelled the waiting
+        message, or published another one with the same key.
+        """
         unique = message.unique
         if unique is None:
             return True
@@ -194,6 +211,7 @@ class MemoryTransaction(UnitOfWork, UniqueMessages):
         """Commit if the outcome is an `Ack`: apply the publishes and changes in order, and then the effects."""
         self._has_ended = True
         if isinstance(outcome, Ack):
+            # Consecutive publishes are stored in one call. A change must see all messages before it.
             messages: list[Outgoing] = []
             for step in self._valid_steps():
                 if isinstance(step, _MessageChange):

@@ -73,9 +73,11 @@ REPLY_TO: Final = "reply-to"
 """The header with the address to which a request wants its reply."""
 DUE: Final = "streamfw-due"  # seconds since 1970, from which the age counts instead of the timestamp
 EXPIRES: Final = "streamfw-expires"  # the age in seconds at which the message expires
-JOB_HEADER: Final = "streamfw-job"  # on a unique message that has a record, for the relays of apps without `Jobs`
-STAMP_HEADER: Final = "streamfw-publish"  # the same in all copies that an outbox or `Tracked` makes of one publish
-SEND_HEADER: Final = "streamfw-send"  # differs between those copies
+# Marks a unique message that has a job record. An outbox relay needs that if its own app has no `Jobs`.
+JOB_HEADER: Final = "streamfw-job"
+# Identifies one publish. An outbox or `Tracked` may send a message several times, and all copies have the same value.
+STAMP_HEADER: Final = "streamfw-publish"
+SEND_HEADER: Final = "streamfw-send"  # identifies one send, so it differs between those copies
 # The additional headers of a dead letter.
 ERROR: Final = "streamfw-error"
 ERROR_TYPE: Final = "streamfw-error-type"
@@ -252,12 +254,13 @@ def dead_letter_headers(
     """Return the headers of a dead letter: the original's, the error, and the origin.
 
     - `place`: more headers about the origin, such as partition and offset.
-    - `details`: those of `DeadLetter`.
+    - `details`: the headers from `DeadLetter.details`, such as the traceback.
     - `target`: the name that the dead letter is sent to.
     """
     added = {ERROR: reason, ERROR_TYPE: error_type, ORIGIN: origin, ORIGIN_GROUP: group, ORIGIN_ATTEMPT: str(attempt)}
     added |= {**(place or {}), **(details or {})}
-    # A dead letter that is passed on keeps its error and origin.
+    # The message is already a dead letter, and has now failed in its `on_dead_letter=` handler. It keeps its first
+    # origin, and the new reason goes in front of the first error.
     if origin.startswith(ON_DEAD_LETTER) and ORIGIN in original:
         added = {name: original[name] for name in original if name in DEAD_LETTER_HEADERS and name != LETTER_TO}
         added.pop(ORIGIN_TIME, None)
@@ -379,10 +382,10 @@ class MessageBatch:
         `PartialFailure` has the original indices, and a list of outcomes has one element per original message. If
         nothing is left, the handler is not called.
         """
-        kept = [index for index in range(len(self.messages)) if index not in indices]
-        remaining = MessageBatch([self.messages[i] for i in kept], [self.values[i] for i in kept])
+        kept_indices = [index for index in range(len(self.messages)) if index not in indices]
+        remaining = MessageBatch([self.messages[i] for i in kept_indices], [self.values[i] for i in kept_indices])
         remaining.unit = self.unit
-        remaining.kept = kept if self.kept is None else [self.kept[i] for i in kept]
+        remaining.kept = kept_indices if self.kept is None else [self.kept[i] for i in kept_indices]
         return remaining
 
 
@@ -463,14 +466,14 @@ _MAX_LEFT_OUT_BYTES: Final = 1000  # the length of `LEFT_OUT`; a key up to this 
 
 
 def lightened(message: Outgoing, over: int) -> Outgoing | None:
-    """Return `message` without its largest headers, at least `over` bytes smaller if possible. Return None if nothing
-    can be removed.
+    """Return a smaller copy of a message that a broker has refused as too large, or None if nothing can be removed.
 
-    A dead letter first loses its traceback and the place of its error, and keeps its error and origin. A key of more
-    than a thousand bytes is removed last. The header `LEFT_OUT` names what was removed.
+    Headers are removed until `over` bytes are saved, or none is left to remove. A dead letter first loses its traceback
+    and the place of its error, but keeps its error and origin. The other headers follow, largest first. If there is no
+    header to remove, a key of more than a thousand bytes is removed. The header `LEFT_OUT` names what was removed.
     """
     pairs = message.headers.pairs
-    already_left_out = message.headers.raw(LEFT_OUT) or b""
+    already_left_out = message.headers.raw(LEFT_OUT) or b""  # from an earlier call for the same message
     names = [already_left_out[:_MAX_LEFT_OUT_BYTES].decode("utf-8", "replace")] if already_left_out else []
     removable = [index for index, (name, _) in enumerate(pairs) if name not in DEAD_LETTER_HEADERS and name != LEFT_OUT]
     removable.sort(key=lambda index: _header_size(*pairs[index]), reverse=True)
@@ -481,7 +484,7 @@ def lightened(message: Outgoing, over: int) -> Outgoing | None:
         removed.add(index)
         names.append(pairs[index][0])
         freed += _header_size(*pairs[index])
-        if freed - _header_size(LEFT_OUT, _format_left_out(names)) >= over:
+        if freed - _header_size(LEFT_OUT, _format_left_out(names)) >= over:  # the list of removed names takes space too
             break
     key = message.key
     if not removed:
@@ -509,6 +512,8 @@ def _format_left_out(names: Sequence[str]) -> bytes:
     return text.encode("utf-8", "replace")
 
 
+# An id is a prefix and a suffix: `tttttttt-tttt-7` + `rrr-vrrr-rrrrrrrrrrcc`. There, t is the time, 7 the version, r
+# random, v the variant, and c the counter.
 _id_suffixes: list[str] = []  # unused random parts of ids, each with its counter
 _cached_id_prefix: tuple[int, str] = (-1, "")  # the last millisecond, and the start of an id for it
 # Reversed, because `pop` takes from the end.

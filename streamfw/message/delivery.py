@@ -27,7 +27,7 @@ class Delivery(Message, gc=False, kw_only=True):
     - `bundle`: deliveries of different bundles never share a batch. None: they may.
     - `may_ask`: whether its headers may contain an address for a reply. A source that knows it saves the runtime from
       decoding the headers.
-    - `may_expire`: the same for the header `EXPIRES`.
+    - `may_expire`: whether its headers may contain `EXPIRES`. It is a hint like `may_ask`.
     - `local_id`: the source has made the id for logs and commands, and a later message may have it too. An inbox treats
       the message as one without an id.
     - `timed_id`: the id is a position that another message can have after the server was restored. The inbox then also
@@ -35,7 +35,8 @@ class Delivery(Message, gc=False, kw_only=True):
     - `last_error`: why it is retried, as one bounded line without passwords, for a source that can store it. The
       runtime sets it before a `Retry` is settled or recorded. Empty if the handler asked for the retry.
     - `interrupted`: set by the runtime when a drain or a handover cancels its handler.
-    - `has_turn`: set by the runtime when the delivery goes before other fetched ones, as a retry in the process does.
+    - `has_turn`: set by the runtime when the delivery is handled ahead of the other fetched ones, as a retry in the
+      process is.
     """
 
     lane: Hashable | None = None
@@ -65,5 +66,8 @@ class Delivery(Message, gc=False, kw_only=True):
         return False
 
     def origin_headers(self) -> Mapping[str, str]:
-        """Return headers for its dead letter with its exact origin, such as partition and offset. None by default."""
+        """Return headers for its dead letter with its exact origin, such as partition and offset.
+
+        By default, there are none.
+        """
         return {}

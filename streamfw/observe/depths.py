@@ -1,8 +1,14 @@
-"""Reads the queues of a broker from outside its app, for the command line and the dashboard.
+"""Reads the depth and status of a broker's queues from outside the app, for the command line and the dashboard.
 
-A `Place` is a broker with all that the app declares about it. `read_depths` returns a `Depth` for each queue: its
-status, with what the app knows about it. A queue is *left behind* if it belongs to a group or a name that the app no
-longer has, so that nothing reads its messages.
+A broker knows only names, groups and counts. The app's declarations add which queues are its own, which are paused or
+limited, and which look like a mistake. A `Place` is a broker together with these declarations. `read_depths` combines
+both into one `Depth` per queue.
+
+- A queue is *left behind* if the app no longer has its group, or no longer subscribes to its name (a *former name*).
+  Nothing reads its messages.
+- A queue with an empty group has messages that wait for the first subscriber of their name.
+- A *template* is a subscriber that is instantiated for each name that matches it.
+- The app's *store* is the database that keeps pauses and the outbox.
 """
 
 from __future__ import annotations
@@ -45,18 +51,19 @@ class Place(msgspec.Struct):
     - `broker_name`: its name in the app.
     - `published`: the names to which the app publishes there.
     - `outboxes`: the names under which it would store messages for the app's other brokers.
-    - `repeated`: another place is the same server, and shows the names that no group reads.
+    - `repeated`: another place is the same server. Only that other place shows the names that no group reads.
     - `left_out`: the app's subscriptions that run in other processes.
-    - `guesses`: the former subscriptions that may still exist. None before the first reading.
+    - `guesses`: subscriptions that the app may have had before, whose queues may still exist. RabbitMQ reports only the
+      queues that it is asked for. None before the first reading.
     - `groups`: the app's name and all its groups.
     - `declared`: all the app's subscriptions at this address, under any name of the broker.
     - `limits`: the limits of each subscription, in words.
     - `store`: the place of the app's store.
-    - `pauses`: those that this database had at its last reading.
+    - `pauses`: the paused groups that this database listed at its last reading.
     - `hides_pauses`: no reading of the pauses has succeeded.
     - `of_templates`: returns the subscriptions that the app's templates have for a name. None without templates.
     - `reported`: the names that the app's processes read.
-    - `adopted`: those of `subscriptions` that `adopt` has added.
+    - `adopted`: the entries of `subscriptions` that `adopt` has made from templates.
     """
 
     broker: Broker
@@ -78,8 +85,9 @@ class Place(msgspec.Struct):
     adopted: Set[Subscription] = frozenset()
 
     def adopt(self, names: Iterable[str]) -> None:
-        """Add the subscriptions that the app's templates have for these names, in place of those of the
-        previous call.
+        """Instantiate the app's templates for these names, and add the resulting subscriptions.
+
+        They replace the subscriptions that the previous call has added.
         """
         if self.of_templates is None:
             return
@@ -111,7 +119,8 @@ def mark_repeated(places: Sequence[Place]) -> None:
 
 
 class Depth(QueueStatus, frozen=True, kw_only=True):
-    """The status of a queue, with what the app knows about it.
+    """The status of a queue, with what the app knows about it. The inherited `in_work` counts fetched, unsettled
+    messages.
 
     - `broker`: the broker's URL without the password.
     - `dead_letters`: whether the queue has dead letters.
@@ -134,9 +143,10 @@ class Depth(QueueStatus, frozen=True, kw_only=True):
 
     @property
     def backlog(self) -> int | None:
-        """All due messages that no handler runs. A broker that cannot count `in_work` may count them as `waiting`."""
+        """The number of due messages that no handler runs yet: those in the broker, and the `unstarted` ones."""
         if not self.unstarted:
             return self.waiting
+        # A broker that cannot count fetched messages may include them in `waiting`, so a sum could count them twice.
         if self.in_work is None:
             return max(self.waiting or 0, self.unstarted)
         return (self.waiting or 0) + self.unstarted
@@ -154,10 +164,13 @@ async def read_depths(
     Raises `BrokerError`, and `Unsupported` if the broker cannot list its queues.
     """
     pauses = await _read_pauses(connection, place)
+    # Read the queues. Instantiate the templates before that for the names known so far, and after it for the names
+    # found.
     place.adopt([*place.reported, *(subscription.name for subscription in place.adopted)])
     queues = await _read_queues(connection, place)
     place.adopt(queue.name for queue in queues)
     queues = _with_paused_flags(queues, pauses, place)
+    # Find the queues that the app has left behind, in other groups and at former names.
     foreign_queues = await _other_groups_depths(connection, place, queues)
     if isinstance(connection, _ReadsItsLog):
         queues = [*queues, *_with_paused_flags(await connection.log_groups(place.subscriptions), pauses, place)]
@@ -165,6 +178,7 @@ async def read_depths(
     former = [] if place.repeated else queues_at_former_names(place.broker, queues, place.groups, place.declared)
     left_behind = {(queue.name, queue.group): queue for queue in foreign_queues if queue.left_behind_by}
     left_behind |= await _left_at_former_names(connection, place, former)
+    # Choose what `only_subscribed` shows.
     shown = _queues_of_app(place, queues, former) | set(left_behind)
     shown |= _unread_queues(place, queues, shown, all_unread)
     dead_letter_names = {subscription.listed_at for subscription in place.subscriptions} | {
@@ -255,6 +269,8 @@ async def _read_pauses(connection: Connection, place: Place) -> Sequence[GroupPa
         return place.pauses or ()
     if (store := place.store) is None:
         return ()
+    # This broker keeps no pauses, so they are in the app's store. Read them once, and count them as hidden unless that
+    # succeeds.
     if store.pauses is None and not missing_data(store.broker):
         store.pauses = ()
         store.hides_pauses = True
@@ -294,6 +310,7 @@ def reader_of(broker: Broker, queue: QueueStatus, subscriptions: Sequence[Subscr
 async def read_left_behind(connection: Connection, place: Place) -> list[Depth]:
     """Return the queues of other groups at the app's names. `Depth.left_behind_by` marks those that the app has left
     behind. Raises what `read_depths` raises."""
+    # Check the cheap list first, because the full status of such a broker reads every message.
     if isinstance(connection, _ListsGroups):
         groups = [QueueStatus(name=name, group=group) for name, group in await connection.registered_groups()]
         names = names_at_risk(place.broker, place.subscriptions)
@@ -311,7 +328,7 @@ class _ListsGroups(Protocol):
 
 @runtime_checkable
 class _ReadsItsLog(Protocol):
-    """A database whose own log has subscribers. They have no queues that a command could change."""
+    """A database whose change log has subscribers. These groups have no queues that a command could change."""
 
     async def log_groups(self, subscriptions: Sequence[Subscription]) -> Sequence[QueueStatus]: ...
 
@@ -319,8 +336,8 @@ class _ReadsItsLog(Protocol):
 async def _read_queues(connection: Connection, place: Place) -> Sequence[QueueStatus]:
     """Return the status of the broker's queues, without broadcasts.
 
-    The request names the app's subscriptions, and guesses at former ones. A wrong guess is not repeated, because
-    RabbitMQ logs an error for each.
+    The request names the app's subscriptions, and guesses at former ones. A guess that turns out not to exist is
+    dropped, because RabbitMQ logs an error for each missing queue.
     """
     guesses = place.guesses
     if guesses is None:
@@ -375,7 +392,7 @@ def _has_dead_suffix(queue: QueueStatus) -> bool:
 
 
 def _is_empty_name(queue: QueueStatus) -> bool:
-    """Return whether it is a name without group and messages, which stays known to the broker."""
+    """Return whether the queue has neither a group nor messages. The broker only still knows its name."""
     return not queue.group and not queue.waiting and not queue.delayed
 
 

@@ -1,9 +1,25 @@
-"""The *diagnosis* of a subscriber: its one state, with the reason. Health, ``status``, the metrics and the dashboard
-all show it.
+"""The *diagnosis* of a subscriber: one state, with the reason. Health, ``status``, the metrics and the dashboard all
+show it.
 
-A process diagnoses its own subscribers from their handlers. Without a process, `diagnose_queue` uses what the broker
-knows. `diagnose_group` combines both for ``status`` and the dashboard, and the module `findings` decides what they
-point out.
+There are two sources. A running process diagnoses its own subscribers from their handlers. `diagnose_queue` uses only
+what the broker knows, and so works without a process. `diagnose_group` combines both for ``status`` and the dashboard.
+The module `findings` then decides which diagnoses to point out.
+
+The states, the most severe first:
+
+- ``away``: it cannot reach its broker or its store.
+- ``blocked``: it has another problem, which the reason names.
+- ``stalled``: it starts no message although it could.
+- ``overdue``: a handler exceeds its timeout and cannot be cancelled.
+- ``stopped``: no process reads the queue, or the process starts, drains or has ended.
+- ``held``: the messages of a key wait behind a retry.
+- ``retrying``, ``limited``: messages wait for a retry, or for a limit.
+- ``paused``, ``busy`` (no free worker), ``working``, ``idle``.
+- ``standby``: another process owns the messages.
+- ``unknown``: the broker does not show whether a process reads the queue.
+
+Messages are *in work* if they are fetched and not yet settled. A process is *silent* if it has stopped renewing its
+report in the database. A *log* here is the change log of a database, such as the write-ahead log of Postgres.
 """
 
 from __future__ import annotations
@@ -36,15 +52,18 @@ State: TypeAlias = Literal[
 ]
 _BY_SEVERITY: Final[tuple[State, ...]] = get_args(State)
 STATES: Final = _BY_SEVERITY[:-1]
-"""The states of a process, the most severe first. Only a broker's facts can leave a state ``unknown``."""
+"""The states that a process can report. ``unknown`` is left out, because it comes only from a broker's data."""
 CONSUMER_GONE_SECONDS: Final = 300.0
 """Seconds without a sign of a consumer until it counts as gone. Consumers record their presence only now and then."""
 SILENT_READER_REASON: Final = "the process that read it is silent"
-"""The reason of a stopped queue that has no finding of its own, because the finding about its unresponsive process
-names it.
+"""The reason of a queue that is stopped because its process is silent.
+
+Such a queue gets no finding of its own, because the finding about the process names it.
 """
 WITHHELD_REASON: Final = "the log of the process has the reason, and so has --process"
-"""In a stored report, it replaces a reason that may quote a message of another broker."""
+"""Replaces a reason in a report that a process stores in a database, if the reason may quote a message of another
+broker.
+"""
 
 
 class Diagnosis(msgspec.Struct, frozen=True):
@@ -105,6 +124,7 @@ def has_no_reader(queue: QueueStatus) -> bool:
     """Return whether the broker knows that no process reads a queue."""
     if queue.in_work:
         return False
+    # The broker does not count its consumers. `unread` is the seconds since the last sign of one.
     if queue.consumers is None:
         return (queue.unread or 0.0) > CONSUMER_GONE_SECONDS
     return queue.consumers == 0
@@ -118,7 +138,7 @@ def _diagnose_stopped(queue: QueueStatus) -> Diagnosis:
 def _diagnose_unknown(queue: QueueStatus) -> Diagnosis:
     """Return the state of a queue whose broker does not show its readers.
 
-    A database sees no consumer without a message, and learns only after minutes that a consumer is gone.
+    A database does not see a consumer that has no message, and learns only after minutes that a consumer is gone.
     """
     none_in_work = "none is in work, and " if queue.waiting and queue.in_work == 0 else ""
     last_seen = "" if queue.unread is None else f"; a consumer was last seen {age(queue.unread)} ago"
@@ -143,7 +163,7 @@ def _diagnose_log(queue: QueueStatus, log: LogStatus) -> Diagnosis:
         return Diagnosis("paused", "the group is paused, and its slot keeps the server's log until it is resumed")
     if not queue.consumers:
         return Diagnosis("stopped", "no process reads it", not (log.behind or log.copying))
-    if log.obstacle:  # only its reader knows whether that has lasted too long
+    if log.obstacle:  # still `ok`: only the reading process knows whether this has lasted too long
         return Diagnosis("blocked", describe_log_backlog(log))
     if log.behind or log.copying:
         return Diagnosis("working", describe_log_backlog(log))
@@ -184,10 +204,12 @@ def diagnose_group(
 
     - `has_more`: there may be other retries than `retries`.
     - `is_left_behind`: the queue belongs to a group or a name that the app no longer has.
-    - `claims_diagnosis`: what the messages in work show. It counts only if nothing else knows of the retry.
+    - `claims_diagnosis`: a key that waits behind a retry, as the broker's claims on messages show it. It is used only
+      if the state would otherwise be ``working``.
     - `may_be_paused`: the pauses cannot be read.
     - `has_silent_reader`: the last report of an unresponsive process names the queue.
     """
+    # Step 1: the broker's view, corrected for pauses that cannot be read and for a silent process.
     broker_diagnosis = _diagnose_stopped(queue) if is_left_behind else diagnose_queue(queue, retries, has_more)
     if may_be_paused and broker_diagnosis.state == "stopped" and not is_left_behind:
         broker_diagnosis = Diagnosis("unknown", "no process reads it; it may be paused, but the store cannot be read")
@@ -195,9 +217,11 @@ def diagnose_group(
         broker_diagnosis = Diagnosis(
             "stopped", SILENT_READER_REASON, broker_diagnosis.ok and not (queue.waiting or queue.in_work)
         )
+    # Step 2: merge it with what the processes report.
     diagnosis = _with_cause(_combine(broker_diagnosis, process_diagnoses), broker_diagnosis, queue.log)
     if claims_diagnosis is not None and diagnosis.state == "working" and not diagnosis.suspect:
         diagnosis = claims_diagnosis
+    # Step 3: name a message that was being handled during several crashes.
     if not queue.crashes or diagnosis.suspect:
         return diagnosis
     crashes = f"message {one_line(queue.crashed)} was in work during {queue.crashes} crashes"
@@ -231,8 +255,10 @@ def _combine(broker_diagnosis: Diagnosis, process_diagnoses: Sequence[Diagnosis]
 def _with_cause(diagnosis: Diagnosis, broker_diagnosis: Diagnosis, log: LogStatus | None) -> Diagnosis:
     """Add a cause that the broker knows, if the report of a process would hide it."""
     cause = ""
+    # The broker knows why the log cannot be read, or that its replica lags.
     if log is not None and not diagnosis.ok and (log.fault or log.unreplayed):
         cause = log.fault or describe_log_backlog(log)
+    # The stored report withholds its reason, and the broker has one.
     elif (broker_diagnosis.failing or broker_diagnosis.state == "blocked") and diagnosis.reason.startswith(
         WITHHELD_REASON
     ):
@@ -248,13 +274,18 @@ def diagnose_outbox_outage(url: str) -> Diagnosis:
 
 
 def is_in_transition(diagnosis: Diagnosis) -> bool:
-    """Return whether the process of a diagnosis starts or drains. An earlier release says that only in the reason."""
+    """Return whether the process of a diagnosis starts or drains.
+
+    A process with an earlier release says that only in the reason.
+    """
     return diagnosis.in_transition or (diagnosis.state == "stopped" and diagnosis.reason in ("starting", "draining"))
 
 
 def diagnose_replicas(diagnoses: Sequence[Diagnosis]) -> Diagnosis:
-    """Return the state of a subscriber over its processes. Those that start, drain, pause or have stopped count only if
-    no other one takes messages."""
+    """Return the state of a subscriber from the diagnoses of all its processes.
+
+    Processes that start, drain, are paused or have stopped count only if no other process takes messages.
+    """
     steady = [diagnosis for diagnosis in diagnoses if not is_in_transition(diagnosis)]
     active = [diagnosis for diagnosis in steady if diagnosis.state not in ("paused", "stopped")]
     worst = most_severe(active or steady or diagnoses)
@@ -270,6 +301,7 @@ def most_severe(diagnoses: Iterable[Diagnosis]) -> Diagnosis:
     """Return the diagnosis that needs attention first, of several processes or of a process and its broker."""
 
     def rank(diagnosis: Diagnosis) -> tuple[bool, bool, int, bool, bool]:
+        # The lowest tuple wins, and False sorts before True. So a diagnosis that is not `ok` comes first.
         return (
             diagnosis.ok,
             not diagnosis.suspect,

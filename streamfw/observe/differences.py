@@ -1,4 +1,7 @@
-"""Lists how brokers differ in behaviour that the promises do not cover, for plain names and default options.
+"""Lists how brokers differ in behaviour that streamfw's common guarantees (its *promises*) do not cover.
+
+This helps a user who moves an app to another broker. It describes subscribers with plain names and default options. The
+result has one phrase for each subject, such as ``"long handlers": "may run for any time"``.
 
 A broker states its own differences in `Broker.differences_of`. ``streamfw check --broker`` and
 ``docs/brokers/features.md`` show them.

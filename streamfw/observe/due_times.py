@@ -18,11 +18,15 @@ _MAX_DECODED: Final = 1000  # messages whose headers one call decodes
 
 
 def earliest_due(messages: Sequence[Message]) -> float:
-    """Return when the first of these messages became due, in seconds since 1970. Infinite for none. Thread-safe."""
+    """Return the earliest time at which any of these messages became due, in seconds since 1970.
+
+    Return infinity if there are no messages. Thread-safe.
+    """
     earliest = math.inf
     for candidate in sorted(messages, key=lambda message: message.timestamp)[:_MAX_DECODED]:
-        if candidate.timestamp > earliest:  # the others were published later
+        if candidate.timestamp > earliest:  # a message is never due before its publish, so no later one can be earlier
             break
+        # A message whose earlier run was interrupted counts as due from that interruption.
         earliest = min(
             earliest, max(_due_time(candidate), candidate.due_again() if isinstance(candidate, Delivery) else 0.0)
         )

@@ -1,4 +1,9 @@
-"""Groups dead letters by their failure, for the command line and the dashboard."""
+"""Groups dead letters by their failure, for the command line and the dashboard.
+
+For example, a thousand dead letters with errors like ``KeyError: 'order 17'`` appear as one group. Two dead letters
+from the same origin belong together if they have the same type of error at the same place in the code. If the place is
+unknown, their error texts must be equal except for values such as numbers and ids.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +23,12 @@ _VARYING_VALUES: Final = re.compile(
 
 
 class ErrorGroup(NamedTuple):
-    """Dead letters of one origin with the same type of error (`kind`) at the same `place` in the code.
+    """Dead letters with the same failure.
 
-    Those without a place belong together if their errors differ only in values. `key` names the group in links.
+    - `key`: identifies the group in links.
+    - `kind`, `place`: the type of the error, and where in the code it was raised.
+    - `error`: the text that the errors have in common.
+    - `origin`: the name and the group at which the messages failed.
     """
 
     key: str
@@ -42,7 +50,9 @@ def group_by_error(letters: Iterable[Message]) -> list[ErrorGroup]:
     for letter in letters:
         error_type = text_of(letter, ERROR_TYPE)
         place = text_of(letter, ERROR_PLACE)
-        if error_of(letter).startswith(f"{LETTER_HANDLER_FAILED}: "):  # both headers describe the first failure
+        # The `on_dead_letter=` handler has failed on it. The headers with the type and the place still describe the
+        # subscriber's failure, so ignore them.
+        if error_of(letter).startswith(f"{LETTER_HANDLER_FAILED}: "):
             error_type = LETTER_HANDLER_FAILED
             place = ""
         pattern = "" if place else _VARYING_VALUES.sub("…", _last_error(letter))
@@ -62,15 +72,19 @@ def _last_error(letter: Message) -> str:
 
 
 def _common_error(letters: Sequence[Message]) -> str:
-    """Return their error with an ellipsis for each number in which they differ, or else the first few errors."""
+    """Return one text for the errors of these dead letters.
+
+    If the errors differ only in numbers and ids, return their text with an ellipsis for each value that varies.
+    Otherwise return the first three errors.
+    """
     errors = list(dict.fromkeys(_last_error(letter) for letter in letters))
-    # With all numbers made equal, do the errors still differ?
+    # Replace numbers and ids with "0", but keep quoted values. If the errors still differ, list them.
     if (
         len({_VARYING_VALUES.sub(lambda match: "0" if match[0][0].isalnum() else match[0], error) for error in errors})
         > 1
     ):
         return "\n".join(errors[:3]) + (f"\nand {len(errors) - 3:,} more" if errors[3:] else "")
-    # For each value in the text, what each error has there.
+    # Each column has the values that the errors have at one position of the text.
     columns = zip(*map(_VARYING_VALUES.findall, errors), strict=False)
     values = (column[0] if len(set(column)) == 1 else "…" for column in columns)
     return _VARYING_VALUES.sub(lambda match: next(values, "…"), errors[0])

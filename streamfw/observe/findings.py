@@ -1,7 +1,13 @@
-"""Decides which queues need attention, and words a `Finding` for each. ``status``, the dashboard and the app's log
-print them.
+"""Decides which queues need an operator's attention, and writes a `Finding`, a warning with advice, for each.
 
-A finding adds no state of its own: it is grave exactly if the queue's `Diagnosis` is not `ok`. No I/O.
+``status``, the dashboard and the app's log print the findings. The input is a queue's counts (`Depth`) and its state
+(`Diagnosis`). A finding adds no state of its own: it is `grave` exactly if the diagnosis is not `ok`. No I/O.
+
+- A queue is *left behind* if the app no longer has its group or its name. It is *behind* if its messages wait too long.
+- A process is *silent* if it has stopped renewing its report in the database.
+- A *relay* forwards the messages of an outbox to their broker. `outbox_wait` returns None for a queue that is no
+  outbox.
+- `queue.log` is set for a group that reads the change log of a database. A *gap* means that changes may be missing.
 """
 
 from __future__ import annotations
@@ -37,8 +43,8 @@ _ALWAYS_REPORTED: Final[frozenset[State]] = frozenset({"blocked", "stalled", "ov
 class Finding(NamedTuple):
     """What is wrong with a queue.
 
-    `word`: its state, or what else is wrong. `title` has no full stop, and `reason` is whole sentences. `grave`: no
-    message can make progress.
+    `word`: a short label, which is usually the queue's state. `title` has no full stop, and `reason` is whole
+    sentences. `grave`: no message can make progress.
     """
 
     word: str
@@ -58,7 +64,11 @@ def as_sentence(reason: str) -> str:
 def finding_of(
     queue: Depth, diagnosis: Diagnosis, late_seconds: float = LATE_SECONDS, command: CommandFormatter = plain_command
 ) -> Finding | None:
-    """Return what is wrong with the queue of a group, or None. `command` words the commands that it proposes."""
+    """Return what is wrong with the queue of a group, or None.
+
+    The cases are tested in order, and the first one that applies wins. `command` formats the commands that the advice
+    proposes.
+    """
     name = f"{queue.name} ({queue.group})"
     state = diagnosis.state
     grave = not diagnosis.ok
@@ -67,12 +77,12 @@ def finding_of(
     if queue.log is not None and queue.log.gap and not queue.log.fault:
         reason = diagnosis.reason if queue.log.gap in diagnosis.reason else f"{diagnosis.reason}; {queue.log.gap}"
         return Finding("gap", f"{name} has a gap", as_sentence(reason), grave)
-    if diagnosis.suspect:
+    if diagnosis.suspect:  # a message may have crashed its process
         backlog = f" {_describe_backlog(queue)}" if queue.backlog else ""
         reason = f"{as_sentence(diagnosis.reason)}{backlog} More consumers do not help against such a message."
         return Finding("crashes", f"{name} has a message that may kill its process", reason, grave)
     if diagnosis.reason == SILENT_READER_REASON:
-        return None
+        return None  # `silent_process_finding` reports this queue
     if state == "stopped":
         return _stopped_finding(queue, diagnosis, command)
     if state == "paused":
@@ -107,8 +117,11 @@ def no_group_finding(
 
 
 def silent_process_finding(process: str, seconds: float, stopped: Sequence[tuple[Depth, Diagnosis]]) -> Finding:
-    """Return the one finding for a process whose report is `seconds` old, and for the queues that stopped with it."""
+    """Return one finding for a process whose last report is `seconds` old, and for the queues that have stopped with
+    it.
+    """
     reason = f"Its last report is {age(seconds)} old. It was killed, is frozen, or cannot write to its database."
+    # Leave out an outbox's queue unless its messages are stuck.
     shown = [queue for queue, diagnosis in stopped if not diagnosis.ok or outbox_wait(queue.name) is None]
     if shown:
         shown.sort(key=lambda queue: -(queue.backlog or 0))
@@ -179,6 +192,6 @@ def why_behind(queue: Depth, diagnosis: Diagnosis) -> str:
         return f"{limit} {advice}"
     if outbox_wait(queue.name) is not None:
         return "Their broker has not accepted them yet. The relay's log has any errors."
-    if queue.limit is None:
+    if queue.limit is None:  # None: the app is not loaded, so its limits are unknown
         return "Its consumers are too slow or have a limit; --app tells which."
     return "Its consumers do not catch up."

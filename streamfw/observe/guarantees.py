@@ -1,4 +1,9 @@
-"""Describes in plain words what the promises and a broker's capabilities mean for a subscriber."""
+"""Describes in plain words what a broker guarantees to a subscriber, for ``streamfw check`` and `App.snapshot`.
+
+The description has two parts. The *promises* (`PROMISES`) are the guarantees that all brokers give, unless a broker
+declares an *exception*. A `Standing` lists the exceptions for one subscriber. The second part, such as retries, delays
+and order, follows from the broker's `Capabilities`.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +27,12 @@ _LOG_TRANSACTIONS_TEXT: Final = (
     "only publishes to Kafka are covered: they and the offset are one commit, so a retry repeats the writes to a "
     "database; to cover those, give the app a store, as in App(store=..), and write transactional=True"
 )
-# These follow from the capabilities, so they need no declaration.
+# These promises follow from the capabilities, so they are known even without the broker's declaration of exceptions.
 _PROMISES_OF_CAPABILITIES: Final = ("delivery", "requests", "first publish")
 UNKNOWN: Final = "unknown"
 """The sentence for a promise of a broker without a declaration."""
 OVERALL: Final = "guarantees"
-"""The subject that says why promises are unknown. It is missing if they are known."""
+"""The subject of an extra entry that says why the promises are unknown. There is no such entry if they are known."""
 
 
 def guarantees(

@@ -1,8 +1,9 @@
 """Adds the subscriber and the message id to the log records that a handler writes, with any logger.
 
 Theory of operation
-    When a record is made, the context shows which worker the code runs for, and the worker's `WorkerState` shows which
-    message that worker has now. A child process gets the subscriber and the message ids with each handler call.
+    `label_records` patches the `logging` module once. When a record is made, a context variable shows which worker the
+    code runs for, and the worker's `WorkerState` shows which message that worker is handling. A child process gets the
+    subscriber and the message ids with each handler call.
 
     A task or thread that a handler starts inherits the context, and may outlive the handler. The worker then has a
     later message. `WorkerState.own_messages` detects that, and such records get no message id.
@@ -24,7 +25,10 @@ from streamfw.util.printable import one_line
 from streamfw.util.task_names import task_name_in
 
 ORIGIN_FIELD: Final = "_streamfw_origin"
-"""The field with the text that `TextFormatter` shows. The other fields may have the user's values, of ``extra=``."""
+"""The attribute of a record with the label that `TextFormatter` shows, such as ``ship, message 42``.
+
+The label is not built from the other fields later, because ``extra=`` may have given those the user's own values.
+"""
 _MAX_BATCH_IDS: Final = 5  # message ids that a record about a batch lists
 
 
@@ -42,7 +46,7 @@ def label_records() -> None:
             task = task_name_in(messages[0].name, messages[0].body) if messages else None
             case = worker.case_of(messages[0]) if messages else None
             _add_fields(record, worker.subscriber, ids, len(messages), task, case)
-        elif (work := handler_process.CURRENT_CALL.get()) is not None:
+        elif (work := handler_process.CURRENT_CALL.get()) is not None:  # in a child process
             subscriber, message_ids = work
             _add_fields(record, subscriber, message_ids[:_MAX_BATCH_IDS], len(message_ids))
         return record
@@ -60,7 +64,8 @@ def _add_fields(
 ) -> None:
     """Add the subscriber and its messages to a record, without replacing a field of ``extra=``.
 
-    `count`: the number of all messages of the call.
+    `first_ids` are the ids of the first few messages, and `count` is the number of all messages of the call. `task` is
+    the name of a Django task. `case` names the branch that a switch has chosen for the message.
     """
     if record.name != "streamfw.handler" and str(record.name).partition(".")[0] == "streamfw":
         return  # The other loggers of streamfw name their subscriber themselves.

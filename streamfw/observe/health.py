@@ -1,4 +1,8 @@
-"""The health of an app: can it consume and publish? No I/O."""
+"""The health of an app: can it consume and publish? No I/O.
+
+`health_of` derives it from an `AppSnapshot`. Each subscriber has a `Diagnosis` with its state. ``away`` means that it
+cannot reach its broker or store, and ``stalled`` that it starts no message although it could.
+"""
 
 from __future__ import annotations
 
@@ -54,6 +58,7 @@ class AppHealth(msgspec.Struct, frozen=True):
         return {name: {"state": diagnosis.state, "reason": diagnosis.reason} for name, diagnosis in notable.items()}
 
 
+# The decorator also accepts the earlier signature, `health_of(started, failure, pumps)`.
 @released_health_of(AppHealth)
 def health_of(app: AppSnapshot) -> AppHealth:
     """Return the health of an app."""
@@ -61,7 +66,8 @@ def health_of(app: AppSnapshot) -> AppHealth:
     subscribers: dict[str, Health] = {}
     states: dict[str, Diagnosis] = {}
     for subscriber in app.subscribers:
-        # One handler in several groups.
+        # `where` names the handler and its queue. If that occurs in several groups, add the group to keep the keys
+        # distinct.
         group = f" in group {subscriber.subscription.group!r}" if name_counts[subscriber.where] > 1 else ""
         states[subscriber.where + group] = subscriber.diagnosis
         if subscriber.running or subscriber.paused:
@@ -74,8 +80,9 @@ def health_of(app: AppSnapshot) -> AppHealth:
 
 
 def redacted_subscribers(health: AppHealth) -> dict[str, Health]:
-    """Return `AppHealth.subscribers`, with the state in place of each reason that may name a message's id, key or
-    error.
+    """Return `AppHealth.subscribers` for a reader who must not see the ids, keys or errors of messages.
+
+    The reason of each unhealthy subscriber is replaced by the name of its state, unless it is only about the broker.
     """
     redacted = dict(health.subscribers)
     for name, diagnosis in health.states.items():
@@ -88,7 +95,8 @@ def redacted_subscribers(health: AppHealth) -> dict[str, Health]:
 def _takes_messages(app: AppSnapshot) -> bool:
     """Return whether the app runs, and each broker without a store is reachable.
 
-    A store is a broker of the app too, and has no store itself.
+    A broker with a store may be down, because the store takes its messages meanwhile. The store is a broker of the app
+    too, and has no store itself, so it must be reachable.
     """
     unreachable = {
         subscriber.broker

@@ -1,10 +1,13 @@
-"""Finds the messages that an app has left behind in a deploy. No process reads them.
+"""Finds messages that no process reads any more, because a deploy has changed the app. They are *left behind*.
 
-After the app or a group was renamed, they wait at one of the app's names, for a group that the app does not have. The
-app's log, ``status --app`` and the dashboard all use this rule. Nothing is left behind in a log that a new group reads
-from its beginning, because that group gets the messages too.
+The app's log, ``status --app`` and the dashboard all use these rules. There are two cases:
 
-After a subscriber was removed or got another name, they wait for one of the app's groups, at a *former name*.
+- The app or a group was renamed. The messages wait at one of the app's names, for a group that the app no longer has.
+  Nothing is left behind in a log that a new group reads from its beginning, because that group gets the messages too.
+- A subscriber was removed or now reads another name. The messages wait for one of the app's groups, at a *former name*.
+
+Such a queue may also belong to another service, so it is reported only if it shows no sign of a reader. `in_work`
+counts the messages that consumers have fetched and not yet settled.
 """
 
 from __future__ import annotations
@@ -40,14 +43,18 @@ def names_at_risk(broker: Broker, subscriptions: Sequence[Subscription]) -> set[
     return {
         subscription.name
         for subscription in subscriptions
+        # Skip the queues of an outbox, and brokers on which a new group reads the whole history.
         if outbox_wait(subscription.name) is None
         and NEW_GROUP_PROMISE not in standing_of(broker, subscription).exceptions
     }
 
 
 def unnamed_subscriptions(names: Set[str], own_subscriptions: Sequence[Subscription]) -> list[Subscription]:
-    """Return the subscriptions to `names` that the app had if it once had no name. RabbitMQ lists only the queues that
-    it is asked for, and this former group is the only one that can be guessed."""
+    """Return the subscriptions to `names` that the app would have had before it was given a name.
+
+    An app without a name uses the group ``default``. RabbitMQ lists only the queues that it is asked for, and this
+    former group is the only one that can be guessed.
+    """
     plain_names = {subscription.name for subscription in own_subscriptions if subscription.source is None} - {
         subscription.name for subscription in own_subscriptions if subscription.group == _UNNAMED_GROUP
     }
@@ -112,7 +119,7 @@ async def is_left_behind(queue: QueueStatus, broker: Broker, connection: Connect
     if queue.in_work is None or not _seems_untaken(queue):
         return False
     capabilities = broker.capabilities_of(Subscription(queue.name, queue.group))
-    # Running messages count as waiting, behind locks.
+    # Such a broker claims messages by locks, so running messages look like waiting ones, and their age proves nothing.
     if capabilities.settlement == "grouped" or capabilities.attempts == "process":
         return False
     return not await _has_blocked_key(queue, connection)
@@ -122,7 +129,7 @@ def takeover_advice(queue: QueueStatus, own_groups: Sequence[str], command: Comm
     """Return how an app with `own_groups` at this name takes the messages over, in whole sentences."""
     name = one_line(queue.name)
     group = one_line(queue.group)
-    if queue.group in own_groups:
+    if queue.group in own_groups:  # the group still exists, so this is a former name
         return (
             "If another program or an earlier release reads them for this group, leave them to it. "
             f"If the subscriber was renamed or removed, subscribe to {queue.name!r} again until it is empty. "

@@ -1,4 +1,4 @@
-"""The log: fields of records, and two formatters.
+"""Logging: `SubscriberLog`, which writes the records about one subscriber, and formatters for text and JSON.
 
 Everything is logged to ``streamfw`` with the standard library's `logging`. Successful messages cause no records.
 Records about a subscriber have these fields, for filters and counts:
@@ -56,7 +56,8 @@ logger = logging.getLogger("streamfw")
 MAX_ERROR_CHARS: Final = 1024
 _MAX_TRACEBACK_CHARS: Final = 16_000
 _MAX_FAILURE_KINDS: Final = 100  # pairs of an error's type and place that a subscriber remembers
-_REMEMBER_SECONDS: Final = 3600.0  # then a traceback is logged again, because older ones may be rotated away
+# After this time a traceback is logged again, because the earlier one may have been rotated away.
+_REMEMBER_SECONDS: Final = 3600.0
 _LOGGED_ATTRIBUTE: Final = "_streamfw_told"  # set on an error whose traceback was logged
 _ACK_IN_GROUP_WARNING: Final = (
     "message %s is acknowledged by an Ack in an ExceptionGroup, which rolls back its transaction and its providers: to "
@@ -98,7 +99,7 @@ class SubscriberLog:
         kind has one.
         """
         if outcome.expired:
-            return  # logged by `Expiry`, because they come in masses
+            return  # `Expiry` logs those, because they come in masses
         message_id = one_line(message.message_id)
         args: tuple[object, ...]
         if isinstance(outcome, Reject):  # the server may decide where it goes
@@ -109,6 +110,7 @@ class SubscriberLog:
             level = logging.ERROR
             text = "message %s goes to %s (attempt %s): %s"
             args = (message_id, one_line(self._dead_letter or ""), self._format_attempt(message), outcome.reason)
+        # An `Ack` is a failure only if it was raised inside an `ExceptionGroup`.
         elif isinstance(outcome, Ack) and error is None:
             level = logging.WARNING
             text = _ACK_IN_GROUP_WARNING
@@ -151,7 +153,10 @@ class SubscriberLog:
         self._write(level, text, args, message, error, exc_info, error_place=place, error_count=count)
 
     def _count_failure(self, error_type: str, place: str) -> int:
-        """Count a failure, and return the number of its kind. 0: there are too many kinds to count this one."""
+        """Count a failure, and return how many of this type have occurred at this place.
+
+        Return 0 if too many kinds are being counted already.
+        """
         if (now := time.monotonic()) >= self._forget_at:
             self._failure_counts = {}
             self._forget_at = now + _REMEMBER_SECONDS
@@ -216,16 +221,17 @@ class SubscriberLog:
 
 
 def shorten_record(record: logging.LogRecord) -> bool:
-    """Shorten a record whose error has very long texts, causes or frames, by a substitute for that error.
+    """Logging filter that shortens a record whose error has very long texts, causes or frames.
 
-    As a logger's filter, it lets every record pass.
+    It replaces the error with a substitute that has a shortened traceback as its text. It lets every record pass.
     """
     error = record.exc_info[1] if record.exc_info else None
     if error is not None and sum(map(len, format_exception(error))) > _MAX_TRACEBACK_CHARS:
         substitute = RuntimeError(f"the traceback is too long, and was shortened:\n{traceback_of(error)}")
         record.exc_info = RuntimeError, substitute, None
-    with suppress(Exception):  # `logging` reports an argument that has no text
-        if error is not None and len(text := record.getMessage()) > _MAX_TRACEBACK_CHARS:  # it quotes the error
+    with suppress(Exception):  # if the arguments cannot be formatted, `logging` reports that itself
+        # The message quotes the long error.
+        if error is not None and len(text := record.getMessage()) > _MAX_TRACEBACK_CHARS:
             record.msg = (
                 f"{without_passwords(text[:_MAX_TRACEBACK_CHARS])[:MAX_ERROR_CHARS]} .. ({len(text)} characters)"
             )
@@ -262,6 +268,7 @@ class TextFormatter(logging.Formatter):
         return printable(without_passwords(super().format(record))).replace("\n", "\n  ")
 
 
+# The attributes that every record has. All others come from `extra=`, and are written as fields.
 _STANDARD_FIELDS = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName", ORIGIN_FIELD}
 
 
@@ -307,7 +314,7 @@ def _redact(value: Any) -> Any:
 def _as_text(value: object) -> str:
     try:
         return without_passwords(str(value))
-    except Exception:  # a custom field
+    except Exception:  # the `__str__` of a user's value has failed
         return f"<{type(value).__name__}>"
 
 

@@ -56,7 +56,7 @@ def search_messages(messages: Sequence[Message], text: str) -> Sequence[Message]
     if not text:
         return messages
     wanted = text.casefold()
-    escaped = json.dumps(text)[1:-1].casefold()  # as a body in JSON may have it
+    escaped = json.dumps(text)[1:-1].casefold()  # the text as JSON escapes it, without the quotes
 
     def matches(message: Message) -> bool:
         body = message.body if isinstance(message.body, bytes) else repr(message.body).encode(errors="replace")
@@ -64,11 +64,12 @@ def search_messages(messages: Sequence[Message], text: str) -> Sequence[Message]
         texts = (message.message_id, message.key or "", *(value.decode(errors="replace") for value in values))
         return any(wanted in candidate or escaped in candidate for candidate in map(str.casefold, texts))
 
+    # `text[5:]` is the name after "task:", which must not be empty.
     return [message for message in messages if matches(message) or (text[5:] and text == f"task:{task_of(message)}")]
 
 
 def task_of(message: Message) -> str:
-    """Return the name of the Django task in a message or a dead letter, as printable text, or nothing."""
+    """Return the name of the Django task in a message or a dead letter as printable text, or an empty string."""
     return printable(task_name_in(text_of(message, ORIGIN) or message.name, message.body) or "")
 
 
@@ -125,7 +126,7 @@ def _text_or_literal(value: bytes) -> str:
 
 
 def text_of(message: Message, header: str) -> str:
-    """Return a header's value as text, or nothing."""
+    """Return a header's value as text, or an empty string if the header is missing."""
     value = message.headers.raw(header)
     return "" if value is None else _text_or_literal(value)
 
@@ -137,7 +138,10 @@ def group_of(letter: Message) -> str:
 
 
 def is_dead_letter(message: Message) -> bool:
-    """Return whether it names its origin. A message that was published to a dead-letter queue directly does not."""
+    """Return whether a message has the header that names where it failed.
+
+    A message that was published directly to a dead-letter queue lacks it.
+    """
     return ORIGIN in message.headers
 
 

@@ -1,7 +1,9 @@
 """Counters and gauges of a running app.
 
-The runtime counts anyway. Reading copies some integers, without locks, from any thread. Names follow the conventions of
-Prometheus. Counters begin at zero when the app starts.
+`collect` turns an `AppSnapshot` into a flat list of `Metric` values, which the adapters for Prometheus and
+OpenTelemetry export. The runtime keeps its counts in any case, so metrics add no cost per message. Reading them copies
+some integers, without locks, from any thread. Names follow the conventions of Prometheus. Counters begin at zero when
+the app starts.
 """
 
 from __future__ import annotations
@@ -93,6 +95,7 @@ _GAUGES: Final = (
     ("busy", "workers_busy", "Workers that have work."),
 )
 
+# The help for the gauges that a broker's source may report, by their names.
 _SOURCE_GAUGES: Final = {
     "lag": "Messages from what is settled to the end of its partitions, as last heard.",
     "open": "Messages that were read and are not settled.",
@@ -113,6 +116,7 @@ _SOURCE_GAUGES: Final = {
 }
 
 
+# Each entry has the kind, the name and the help of a metric.
 _OTHER_METRICS: Final[tuple[tuple[Kind, str, str], ...]] = (
     ("gauge", "subscriber_paused", "1: it is paused; 0: it is not."),
     ("gauge", "subscriber_state", "1 for the state that it is in."),
@@ -138,11 +142,14 @@ KNOWN: Final[Mapping[str, tuple[Kind, str]]] = {
     **{f"streamfw_source_{name}": ("gauge", help_text) for name, help_text in _SOURCE_GAUGES.items()},
     **{f"streamfw_{name}": (kind, help_text) for kind, name, help_text in _OTHER_METRICS},
 }
-"""All metrics with one value, with their kind and help. Components may have more gauges."""
+"""The kind and the help of every counter and gauge, by its full name. Components may have further gauges."""
 
 
 def collect(app: AppSnapshot) -> list[Metric]:
-    """Return the metrics in a snapshot. Subscribers that do not run have only their state and a paused backlog."""
+    """Return the metrics in a snapshot.
+
+    A subscriber that does not run has only its state and, if it is paused, the backlog that its source reports.
+    """
     return [*_subscriber_metrics(app), *_broker_metrics(app), *_component_metrics(app), *_task_metrics(app)]
 
 
@@ -155,8 +162,10 @@ def _subscriber_metrics(app: AppSnapshot) -> Iterator[Metric]:
             yield _known_metric("subscriber_paused", labels, int(subscriber.paused))
         if subscriber.running or subscriber.paused or subscriber.diagnosis.state == "away":
             yield _known_metric("subscriber_state", {**labels, "state": subscriber.diagnosis.state}, 1)
-        # A series that ends keeps its last value for minutes if it is pushed, so these never end. Saved alert rules
-        # test whether a series of the metric above is present, so that one must never be 0.
+        # The state is exported twice. `subscriber_state` above has a series only for the current state. It must never
+        # be 0, because users' alert rules test whether the series is present. But when metrics are pushed, a series
+        # that ends keeps its last value for minutes. So `subscriber_in_state` has a permanent series for every state,
+        # with 0 or 1.
         for state in STATES:
             yield _known_metric(
                 "subscriber_in_state", {**labels, "state": state}, int(state == subscriber.diagnosis.state)

@@ -37,6 +37,7 @@ __all__ = ["OtelTracer"]
 _SYSTEM_BY_SCHEME: Final = {"postgres": "postgresql", "amqp": "rabbitmq", "amqps": "rabbitmq"} | dict.fromkeys(
     ("rediss", "valkey", "valkeys", "unix", "sentinel"), "redis"
 )
+# The prefixes of reply queues that exist only as long as their requester.
 _TEMPORARY_PREFIXES: Final = (REPLY_PREFIX, "amq.rabbitmq.reply-to.", "amq.gen-")
 Attributes = dict[str, str | int]
 
@@ -102,7 +103,8 @@ class OtelTracer:
         attributes = _operation_attributes("process", subscriber.system, subscriber.name)
         attributes["messaging.consumer.group.name"] = subscriber.group
         attributes["code.function.name"] = subscriber.subscriber
-        # The parent is the publish, whatever span is current. Its baggage continues.
+        # Start from an empty context, so that the parent is the message's publish and not whatever span is current. The
+        # baggage of the publish is carried on.
         context = Context()
         links = []
         if isinstance(message, MessageBatch):
@@ -137,7 +139,8 @@ class OtelTracer:
     def start_publish(self, message: Outgoing, broker: BrokerFacts, /) -> _Current:
         """Start the span of a publish, below the current one, and put its context into the headers."""
         attributes = _operation_attributes("send", broker.system, message.name) | _message_attributes(message)
-        # On a log, replies share one lasting address, and a header names the inbox.
+        # On a log broker, all replies share one permanent address, and a header names the requester's inbox. That
+        # destination is not temporary.
         if (
             message.is_reply
             and message.name.startswith(_TEMPORARY_PREFIXES)

@@ -4,7 +4,7 @@
 
 They are read whenever the configured reader collects, under the names of `streamfw.observe.metrics` with dots
 (``streamfw.messages.acknowledged``). Durations of handlers are two counters, their number and their sum in seconds,
-because the API accepts no finished histograms. `OtelTracer` measures each of them.
+because the API accepts no finished histograms. For single durations, use the spans of `OtelTracer`.
 """
 
 from __future__ import annotations

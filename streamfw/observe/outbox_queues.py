@@ -1,10 +1,14 @@
-"""Explains the queues in which an outbox keeps messages, for the command line and the dashboard.
+"""Recognises the queues of an outbox by their names, and explains why messages wait there.
 
-A broker has a *common* queue, ``outbox.NAME``. A *target's* queue adds ``.to-DIGEST``. A *held* queue adds a further
-digest, and has messages that the broker refuses.
+An outbox stores messages in a database until a *relay* forwards them to their broker. It has three kinds of queues:
 
-Such a queue may have no group, and then looks like a misspelt name. But the queue holds committed messages, which must
-not be discarded. `streamfw.outbox.routing` names these queues.
+- ``outbox.NAME``, the *common* queue, has the messages of all apps for the broker NAME.
+- ``outbox.NAME.to-DIGEST`` has the messages for one *target*, a particular address of that broker.
+- ``outbox.NAME.to-DIGEST.DIGEST``, perhaps with ``.left``, is a *held* queue. It has the messages for one topic or
+  queue that the broker refuses.
+
+Such a queue may have no group, and then looks like a misspelt name to the command line and the dashboard. But it holds
+committed messages, which must not be discarded. `streamfw.outbox.routing` names these queues.
 """
 
 from __future__ import annotations
@@ -14,7 +18,7 @@ from typing import Final, NamedTuple
 
 from streamfw.message import Message
 
-NAME_HEADER: Final = "streamfw-outbox-name"
+NAME_HEADER: Final = "streamfw-outbox-name"  # on a row of the outbox: the name that its message was published to
 RELAY_GROUP: Final = "relay"
 """The usual group of these queues."""
 _OUTBOX_QUEUE_NAME: Final = re.compile(r"outbox\..+?(\.to-[0-9a-f]{12}(?P<held>\.[0-9a-f]{12}(\.left)?)?)?", re.DOTALL)
@@ -29,8 +33,10 @@ class OutboxWait(NamedTuple):
 
 
 def outbox_wait(name: str, refused_name: str = "") -> OutboxWait | None:
-    """Return why messages wait in the common queue of a broker, in a target's queue or in a held queue. None for any
-    other name. `refused_name`: the name of the messages in a held queue."""
+    """Return why messages wait in the outbox's queue `name`, or None if it is no queue of an outbox.
+
+    For a held queue, `refused_name` is the name that its messages were published to.
+    """
     match = _OUTBOX_QUEUE_NAME.fullmatch(name)
     if match is None or name.endswith(".dead"):
         return None

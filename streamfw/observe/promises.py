@@ -1,12 +1,16 @@
-"""Finds the promises that do not hold for a subscriber. The promises are the guarantees that all brokers give, in
-`PROMISES`. One that does not hold is an *exception*, and an `Exemption` states it with its reason.
+"""Finds out which of streamfw's guarantees hold for a subscriber.
+
+The *promises* are the guarantees that all brokers give. `PROMISES` has them under short keys, such as
+``"poison message"``. A promise that does not hold for a subscriber is an *exception* (not a Python one). An `Exemption`
+names such promises and the reason. For example, the memory broker is exempt from ``"delivery"``, because its messages
+die with the process.
 
 An exception has one of two origins. A broker declares it in `Broker.exemptions_of`, or it follows from the capabilities
-and the subscription, on any broker. The other promises hold only if the broker has made a declaration. Without one,
-they are unknown.
+and the subscription, on any broker. The other promises hold only if the broker has made a declaration, even an empty
+one. Without a declaration, they are unknown. `standing_of` returns all of that as a `Standing`.
 
 ``streamfw check`` and ``docs/guarantees.md`` are rendered from this module, and the conformance kit tests the promises
-that it leaves.
+that remain.
 """
 
 from __future__ import annotations
@@ -100,11 +104,11 @@ def exceptions_of(broker: Broker, subscription: Subscription) -> dict[str, str]:
 
 
 def exemptions_for(broker: Broker, subscription: Subscription) -> list[Exemption]:
-    """Return the declared exceptions, and then those that hold on any broker.
+    """Return the exemptions that the broker declares, followed by those that follow from its capabilities.
 
-    The first one of a promise gives its reason.
+    If several name the same promise, the first one gives the reason.
     """
-    broker = effective_broker(subscription.name, broker)
+    broker = effective_broker(subscription.name, broker)  # a broadcast has its own guarantees
     implied = _implied_exemptions(broker.capabilities_of(subscription), subscription, broker.process_local)
     return [*_declared_exemptions(broker, subscription), *implied]
 
@@ -150,8 +154,7 @@ def _why_unknown(broker: Broker, subscription: Subscription) -> str | None:
     if (base := _replaced_base(broker_class)) is not None:
         return (
             f"{broker_class.__name__} replaces the connections of {base.__name__}, and does not declare its own "
-            "exceptions "
-            "(Broker.exemptions_of)"
+            "exceptions (Broker.exemptions_of)"
         )
     return None
 
@@ -166,10 +169,14 @@ def _why_store_unknown(subscription: Subscription) -> str | None:
 
 
 def _replaced_base(broker_class: type[Broker]) -> type[Broker] | None:
-    """Return the class that `broker_class` inherits its declaration from, if `broker_class` no longer uses the
-    connections of that class. The connections keep the promises, so the declaration says nothing of other ones.
+    """Return the base class whose declaration `broker_class` inherits although it has replaced that class's
+    connections.
+
+    Otherwise return None. It is the connections that keep the promises, so the declaration says nothing about other
+    connections.
     """
     base = next(cls for cls in broker_class.__mro__ if "exemptions_of" in vars(cls))
+    # A mixin or an abstract class has no connections of its own, so its declaration is meant for its subclasses.
     if not issubclass(base, Broker) or "new_connection" in base.__abstractmethods__:
         return None
     if broker_class.new_connection is base.new_connection and broker_class.connect is base.connect:

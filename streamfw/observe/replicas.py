@@ -1,8 +1,11 @@
-"""Finds a process whose handler fails every message while it succeeds in others. No I/O.
+"""Finds a process in which a handler fails every message, while the same handler succeeds in other processes.
 
-A process knows only its own failures (`Diagnosis.fails_all`). ``status`` and the dashboard read several processes. A
-success elsewhere counts only if it came after the failures were reported. Otherwise every outage of a service that all
-processes call would blame the process that noticed it first.
+That points to a local fault, such as a wrong password. A *replica* is one subscriber in one process. A process knows
+only its own failures (`Diagnosis.fails_all`), but ``status`` and the dashboard read several processes, and pass each
+*reading* to `ReplicaComparison.add`. No I/O.
+
+A success elsewhere counts only if it came after the failures were reported. Otherwise every outage of a service that
+all processes call would blame the process that noticed it first.
 """
 
 from __future__ import annotations
@@ -56,10 +59,12 @@ class ReplicaComparison:
         ]
         for replica in failing:
             others = set[_Replica]()
+            # It already failed in the previous reading, so new successes came after its failures.
             if replica in earlier_peers:
                 others = earlier_peers[replica] | {
                     other for other in succeeded if other.subscriber == replica.subscriber
                 }
+            # Forget the peers that have disappeared, or now fail too.
             self._working_peers[replica] = others.intersection(reading).difference(failing)
 
     def _has_succeeded(self, replica: _Replica, reading: Mapping[_Replica, SubscriberActivity]) -> bool:
@@ -70,8 +75,9 @@ class ReplicaComparison:
     @property
     def is_undecided(self) -> bool:
         """Whether a further reading could show that a process fails while others succeed."""
-        failing = self._working_peers
+        failing = self._working_peers  # its keys are the failing replicas
         subscribers = {replica.subscriber for replica, others in failing.items() if not others}
+        # Does such a subscriber have a replica that is not failing?
         return any(replica.subscriber in subscribers for replica in self._last_reading.keys() - failing.keys())
 
     def findings(self) -> Iterator[Finding]:

@@ -1,8 +1,10 @@
-"""Reads the reports that processes keep in their database, for ``status`` and the dashboard.
+"""Reads the status reports that running processes store in their database, for ``status`` and the dashboard.
 
-`streamfw.app.process_report` writes them. A process is *silent* if it has not renewed its report for
-`SILENT_AFTER_SECONDS` seconds. A missing row proves nothing, because a process may be of an earlier release, or lack
-the right to write.
+With them, these tools see the processes without querying each over HTTP. `streamfw.app.process_report` writes the
+reports.
+
+A process is *silent* if it has not renewed its report for `SILENT_AFTER_SECONDS` seconds. It may have been killed. A
+missing row proves nothing, because a process may run an earlier release, or lack the right to write.
 """
 
 from __future__ import annotations
@@ -25,12 +27,16 @@ from .http.reports import Report
 
 SILENT_AFTER_SECONDS = 20.0  # an older report no longer shows the state of its process
 _MAX_RUN_AFTER_REPORT: Final = 10.0  # seconds that a killed process may have run after its last report
+# Matches a URL up to its `@`. Group 1 is `://user:`, and the rest is the password.
 _PASSWORD: Final = re.compile(rb'(://[^\s:/@"\\]*:)[^\s"]+@')
 _MAX_ROW_BYTES: Final = 16 * 1024**2  # after decompression
 
 
 class ReportRow(msgspec.Struct, frozen=True):
-    """The stored form of a report. `local`: the app's names for the database that has the row."""
+    """The stored form of a report.
+
+    `local` has the names that the app uses for the database in which this row is stored.
+    """
 
     app: str
     local: frozenset[str]
@@ -49,12 +55,16 @@ class StoredReport(NamedTuple):
 
     @property
     def is_silent(self) -> bool:
-        """Whether several reports are overdue."""
+        """Whether the process has missed several renewals of its report."""
         return self.age >= SILENT_AFTER_SECONDS
 
     def was_last_reader(self, queue: Depth, broker: str | None = None) -> bool:
-        """Return whether the report names a queue, and its database has seen no later consumer. `broker`: the name of
-        the queue's broker in the app, or None for any."""
+        """Return whether this process has read `queue`, and no consumer has been seen there since.
+
+        `broker` is the name of the queue's broker in the app, or None for any.
+        """
+        # `unread` is the seconds since the last sign of a consumer. A sign that is clearly newer than this report comes
+        # from another process.
         if queue.consumers is None and queue.unread is not None and queue.unread < self.age - _MAX_RUN_AFTER_REPORT:
             return False
         subscribers = [
@@ -75,7 +85,7 @@ def silent_process_findings(
 ) -> Iterator[Finding]:
     """Yield a finding for each silent process.
 
-    A queue that has stopped is named once, with the first of its processes.
+    A queue that has stopped is named only once, in the finding of the first silent process that has read it.
     """
     remaining = [(queue, state) for queue, state in states if state.reason == SILENT_READER_REASON]
     for process in silent:
@@ -85,8 +95,11 @@ def silent_process_findings(
 
 
 async def read_stored_reports(connection: Connection, app: str | None, broker: str) -> list[StoredReport]:
-    """Return the reports of an app. Without `app`, return all reports, each with only its subscribers on this database,
-    which the caller names `broker`. Raises `BrokerError`."""
+    """Return the stored reports of the processes of `app`. Raises `BrokerError`.
+
+    Without `app`, return the reports of all apps. Each then lists only its subscribers on this database. Apps may have
+    different names for the database, so the name is replaced by `broker`.
+    """
     if not isinstance(connection, ProcessStore):
         return []
     reports = []
@@ -95,7 +108,7 @@ async def read_stored_reports(connection: Connection, app: str | None, broker: s
             continue
         try:
             row = msgspec.json.decode(zlib.decompressobj().decompress(stored.report, _MAX_ROW_BYTES), type=ReportRow)
-        except (zlib.error, msgspec.DecodeError, UnicodeError):  # perhaps of a later release
+        except (zlib.error, msgspec.DecodeError, UnicodeError):  # perhaps written by a later release
             continue
         row = replace(row, report=_with_states_by_rate(row.report))
         if app is None:

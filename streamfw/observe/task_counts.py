@@ -1,5 +1,8 @@
-"""Counts the attempts of Django's tasks in this process. Only a task that the code defines is counted, so no message
-can add a label."""
+"""Counts the attempts of Django's tasks in this process, for the metrics.
+
+The name of a task becomes a label of a metric. Only tasks that the code defines are counted, so a message cannot create
+new labels.
+"""
 
 from __future__ import annotations
 
@@ -16,12 +19,13 @@ def count_attempt(task: str, seconds: float, *, failed: bool) -> None:
     with _lock:
         attempts, total_seconds = _counts.get((task, failed), (0, 0.0))
         _counts[task, failed] = attempts + 1, total_seconds + seconds
-        _counts.setdefault((task, not failed), (0, 0.0))  # so that Prometheus's ``increase()`` sees the first failure
+        # Start the other outcome at 0, so that Prometheus's `increase()` sees the first failure.
+        _counts.setdefault((task, not failed), (0, 0.0))
 
 
 def task_counts() -> list[tuple[dict[str, str], int, float]]:
     """Return the labels of each task and outcome, with the number of its attempts and their seconds."""
-    counts = _counts.copy()  # one step, so it needs no lock
+    counts = _counts.copy()  # the copy is atomic, so it needs no lock
     return [
         ({"task": task, "outcome": "failed" if failed else "successful"}, attempts, seconds)
         for (task, failed), (attempts, seconds) in sorted(counts.items())

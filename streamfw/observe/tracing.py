@@ -99,7 +99,7 @@ def traced(call: Call, tracer: Tracer[Any], facts: SubscriberFacts) -> Call:
         span = guard(tracer.start, message, facts)
         try:
             result = await call(message)
-            answers = () if span is None else answers_for(message, result)
+            answers = () if span is None else answers_for(message, result)  # the result for each message of the call
         except BaseException as error:
             if span is not None:
                 guard(tracer.end, span, *_outcome_and_error(_answers_of_error(message, error)))
@@ -112,9 +112,10 @@ def traced(call: Call, tracer: Tracer[Any], facts: SubscriberFacts) -> Call:
 
 
 def _answers_of_error(message: Message | MessageBatch, error: BaseException) -> list[Answer]:
-    """Return the answers for a handler that has raised.
+    """Return the result for each message of a call that has raised `error`.
 
-    If the error does not fit the call, its `TypeError` or `IndexError` counts instead.
+    The error may not fit the call, such as a `PartialFailure` with a wrong index. Then the resulting `TypeError` or
+    `IndexError` counts instead.
     """
     try:
         return answers_for(message, error)
@@ -123,10 +124,10 @@ def _answers_of_error(message: Message | MessageBatch, error: BaseException) -> 
 
 
 def _outcome_and_error(answers: Sequence[Answer]) -> tuple[Outcome | None, BaseException | None]:
-    """Return the outcome and the error of the first answer that is no success."""
+    """Return the outcome and the error for a span, from the first message that has not succeeded."""
     result = next((answer.outcome_or_error for answer in answers if not answer.is_success), ACK)
     if isinstance(result, Release):
-        return None, None
+        return None, None  # the message is given back unsettled
     return (result, None) if isinstance(result, Outcome) else (None, result)
 
 

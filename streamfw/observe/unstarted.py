@@ -1,8 +1,11 @@
 """Counts the messages of a group that are fetched but not started, for ``status`` and the dashboard.
 
-Fetching a message is no progress. So the age of a queue covers the messages that a process has fetched without running
-them, and those of an outbox until their broker has them. The numbers come from the broker's claims and from the reports
-of processes.
+A broker counts a message as *in work* once a process has fetched it, even if it then waits for long in that process.
+The queue would look empty although nothing moves. So the backlog and the age of a queue also cover these *unstarted*
+messages, and the messages of an outbox until their broker has them.
+
+The numbers have two sources: the reports of the processes, and the broker's list of claimed messages
+(`read_blocked_by_key`). `with_unstarted` merges both into the queue's `Depth`.
 """
 
 from __future__ import annotations
@@ -38,8 +41,11 @@ class ListsClaims(Protocol):
 
 
 class BlockedByKey(NamedTuple):
-    """The messages in work that wait for an earlier one of their key. `due`: when the oldest became due, in seconds
-    since 1970. `diagnosis`: that of their group, if such an earlier message has failed."""
+    """The fetched messages that wait behind an earlier message of their key.
+
+    - `due`: when the oldest of them became due, in seconds since 1970.
+    - `diagnosis`: the state of their group, if such an earlier message has failed.
+    """
 
     number: int = 0
     due: float = math.inf
@@ -49,8 +55,8 @@ class BlockedByKey(NamedTuple):
 async def read_blocked_by_key(connection: Connection, queue: Depth, subscription: Subscription | None) -> BlockedByKey:
     """Return the messages that wait behind their key, as the broker's claims show them without a report of a process.
 
-    For an ordered subscriber, only the first message of each key can run, unless they run in one batch. A limit by key
-    lets only so many run. Raises `BrokerError`.
+    For an ordered subscriber, only the first message of each key can run. With a limit by key, `running_per_key` can
+    run. A batch subscriber runs them together, so nothing is counted for it. Raises `BrokerError`.
     """
     if subscription is None or subscription.batch is not None:
         return BlockedByKey()
@@ -69,7 +75,7 @@ async def read_blocked_by_key(connection: Connection, queue: Depth, subscription
         later = [message for index, message in enumerate(messages) if index >= running_per_key]
         has_failed = is_ordered and first.attempt > 1
         if has_failed and not subscription.retries_hold_key:
-            continue
+            continue  # the later messages overtake the retry
         behind += later
         if later and has_failed and diagnosis is None:
             reason = f"key {first.key!r:.200} waits for attempt {first.attempt} of message {one_line(first.message_id)}"
@@ -80,7 +86,8 @@ async def read_blocked_by_key(connection: Connection, queue: Depth, subscription
 def with_unstarted(
     queue: Depth, retries: Sequence[RetryingMessage], processes: Sequence[SubscriberActivity], blocked: BlockedByKey
 ) -> Depth:
-    """Return a queue with `Depth.unstarted`, and with the age of these messages. `processes`: those of its group.
+    """Return `queue` with `Depth.unstarted` set, and with the age of these messages included in `oldest`. `processes`
+    are the reports of its group.
 
     The report of a process is also a sign of a consumer. A database itself gets such a sign only once a minute.
     """
@@ -89,10 +96,12 @@ def with_unstarted(
     ages = [process.gauges.get("oldest_seconds", 0.0) for process in processes if process.gauges.get("unstarted")]
     if blocked.due < math.inf:
         ages.append(time.time() - blocked.due)
+    # Both sources count the same messages, so take the larger number and not the sum.
     count = max(blocked.number, int(sum(process.gauges.get("unstarted", 0) for process in processes)))
     if queue.in_work is not None:
         count = min(count, queue.in_work)  # the broker counts the others as waiting
     if outbox_wait(queue.name) is not None:
+        # In an outbox, every fetched message and every retry still waits for its broker.
         count = max(count, (queue.in_work or 0) + min(len(retries), queue.delayed or 0))
     if not ages:
         return msgspec.structs.replace(queue, unstarted=count)

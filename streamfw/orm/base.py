@@ -1,7 +1,14 @@
-"""The base of the components that run handlers in a transaction of an ORM.
+"""`Orm`, the base class of the components that run handlers in a transaction of SQLAlchemy or Django.
 
-The ORM *lends* one of its connections to the transaction of a message, so that the handler's writes and streamfw's own
-statements commit together. An *escape* is an effect that stays although the transaction around it is rolled back.
+A transactional handler's writes and streamfw's own statements, such as the acknowledgement, must commit together. So
+both must use one connection. The ORM *lends* one of its connections to the *store*, the database broker that runs the
+message's transaction (its `unit` of work). A `Loan` represents that connection until the transaction ends.
+
+In tests, the broker is often the memory broker. The ORM's transaction then runs *beside* the memory broker's; see
+`with_orm_transaction`.
+
+An *escape* is an effect that stays although the transaction around it is rolled back. `watch_orms` starts the warnings
+about those.
 """
 
 from __future__ import annotations
@@ -25,7 +32,7 @@ from streamfw.vocabulary.middleware import Call
 from .escapes import Warnings
 
 SESSION: Final = object()
-"""Stands for the session among the arguments of a handler, until `Loan.call` has made it."""
+"""A placeholder for the session among the arguments of a handler. `Loan.call` replaces it with a real session."""
 
 
 class Orm(Component, ABC):
@@ -47,10 +54,15 @@ class Orm(Component, ABC):
 
     @abstractmethod
     async def _lend(self, origin: Origin | None) -> Loan:
-        """Take a connection. Raises the errors of the ORM."""
+        """Take a connection. Raises the errors of the ORM.
+
+        `origin` can open connections to the store's database, for an ORM without an engine of its own.
+        """
 
     def _private_parts(self) -> Iterable[PrivateParts]:
-        """Return what the transactions of this app need of the ORM."""
+        """Return the non-public names of the ORM that this app's transactions rely on, so that `check` can
+        verify them.
+        """
         return ()
 
     def _with_joined_sessions(self, call: Call) -> Call:
@@ -63,7 +75,8 @@ class Orm(Component, ABC):
     async def _lend_beside_memory(self) -> Loan:
         """Take a connection for a transaction of the memory broker.
 
-        No store works on it, so it may be that of a test, whose transaction is open.
+        No store sends statements on this connection. So it may be a test's own connection, whose transaction is already
+        open.
         """
         return await self._lend(None)
 
@@ -79,7 +92,7 @@ class Orm(Component, ABC):
         except BrokerError:
             raise
         except Exception as error:
-            # In a test this is no outage, so waiting would not help.
+            # In a blocking test this is no outage, and retrying would not help. Report the error to the test.
             if beside_memory and (host := SYNC_TEST_THREAD.get()) is not None:
                 host.report(error, "when the transaction of a handler was to begin")
             text = str(error).partition("\n")[0][:300]
@@ -134,7 +147,8 @@ def run_on_loan(handler: Callable[..., object]) -> Callable[..., object]:
 def watch_orms(should_warn: bool, locks_file: bool = False) -> None:
     """Start to detect escapes through the ORMs that the program has imported.
 
-    `should_warn`: the setting `transaction_warnings`. `locks_file`: whether a handler has its transaction in SQLite.
+    `should_warn`: the setting `transaction_warnings`. `locks_file`: whether a handler has its transaction in SQLite,
+    where it locks the whole file.
     """
     Warnings.are_on = should_warn
     if should_warn and "django.db" in sys.modules:
@@ -151,9 +165,12 @@ def watch_orms(should_warn: bool, locks_file: bool = False) -> None:
 
 
 def is_connection_closed(driver: object) -> bool:
-    """Return whether the connection of a driver has ended. The ORM does not see the errors of the store's statements,
-    and would keep it for ever."""
-    closed = getattr(driver, "closed", False) or getattr(driver, "is_closed", bool)()  # psycopg, asyncpg
+    """Return whether a driver's connection is closed.
+
+    The ORM does not see the errors of the store's statements, so it would keep a broken connection for ever.
+    """
+    # psycopg has `closed`, asyncpg `is_closed()`; `bool()` is False.
+    closed = getattr(driver, "closed", False) or getattr(driver, "is_closed", bool)()
     return bool(closed or not getattr(driver, "open", True))  # PyMySQL, mysqlclient
 
 

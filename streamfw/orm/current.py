@@ -1,4 +1,8 @@
-"""Finds the transaction that the calling code runs in, for ``using=``."""
+"""Finds the database transaction that the calling code runs in, so that a publish can join it with ``using=``.
+
+A `unit` (of work) is the transaction of the running handler. If an ORM has lent its connection to that transaction,
+`unit.loan` represents that connection.
+"""
 
 from __future__ import annotations
 
@@ -26,8 +30,16 @@ class HandlerTransaction(NamedTuple):
     def for_app(
         self, brokers: Mapping[str, Broker], connection_of: Callable[[str], object], target: object = None
     ) -> object:
-        """Return the value of ``using=`` for a publish to the broker `target` of an app. The handler's own app joins
-        the transaction without one, unless `target` is a second name for the handler's database."""
+        """Return the value of ``using=`` with which an app publishes to its broker `target` in this transaction.
+
+        `brokers` are the app's brokers, and `connection_of` returns the connection of one of them. There are three
+        cases:
+
+        - The handler belongs to this app. Its publishes join the transaction by themselves, so return None.
+        - The handler belongs to this app, but `target` is a second name for the handler's database. Return the
+          connection.
+        - The handler belongs to another app. Return the connection.
+        """
         for name, broker in brokers.items():
             with suppress(StreamError):  # not connected
                 if self.unit.belongs_to(connection_of(name)):
@@ -55,13 +67,13 @@ def current_transaction(connection: object = None) -> object:
         connection = connection()
     unit = current_unit()
     handler_connection = None if unit is None else unit.connection if unit.loan is None else unit.loan.handle()
-    # The handler's own connection is dealt with below.
+    # If `connection` is the handler's own, the next case returns it as a `HandlerTransaction`.
     if connection is not None and connection is not handler_connection and _is_open(connection):
         return connection
     if unit is not None:
         return HandlerTransaction(unit, handler_connection)
     if "django.db" in sys.modules and sys.modules["django.conf"].settings.configured:
-        if CALLERS.problem:
+        if CALLERS.problem:  # this version of Django lacks a private name that is needed
             raise BrokerRefused(CALLERS.problem)
         default = sys.modules["django.db"].connections["default"]
         return default if default.in_atomic_block else None
@@ -78,6 +90,7 @@ def current_connection() -> Any:
     unit = current_unit()
     if unit is None:
         return None
+    # `committed` is set once the handler's transaction has ended.
     if (steps := CURRENT_STEPS.get(None)) is not None and steps.committed is not None:
         raise outlived_handler_error()
     if unit.watch is None or unit.connection is None or not unit._is_of_database:
@@ -86,7 +99,7 @@ def current_connection() -> Any:
             "TestApp(app, transaction=..), or live=True"
         )
     if unit.loan is not None:
-        unit.loan._hand_out(unit.connection)
+        unit.loan._hand_out(unit.connection)  # the ORM will not see the statements that are sent on it
     return unit.connection
 
 
@@ -100,6 +113,6 @@ def _is_open(connection: Any) -> bool:
     for name in ("in_atomic_block", "in_transaction", "is_in_transaction"):  # Django, SQLAlchemy and sqlite3, asyncpg
         if (state := getattr(connection, name, None)) is not None:
             return bool(state() if callable(state) else state)
-    if hasattr(connection, "pgconn"):
+    if hasattr(connection, "pgconn"):  # psycopg
         return bool(connection.info.transaction_status.name != "IDLE")
     return bool(getattr(connection, "server_status", 1) & 1)  # MySQL's SERVER_STATUS_IN_TRANS

@@ -1,4 +1,8 @@
-"""Django's ORM in the transaction of a message."""
+"""Django's ORM in the transaction of a message.
+
+`Database` keeps a pool of Django connections, and *lends* one to each message's transaction as an `AtomicLoan`. Only
+the blocking tests of the memory broker use the test's own connection, through a `SavepointLoan`.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +46,7 @@ class Database(Orm):
             return
         module = getattr(connections[self._alias], "Database", None)
         self.driver = module.__name__.partition(".")[0] if module else "no driver"
-        LOCALS.warn()
+        LOCALS.warn()  # warns if asgiref lacks a private name that the commit hooks need
         yield from super().check(use)
 
     def _private_parts(self) -> Iterable[PrivateParts]:
@@ -51,7 +55,7 @@ class Database(Orm):
     async def _lend(self, origin: Origin | None) -> Loan:
         if not self._idle:
             self._idle.append(connections.create_connection(self._alias))
-            self._idle[-1].inc_thread_sharing()
+            self._idle[-1].inc_thread_sharing()  # a transaction passes through several threads
         self._idle[-1].queries_log.clear()  # as `reset_queries` does for the connections of threads
         return await AtomicLoan(self._idle.pop(), self._idle.append).opened()
 

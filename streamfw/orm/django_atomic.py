@@ -2,7 +2,14 @@
 
 Django has one connection per thread, but the transaction of a message passes through several threads. So the
 transaction has a connection of its own, which replaces a thread's connection while that thread runs a part of the
-transaction. The store owns the transaction, and borrows that connection from Django as a `Loan`.
+transaction.
+
+The *store*, which is the database broker, owns the transaction. It borrows the connection from Django as a `Loan`, and
+uses it in this order: `opened` enters the block, `call` runs a handler, the store commits or rolls back on the driver's
+connection, and `end` leaves the block and runs the hooks.
+
+Two kinds of reports go to the store. The handler's statements go to `watch`. And `report_wait` says when Django waits
+for the server, so that the store can detect an unresponsive one.
 """
 
 from __future__ import annotations
@@ -61,7 +68,8 @@ class AtomicLoan(Loan):
         """Report which wait for the server comes next, and enter the ``atomic()`` block."""
         pool = getattr(self._connection, "pool", None)
         if self._connection.connection is not None:
-            report_wait("round trip", self._connection.connection)  # on MySQL, it turns autocommit off
+            # On MySQL, `atomic()` sends a statement to turn autocommit off.
+            report_wait("round trip", self._connection.connection)
         elif pool is None:
             report_wait("connecting")
         elif self._connection.vendor == "postgresql":
@@ -77,7 +85,8 @@ class AtomicLoan(Loan):
     def call(self, handler: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> object:
         """Call a handler inside the block, and return its result. See `Loan.call`.
 
-        Raises `BrokerRefused` if the handler succeeds although Django has marked the block for a rollback.
+        Raises `BrokerRefused` if the handler succeeds although Django has marked the block for a rollback, as it does
+        when the handler has caught a database error.
         """
         self._hook_counts.append(len(self._connection.run_on_commit))
         with (
@@ -87,21 +96,24 @@ class AtomicLoan(Loan):
         ):
             try:
                 result = handler(*args, **kwargs)
-            except MAY_SUCCEED as raised:
+            except MAY_SUCCEED as raised:  # `Ack` and `PartialFailure`, which can mean success
                 result = reraise_unless_success(raised)
         if self._connection.needs_rollback and reason_to_undo(result) is None:
             raise ended_in_handler_error("transaction.atomic()")
         return result
 
     def _execute_watched(self, execute: Callable[..., object], sql: object, *args: object) -> object:
-        """Execute a handler's statement without its own begin or commit, and report it to `watch`."""
+        """Execute a handler's statement, and report it to `watch`. A ``BEGIN`` or ``COMMIT`` in its text is removed."""
         if isinstance(sql, str):
             sql = self.watch.cleaned(sql, scripts=self._connection.vendor == "postgresql")
         with self.watch.statement(sql if isinstance(sql, str) else ""):
             return execute(sql, *args)
 
     async def join(self, for_step: bool = False) -> None:
-        """See `Loan.join`. Django begins its savepoints at once."""
+        """Raise if Django has marked the block for a rollback. See `Loan.join`.
+
+        Nothing else is needed, because Django sends its savepoints at once.
+        """
         if self._connection.needs_rollback:
             raise ended_in_handler_error("transaction.atomic()")
 
@@ -154,6 +166,7 @@ class AtomicLoan(Loan):
             if was_opened:
                 report_wait("round trip", connection.connection)  # the store has ended the transaction
                 with self._as_thread_connection():
+                    # Any exception type makes it roll back.
                     self._atomic.__exit__(None if commit else Exception, None, None)
         finally:
             if (
@@ -163,7 +176,9 @@ class AtomicLoan(Loan):
                 or is_connection_closed(connection.connection)
             ):
                 connection.close()
-            if self._is_stale and hasattr(getattr(connection, "pool", None), "drain"):  # from psycopg-pool 3.3 on
+            # The server was unresponsive or read-only, so discard the pool's idle connections too. `drain` exists from
+            # psycopg-pool 3.3 on.
+            if self._is_stale and hasattr(getattr(connection, "pool", None), "drain"):
                 connection.pool.drain()
 
     def _call_hook(self, hook: Callable[[], object]) -> None:
@@ -180,16 +195,18 @@ class AtomicLoan(Loan):
             finally:
                 report(None)
 
-        report(None)
+        report(None)  # None: not waiting for the server
         with self._connection.execute_wrapper(execute_and_report):
             hook()
 
 
 @contextmanager
 def hooks_keep_context(connection: BaseDatabaseWrapper) -> Generator[None, None, None]:
-    """Let each ``on_commit`` hook that is registered in this block keep the context variables that were set at its
-    registration. The hook would otherwise lose them, because it runs in another thread. If several messages share a
-    commit, it also runs among the hooks of those messages."""
+    """Let each ``on_commit`` hook that is registered in this block keep the context variables of its registration.
+
+    The hook would otherwise lose them, because it runs in another thread. If several messages share a commit, it also
+    runs among the hooks of those messages.
+    """
     if "on_commit" in vars(connection):  # an outer block has replaced the method already
         yield
         return
@@ -198,7 +215,7 @@ def hooks_keep_context(connection: BaseDatabaseWrapper) -> Generator[None, None,
     def on_commit(func: Callable[[], object], robust: bool = False) -> None:
         register(_bind_to_current_context(func) if callable(func) else func, robust)
 
-    vars(connection)["on_commit"] = on_commit
+    vars(connection)["on_commit"] = on_commit  # shadows the method on this one instance
     try:
         yield
     finally:

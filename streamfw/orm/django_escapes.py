@@ -1,7 +1,12 @@
 """Detects writes with Django's ORM that a handler's rollback would not undo, so that `escapes` can warn of them.
 
-A write outside of handlers registers its ``atomic()`` block instead, so that a publish inside that block gets a
-warning.
+Every connection of Django gets a wrapper that inspects its statements. There are two uses:
+
+- In a transactional handler, a write on a connection outside the handler's transaction (its `unit`) gets a warning.
+- Outside of handlers, a write registers its ``atomic()`` block. A later publish in that block then gets a warning if it
+  does not join the transaction.
+
+`OUTSIDE_WRITES` and `TEST_CASES` check that this version of Django has the private names that are used here.
 """
 
 from __future__ import annotations
@@ -28,7 +33,7 @@ _STILL_IN_ATOMIC = (
 
 def watch_connections() -> None:
     """Watch the connections of this thread, and all later ones."""
-    if not OUTSIDE_WRITES.warn():
+    if not OUTSIDE_WRITES.warn():  # False if a private name is missing
         return
     connection_created.connect(_install_write_check)
     if settings.configured and not TEST_CASES.problem:  # before 4.1, Django also lacks `initialized_only`
@@ -52,7 +57,8 @@ class _OpenAtomic(OpenTransaction[BaseDatabaseWrapper]):
 
 def _install_write_check(connection: BaseDatabaseWrapper, **_: object) -> None:
     if Warnings.are_on and _warn_if_outside not in connection.execute_wrappers:
-        connection.execute_wrappers.insert(0, _warn_if_outside)  # `execute_wrapper` removes the last one
+        # In front, because leaving a program's `execute_wrapper` block removes the last entry.
+        connection.execute_wrappers.insert(0, _warn_if_outside)
 
 
 def _warn_if_outside(
@@ -73,10 +79,11 @@ def _check_write(connection: BaseDatabaseWrapper, sql: str) -> None:
     Django runs the queries of async code in a thread of its own, whose connection is in no handler's transaction.
     """
     if (unit := current_unit()) is not None:
-        # The test may have begun an `atomic()`.
+        # A transaction of the memory broker with a connection is a test's, which may have begun its own `atomic()`.
         is_test_transaction = unit._cheap_savepoints and unit.connection is not None
         if not is_test_transaction and not is_part_of(unit, connection):
             warn_in_handler("a write with Django's ORM", django_remedy(unit, connection), sql)
+    # The handler is inside `outside_transaction()`, but this connection is still in its transaction.
     elif (outer_unit := surrounding_unit()) is not None and is_part_of(outer_unit, connection):
         warn_once(user_code_location() or "a handler", _STILL_IN_ATOMIC)
     elif not TEST_CASES.problem and connection.atomic_blocks:

@@ -1,6 +1,9 @@
 """Django's transactions for handlers that run in the thread of a blocking test, on the test's own connection.
 
 A ``TestCase`` never commits. So a handler's transaction is a savepoint, and its ``on_commit`` hooks are called here.
+
+A `SavepointLoan` lends the test's connection to one message's transaction. `host` is the test's thread, to which errors
+are reported.
 """
 
 from __future__ import annotations
@@ -18,7 +21,8 @@ from streamfw.brokerkit.store.sync_test_thread import SyncTestThread
 from .django_atomic import AtomicLoan, hooks_keep_context
 
 log = logging.getLogger("streamfw")
-Hook: TypeAlias = tuple[set[str], Callable[[], object], bool]  # its savepoints, itself, and whether it is robust
+# An entry of Django's `run_on_commit`: the ids of its savepoints, the function, and whether it is robust.
+Hook: TypeAlias = tuple[set[str], Callable[[], object], bool]
 
 
 class _HandlerAtomic(transaction.Atomic):  # type: ignore[misc]  # Django has no types
@@ -32,7 +36,7 @@ class SavepointLoan(AtomicLoan):
         super().__init__(connections[alias], lambda connection: None)
         self._atomic = _HandlerAtomic(alias, savepoint=True, durable=False)
         self._host = host
-        self._test_hook_count = len(self._connection.run_on_commit)
+        self._test_hook_count = len(self._connection.run_on_commit)  # the hooks before this index are the test's own
 
     def _end(self, commit: bool) -> None:
         """Release the savepoint and call the handler's hooks, or roll back to it."""
@@ -57,6 +61,7 @@ def run_hooks_at_exit() -> Generator[None, None, None]:
     with ExitStack() as stack:
         for connection in connections.all(initialized_only=True):
             blocks = list(connection.atomic_blocks)
+            # Only a connection in a test's `atomic()` needs this. Inside a handler's block, the loan calls the hooks.
             if blocks and not any(isinstance(block, _HandlerAtomic) for block in blocks):
                 stack.enter_context(hooks_keep_context(connection))
                 stack.callback(_call_hooks, connection, blocks, len(connection.run_on_commit))
@@ -67,7 +72,7 @@ def _call_hooks(connection: BaseDatabaseWrapper, blocks: list[transaction.Atomic
     """Call the hooks from `first_index` on, in order, if the same atomic `blocks` are still open."""
     if connection.atomic_blocks != blocks:  # a transaction that spans several calls has begun or ended
         return
-    with ExitStack() as stack:  # it goes on after an error
+    with ExitStack() as stack:  # an `ExitStack` calls the remaining hooks even if one raises
         for _, hook, robust in reversed(_take_hooks(connection, first_index)):
             stack.callback(_call_test_hook, hook, robust)
 

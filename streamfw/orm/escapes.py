@@ -1,9 +1,15 @@
 """Warns of *escapes*: effects that stay although the transaction around them is rolled back.
 
-That transaction is a handler's, or one that the caller has opened with an ORM. Each line of the user's program gets one
-warning. Nothing else changes, because the program may mean it. It can silence the warning with `outside_transaction`.
-Publishers report their effects here, and `django_escapes` and `sqlalchemy_escapes` report the writes and transactions
-of the ORMs.
+For example, a view writes an order in a transaction, and publishes a message without ``using=``. If the transaction
+then rolls back, the message is still sent. The transaction can be of two kinds:
+
+- A handler's transaction, which is in `CURRENT_UNIT`.
+- A transaction that the program has opened with an ORM. `django_escapes` and `sqlalchemy_escapes` register those as an
+  `OpenTransaction`.
+
+Publishers call `check_effect` or `check_using`, and the two ORM modules call `warn_in_handler` for writes. Each line of
+the user's program gets one warning. Nothing else changes, because the program may mean it. It can silence the warning
+with `outside_transaction`.
 """
 
 from __future__ import annotations
@@ -33,7 +39,9 @@ JOIN_REMEDY: Final = (
     "pass Sessions(maker, join=True), and use only that maker's engine. Its database must be the app's broker or store"
 )
 _HINT_IF_INTENDED: Final = "If you mean it, use `with streamfw.outside_transaction():`"
-_FIRST_WORDS: Final = re.compile(r"""(?:\s*[\w."`]{1,99}){1,3}""")  # they name the table, and have no values
+# The first three words of a statement. They name the table, and contain no values.
+_FIRST_WORDS: Final = re.compile(r"""(?:\s*[\w."`]{1,99}){1,3}""")
+# Skips white space and comments, and matches a verb that writes. The group `query` matches `with`, which may only read.
 _MAY_WRITE: Final = re.compile(
     r"(?:\s|--[^\n]*|/\*.*?\*/)*+(?:insert|update|delete|merge|replace|truncate|(?P<query>with))\b", re.I | re.DOTALL
 )
@@ -42,15 +50,20 @@ _MAX_TRACKED_TRANSACTIONS: Final = 16  # a program may keep the objects of trans
 
 # The places that have had a warning. The size of the user's program limits their number.
 _warned: Final[set[str]] = set()
+# The ORM transactions that the calling code may be in, the newest last.
 _OPEN_TRANSACTIONS: Final[ContextVar[tuple[OpenTransaction[Any], ...]]] = ContextVar(
     "streamfw_open_transactions", default=()
 )
-# A handler must leave no context variable set, so its transactions are listed under its worker.
+# The same for handlers without a transaction of their own. A handler must leave no context variable set, so these are
+# listed under its worker's task.
 _OPEN_BY_WORKER: Final[WeakKeyDictionary[asyncio.Task[object], tuple[OpenTransaction[Any], ...]]] = WeakKeyDictionary()
 
 
 class Warnings:
-    """The setting `transaction_warnings`, of the app that was built last. The ORMs belong to the whole process."""
+    """Holds the setting `transaction_warnings` of the app that was built last.
+
+    It is global, because the hooks in the ORMs apply to the whole process.
+    """
 
     are_on = True
 
@@ -58,7 +71,7 @@ class Warnings:
 class OpenTransaction(ref[T]):
     """A weak reference to the transaction of an ORM.
 
-    Every session creates one, so that must be cheap: only a publish examines it.
+    Every session creates one, so creating it must be cheap. Only a publish examines it, with `has_open_writes`.
 
     - `using`: the value that the warning recommends for ``using=``.
     - `task`: the task that has called `register`, if any.
@@ -92,7 +105,10 @@ class OpenTransaction(ref[T]):
 
 
 def is_write(sql: str) -> bool:
-    """Return whether the start of a statement shows that it writes. A function or procedure may only read."""
+    """Return whether the start of a statement shows that it writes.
+
+    A call of a function or procedure does not count, because it may only read.
+    """
     match = _MAY_WRITE.match(sql, 0, _MAX_EXAMINED_LENGTH)
     if match is None:
         return False
@@ -119,7 +135,7 @@ def _find_written_transaction() -> OpenTransaction[Any] | None:
 def expose_caller_stack() -> Generator[None, None, None]:
     """Let a call that this thread hands to an event loop see the thread's stack, so that warnings name its line."""
     frame = inspect.currentframe()
-    token = WAITING_CALLER.set(frame and frame.f_back and frame.f_back.f_back)
+    token = WAITING_CALLER.set(frame and frame.f_back and frame.f_back.f_back)  # skip this generator and `__enter__`
     del frame
     try:
         yield
@@ -143,6 +159,7 @@ def check_effect(action: str, remedy: str = "pass using=current_transaction()") 
         warn_in_handler(action, remedy)
         return
     open_transaction = _find_written_transaction()
+    # `LEFT_TRANSACTION` is set inside `outside_transaction()`.
     if open_transaction is None or LEFT_TRANSACTION.get(None) is not None or not Warnings.are_on:
         return
     place = user_code_location(open_transaction.task() if open_transaction.task else None) or "the program"
@@ -157,7 +174,7 @@ def check_using(action: str, using: object) -> None:
     unit = CURRENT_UNIT.get(None)
     if unit is None or isinstance(using, HandlerTransaction) or is_part_of(unit, using):
         return
-    if hasattr(using, "vendor"):
+    if hasattr(using, "vendor"):  # a connection of Django
         warn_in_handler(f"{action} on Django's connection", django_remedy(unit, using))
     else:
         warn_in_handler(f"{action} on another connection", f"leave out using=, or {JOIN_REMEDY}")

@@ -1,6 +1,8 @@
 """Detects the writes and transactions of all SQLAlchemy engines, for the warnings of `escapes`.
 
-An *escape* is an effect that stays although the transaction around it is rolled back. This module also refuses a write
+An *escape* is an effect that stays although the transaction around it is rolled back. In a transactional handler, a
+write on a connection outside the handler's transaction (its `unit`) gets a warning. Elsewhere, sessions and connections
+register their transactions, so that a later publish can warn if it does not join them. This module also refuses a write
 that would wait for the SQLite lock of its own handler.
 
 It uses SQLAlchemy's public events, but avoids those of connections. A single listener for those slows every statement
@@ -48,7 +50,7 @@ def watch_engines() -> None:
     Such a listener may be running, in another thread or around this call. If one were added meanwhile, SQLAlchemy would
     raise "deque mutated during iteration" into the program.
     """
-    if ESCAPES.warn():
+    if ESCAPES.warn():  # False if a private name of SQLAlchemy is missing
         for name in _EXECUTE_EVENTS:
             _listen_if_unused(Dialect, name, _before_statement)
         _listen_if_unused(Session, "after_transaction_create", _on_session_begin)
@@ -59,7 +61,7 @@ def _listen_if_unused(
     owner: type[Session | Dialect], name: str, listener: Callable[..., None], **options: bool
 ) -> None:
     if not has_listeners(owner, name):
-        wait_for_dispatch()
+        wait_for_dispatch()  # waits for threads that are just starting to call the listeners
         event.listen(owner, name, listener, **options)
     elif not event.contains(owner, name, listener):
         logger.info("the program listens to SQLAlchemy's %s, so some effects outside a transaction go unnoticed", name)
@@ -120,12 +122,13 @@ def _on_first_new_object(session: Session) -> None:
 
 def _before_statement(cursor: object, sql: object, *args: object) -> None:
     """Warn of a write outside of the handler's transaction. Outside of handlers, register the write's transaction."""
-    context = args[-1]
+    context = args[-1]  # the last argument of all three events
     if not isinstance(sql, str) or not isinstance(context, DefaultExecutionContext):  # psycopg also takes bytes
         return
     connection = context.root_connection
-    if LEFT_TRANSACTION.get(None) is not None:
+    if LEFT_TRANSACTION.get(None) is not None:  # inside `outside_transaction()`
         _refuse_if_locked_out(connection, sql)
+    # A `LentConnection` is the one on which a handler's transaction runs.
     if not Warnings.are_on or not is_write(sql) or isinstance(connection, LentConnection):
         return
     if (unit := CURRENT_UNIT.get(None)) is not None:
@@ -136,7 +139,8 @@ def _before_statement(cursor: object, sql: object, *args: object) -> None:
 
 
 def _is_outside_transaction(unit: UnitOfWork, connection: Connection) -> bool:
-    is_test_transaction = unit._cheap_savepoints and unit.connection is not None  # only the test knows what it covers
+    # A transaction of the memory broker with a connection is a test's. Only the test knows what it covers.
+    is_test_transaction = unit._cheap_savepoints and unit.connection is not None
     is_covered = unit.loan is not None and unit.loan._covers(connection)
     return not is_test_transaction and not is_covered
 

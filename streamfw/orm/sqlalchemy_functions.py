@@ -1,6 +1,7 @@
 """Asks the database's catalog whether a query calls a function that may write, as in ``select debit(..)``.
 
-Joined sessions need this, because the text of such a query looks like a read.
+With ``Sessions(join=True)``, streamfw must know which statements write, to tell what a rollback undoes. By its text
+alone, such a query looks like a read. The answers are cached for each engine.
 """
 
 from __future__ import annotations
@@ -12,7 +13,8 @@ from sqlalchemy import Connection, Dialect
 
 from .statement_effects import Effect, ParsedStatement
 
-# Postgres lets only volatile functions write. Of those in C, such as random(), hardly any does.
+# Both queries take a list of quoted names for `{}`, and return those that may write. Postgres lets only volatile
+# functions write. Of the volatile functions in C, such as random(), only pg_notify and those for large objects count.
 _POSTGRES_QUERY: Final = """select lower(p.proname) from pg_catalog.pg_proc p
 join pg_catalog.pg_language l on l.oid = p.prolang where lower(p.proname) in ({}) and p.provolatile = 'v'
 and (l.lanname not in ('c', 'internal') or p.proname ~ '^(pg_notify|lo_|lowrite)')"""
@@ -30,6 +32,7 @@ def effect_with_functions(connection: Connection, statement: ParsedStatement) ->
     Each new name of a function costs one query on `connection`.
     """
     dialect = connection.dialect
+    # No query is needed if the statement already counts as a possible write, or calls no function.
     if statement.effect >= Effect.UNKNOWN or not statement.calls or dialect.name not in _QUERY_BY_DIALECT:
         return statement.effect
     cached = _may_write.setdefault(dialect, {})

@@ -1,8 +1,15 @@
 """Lends a connection of SQLAlchemy to the store for one transaction, and makes the handler's session parameter.
 
-The store begins and ends the transaction on the driver's connection. So a handler's ``commit()`` only flushes, and its
-session's ``after_commit`` listeners run after the store's commit. A *step* is a function that the handler has passed to
-`after_commit`.
+The *store* is the database broker that runs a message's transaction. It sends ``BEGIN`` and ``COMMIT`` itself, directly
+on the driver's connection, so that its own statements and the handler's commit together. SQLAlchemy's transaction only
+mirrors that. A `SessionLoan` goes through these stages:
+
+- `open` takes a connection from the engine.
+- `call` runs a handler with a new session, whose ``commit()`` only flushes. One transaction can have several calls, and
+  `forget_call` precedes the rollback of one.
+- `join` is called for each publish and each *step*, which is a function that the handler has passed to `after_commit`.
+  A rollback of the session must undo those too.
+- `end` follows the store's commit or rollback. After a commit, it runs the sessions' ``after_commit`` listeners.
 """
 
 from __future__ import annotations
@@ -62,7 +69,8 @@ class SessionLoan(Loan):
         self._last_session: Session | None = None  # the session of the last call that has ended
         self._handler_session: object = None  # the session as its handler got it, which may be async
         self._has_steps = False  # whether a step may read the session's objects after the commit
-        self._on_asyncpg = False  # whether the driver is asyncpg, whose adapter keeps its own record of the transaction
+        # Whether the driver is asyncpg, for which SQLAlchemy's adapter tracks the transaction itself.
+        self._on_asyncpg = False
         # The session transactions of the last call that have publishes or steps.
         self._joined_transactions: set[SessionTransaction] = set()
         # The session transaction that `join` has begun, before the handler did.
@@ -88,10 +96,11 @@ class SessionLoan(Loan):
         self._cleanup.callback(self._discard_if_lost)
         self._on_asyncpg = connection.dialect.driver == "asyncpg"
         if self._on_asyncpg and not private.ASYNCPG_ADAPTER.problem:
+            # With asyncpg, only SQLAlchemy's adapter knows the isolation level, and whether prepared statements last.
             self.isolation = cast(Any, self._adapter).isolation_level
             if private.keeps_statements(self._adapter):
                 self._prepared = connection.info.setdefault("streamfw.prepared", set())
-        connection.watch = self.watch
+        connection.watch = self.watch  # from now on, only the store can end the transaction
 
     def open_within(self, connection: Connection) -> None:
         """Begin a savepoint on the connection of a blocking test."""
@@ -104,7 +113,7 @@ class SessionLoan(Loan):
         follow_savepoints(connection, self.watch, self._cleanup)
 
     def begin_before_savepoints(self) -> None:
-        """Send ``BEGIN`` before a savepoint on SQLite, because no store will send it."""
+        """Make SQLite send ``BEGIN`` before a savepoint. This is for the memory broker, where no store sends it."""
         event.listen(self._connection, "savepoint", begin_on_sqlite)
 
     async def savepoint(self, name: str) -> Undo:
@@ -113,7 +122,9 @@ class SessionLoan(Loan):
         roll_back = await take_savepoint(self._run_blocking, self._connection, name)
 
         async def undo() -> None:
-            if self._transaction is not transaction:  # on a test's connection, the savepoint has ended with it
+            # On a test's connection, the session has rolled back, which has ended the savepoint, and a new transaction
+            # has begun.
+            if self._transaction is not transaction:
                 await self._run_blocking(self._transaction.rollback)
                 await self.forget_call()
             await roll_back()
@@ -121,7 +132,10 @@ class SessionLoan(Loan):
         return undo
 
     def _discard_if_lost(self) -> None:
-        """Keep the pool from reusing a lost connection. After a stale one, discard its idle connections too."""
+        """Keep the pool from reusing a lost connection.
+
+        If the server was unresponsive or read-only (`_is_stale`), discard the pool's idle connections too.
+        """
         if self._is_stale:
             discard_idle(self._connection.engine.pool)
         if self.lost or is_connection_closed(self.driver):
@@ -135,7 +149,8 @@ class SessionLoan(Loan):
             return
         if not private.ASYNCPG_ADAPTER.problem:
             private.set_adapter_transaction(self._adapter, transaction)
-        elif transaction is not None:  # the maker got its engine after the start
+        # The maker got its engine only after the start, so no check has reported the missing private names. Raise now.
+        elif transaction is not None:
             private.ASYNCPG_ADAPTER.require()
 
     def handle(self) -> object:
@@ -154,9 +169,10 @@ class SessionLoan(Loan):
         connection = self._connection
         vars(sync_session)["get_bind"] = lambda *_, **__: connection  # a routing session must not leave the transaction
         self._cleanup.callback(sync_session.close)
+        # Replace `begin` and `close` on this one session.
         for name, method in (("begin", self._begin_session), ("close", self._close_session)):
             vars(sync_session)[name] = partial(method, sync_session)
-            # A cycle would leave the session to the collector.
+            # Remove the replacement at the end. It refers to the session, and that cycle would delay freeing it.
             self._cleanup.callback(vars(sync_session).pop, name, None)
         self._running_session = sync_session
         self._has_steps = False
@@ -170,10 +186,10 @@ class SessionLoan(Loan):
             return self._call_async(cast("Callable[[], Awaitable[object]]", bound_handler), sync_session)
         try:
             result = bound_handler()
-        except MAY_SUCCEED as raised:
+        except MAY_SUCCEED as raised:  # `Ack` and `PartialFailure`, which can mean success
             result = reraise_unless_success(raised)
         except InvalidRequestError as raised:
-            result = raised
+            result = raised  # `_finish_call` raises it, or a better error
         finally:
             self._running_session = None
             self._last_session = sync_session
@@ -190,7 +206,7 @@ class SessionLoan(Loan):
             return begun_early
         transaction = type(session).begin(session, nested=nested)
         if nested:
-            session.connection()
+            session.connection()  # makes the session send SAVEPOINT now
         return transaction
 
     def _close_session(self, session: Session) -> None:
@@ -226,7 +242,7 @@ class SessionLoan(Loan):
         """
         error = result if isinstance(result, InvalidRequestError) else None
         if error is None and reason_to_undo(result) is not None:
-            return result
+            return result  # the call has failed, and its writes will be undone
         if not self._transaction.is_active:
             raise ended_in_handler_error("session.begin_nested()") from error
         if error is not None:
@@ -234,14 +250,15 @@ class SessionLoan(Loan):
         if self._has_steps:
             _load_expired(session)
         if (transaction := session.get_transaction()) is not None:
-            private.prepare_commit(transaction)
+            private.prepare_commit(transaction)  # runs the `before_commit` listeners, and flushes
             self._flushed_sessions.append((session, context_after_commit(), self.watch.point()))
         return result
 
     async def join(self, for_step: bool = False) -> None:
         """Tie a publish or a step to the session's transaction, so that a rollback of the session undoes it too.
 
-        See `Loan.join`. It leaves the session's connection alone, because a listener may be the caller.
+        See `Loan.join`. It sends nothing on the session's connection, because the caller may be one of the session's
+        listeners.
         """
         session = self._running_session
         savepoint = None if session is None else session.get_nested_transaction()
@@ -250,7 +267,8 @@ class SessionLoan(Loan):
         if session is None:
             return
         self._has_steps |= for_step
-        if (transaction := session.get_transaction()) is None:  # or a rollback would do nothing
+        # Without a transaction, a rollback of the session would do nothing.
+        if (transaction := session.get_transaction()) is None:
             transaction = await self._run_blocking(session.begin)
             self._begun_early = transaction
         if not self._joined_transactions:
@@ -258,12 +276,19 @@ class SessionLoan(Loan):
         self._joined_transactions.add(transaction)
 
     def _on_session_rollback(self, _: Session, transaction: SessionTransaction) -> None:
-        """Roll back the connection's transaction, because a session that has sent no statement does not do that."""
+        """Roll back the connection's transaction when a session with publishes or steps rolls back.
+
+        A session that has sent no statement would not do that by itself.
+        """
         if transaction in self._joined_transactions and self._transaction.is_active:
             self._transaction.rollback()
 
     async def keep_call(self) -> None:
-        """See `Loan.keep_call`. What was published must not be committed without the objects that were added."""
+        """Prepare a commit although the last call has failed. See `Loan.keep_call`.
+
+        Flush the session if the call has published, because a message must not be committed without the objects that
+        were added.
+        """
         await super().keep_call()
         if self._last_session is not None and self._joined_transactions:
             await self._run_blocking(self._last_session.flush)
@@ -283,7 +308,8 @@ class SessionLoan(Loan):
         """
         if self._last_session is not None:
             self._last_session.close()
-        if not self._transaction.is_active and isinstance(self._transaction, NestedTransaction):  # within a test's
+        # A savepoint within a test's transaction.
+        if not self._transaction.is_active and isinstance(self._transaction, NestedTransaction):
             self._transaction = self._connection.begin_nested()
             self._cleanup.callback(self._transaction.close)
         if not self._transaction.is_active and not self._connection.invalidated:
@@ -313,12 +339,13 @@ class SessionLoan(Loan):
     def _end(self, commit: bool) -> None:
         """End SQLAlchemy's transaction, and clean up. After a commit, call the listeners of the sessions, in order."""
         with self._cleanup:
-            if hasattr(self, "_connection"):
+            if hasattr(self, "_connection"):  # missing if `open` has failed
                 self._connection.watch = None
             if commit:
                 self._transaction.commit()
                 committed = [(session, context) for session, context, was_kept in self._flushed_sessions if was_kept()]
-                for session, context in reversed(committed):  # the stack goes on after an error of a listener
+                # The stack calls them in reverse, and goes on after an error of a listener.
+                for session, context in reversed(committed):
                     session.expire_on_commit = False  # once it is closed, nothing could be loaded again
                     self._cleanup.callback(self._call_commit_listeners, session, context)
 
@@ -326,7 +353,7 @@ class SessionLoan(Loan):
         """Commit a session that is already flushed, so that its listeners run, in the `context` of its handler."""
         if self._blocking:
             context.run(session.commit)
-        else:  # what a listener awaits runs outside of its greenlet
+        else:  # what a listener awaits runs outside of its greenlet, and needs the context too
             util.await_only(await_in_context(util.greenlet_spawn, session.commit, context))
 
 

@@ -1,6 +1,11 @@
 """Takes and follows savepoints on a session or connection of SQLAlchemy, for the transactions of the memory broker.
 
-That broker has no database, so tests rely on these savepoints to undo the writes of a failed call.
+That broker has no database, but a test may give its handlers a real session or connection. Two things must then work as
+in production:
+
+- When a call of a handler fails, its writes are undone. `take_savepoint` provides that.
+- When the program rolls back to a savepoint of its own, the publishes since then are undone. `follow_savepoints`
+  reports such savepoints to the transaction's `StatementWatch`.
 """
 
 from __future__ import annotations
@@ -18,6 +23,7 @@ from streamfw.brokerkit.store.sync_test_thread import in_handler_thread
 from streamfw.contracts.store.sql import Undo
 from streamfw.contracts.store.watch import StatementWatch
 
+# Runs a blocking call of SQLAlchemy: directly, in a thread, or in a greenlet.
 RunBlocking: TypeAlias = Callable[[Callable[[], Any]], Awaitable[Any]]
 
 
@@ -36,6 +42,8 @@ def follow_savepoints(
         event.listen(source, name, listener)
         stack.callback(event.remove, source, name, listener)
 
+    # Describe a nested transaction to `watch` as SQL, which is not sent. The object's id serves as the savepoint's
+    # name.
     def report(script: str, transaction: SessionTransaction | None) -> None:
         if transaction is not None and transaction.nested:
             watch.note(script.format(id(transaction)))
@@ -46,7 +54,8 @@ def follow_savepoints(
         return partial(take_savepoint, _run_in_loop if target is session_or_connection else util.greenlet_spawn, target)
     if not isinstance(target, Session) or getattr(target, "bind", None) is None:
         return None
-    # A session sends SAVEPOINT only with its next statement. One that ends without a release was rolled back.
+    # A session sends SAVEPOINT only with its next statement, so follow its events instead of its SQL. A nested
+    # transaction that ends without having been released was rolled back.
     listen(target, "after_transaction_create", lambda _, transaction: report("savepoint {0}", transaction))
     listen(target, "after_commit", lambda _: report("release {0}", target.get_nested_transaction()))
     listen(target, "after_transaction_end", lambda _, transaction: report("rollback to {0}; release {0}", transaction))
@@ -61,20 +70,24 @@ def follow_savepoints(
 
 
 async def _run_in_loop(function: Callable[[], object]) -> object:
-    return function()  # only async handlers take a connection, and sqlite3 refuses other threads
+    return function()  # Only async handlers take a blocking connection, and sqlite3 refuses calls from other threads.
 
 
 def begin_on_sqlite(connection: Connection, _: object) -> None:
     """Send ``BEGIN`` before a savepoint, if SQLite is in no transaction.
 
-    sqlite3 sends ``BEGIN`` only before a write. The release of an earlier savepoint would commit.
+    sqlite3 sends ``BEGIN`` only before a write. A savepoint before the first write would be the outermost transaction,
+    and its release would commit.
     """
     if _is_idle_sqlite(connection):
         _execute_on_driver(connection, "begin")
 
 
 def lock_on_sqlite(connection: Connection) -> None:
-    """Begin with the write lock. Once a transaction has read, SQLite fails instead of waiting for that lock."""
+    """Begin an SQLite transaction with the write lock, if none is open.
+
+    Once a transaction has read, SQLite fails instead of waiting for that lock.
+    """
     if _is_idle_sqlite(connection):
         _execute_on_driver(connection, "begin immediate")
 
@@ -84,13 +97,15 @@ async def take_savepoint(run: RunBlocking, target: Session | Connection, name: s
     take = (
         partial(_session_savepoint, target) if isinstance(target, Session) else partial(_connection_savepoint, target)
     )
+    # `take` returns the blocking function that rolls back. That must go through `run` too.
     return partial(run, await run(partial(take, name)))
 
 
 def _session_savepoint(session: Session, name: str) -> Callable[[], None]:
     """Flush a session, take a savepoint on its connection, and return a function that rolls both back.
 
-    ``begin_nested()`` would call the commit listeners once more, and refuse the handler's ``begin()``.
+    It does not use ``begin_nested()``, which would call the commit listeners once more, and refuse the handler's
+    ``begin()``.
     """
     session.flush()
     had_begun = session.in_transaction()
@@ -111,7 +126,9 @@ def _connection_savepoint(connection: Connection, name: str) -> Callable[[], Non
     transaction = connection.get_nested_transaction() or connection.get_transaction()
     if transaction is None:
         return connection.rollback
-    # On SQLite, a savepoint would keep the locks of reads, and concurrent handlers would then fail to write.
+    # No savepoint is needed before SQLite's first write, where a plain rollback has the same effect. It would keep the
+    # locks of reads, and concurrent handlers would then fail to write. In autocommit mode, there is no transaction for
+    # one.
     needs_savepoint = (
         not _is_idle_sqlite(connection) and getattr(connection.connection, "autocommit", False) is not True
     )
@@ -130,6 +147,7 @@ def _connection_savepoint(connection: Connection, name: str) -> Callable[[], Non
 
 
 def _is_idle_sqlite(connection: Connection) -> bool:
+    """Return whether this is a connection of SQLite that has no transaction open."""
     return getattr(connection.connection.driver_connection, "in_transaction", None) is False
 
 

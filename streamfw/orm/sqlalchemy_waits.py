@@ -26,9 +26,9 @@ def report_waits_of(engine: Engine) -> None:
     vars(dialect)["streamfw_reports"] = True
     for name in ("do_ping", "do_commit", "do_rollback"):
         vars(dialect)[name] = partial(send_as_round_trip, getattr(dialect, name))
-    # A new listener would fail a connecting thread.
+    # Wrap `connect` too. Adding a listener for it would raise in a thread that is connecting at that moment.
     vars(dialect)["connect"] = partial(_report_and_connect, dialect.connect)
-    if not event.contains(Pool, "checkout", _on_checkout):  # the listeners of all pools run before those of one
+    if not event.contains(Pool, "checkout", _on_checkout):  # listeners on the class `Pool` run before those on one pool
         event.listen(Pool, "checkout", _on_checkout, insert=True)
 
 

@@ -1,7 +1,7 @@
 """Classifies a SQL statement by its text: whether it reads, locks or writes, and which tables it uses.
 
-Joined sessions and the warnings of `escapes` need to know what a rollback would undo. This is a heuristic of regular
-expressions, not a parser.
+``Sessions(join=True)`` lets several sessions share one transaction, and must know what a rollback would undo. So must
+the warnings of `escapes`. This is a heuristic of regular expressions, not a parser.
 """
 
 from __future__ import annotations
@@ -40,13 +40,17 @@ class ParsedStatement(NamedTuple):
 
 NAMED_LOCKS: Final = "named locks"
 """The pseudo table that stands for advisory locks in `ParsedStatement.tables`."""
+# A `from` clause, up to the next clause or the end.
 _FROM_LIST: Final = re.compile(r"\bfrom\b.*?(?=\b(?:where|order|group|select|returning)\b|\Z)", re.DOTALL)
 _COMMENT_OR_STRING: Final = re.compile(r"--[^\n]*|/\*.*?(?:\*/|\Z)|'[^']*'", re.DOTALL)
-_WORD: Final = re.compile(r"\w+|\Z")
+_WORD: Final = re.compile(r"\w+|\Z")  # `\Z` makes it match an empty text too
 _FUNCTION_CALL: Final = re.compile(r"""\b(\w++)["`]?\s*\(""")
+# `for update`, `for share` and their variants, and MySQL's `lock in share mode`.
 _ROW_LOCK: Final = re.compile(r"\bfor\s+(?:no\s+)?(?:key\s+)?(?:update|share)\b|\bin\s+share\s+mode\b")
 _NAMED_LOCK: Final = re.compile(r"advisory_(?:xact_)?lock|\bget_lock\b")
+# Group 1 is the name of a table after its keyword, without schema and quotes.
 _TABLE: Final = re.compile(r"""\b(?:from|join|update|into|table)\s+(?:only\s+)?(?:["`]?\w+["`]?\.)?["`]?(\w+)""")
+# A write inside a query, as in a `with` clause or `select .. into`. MySQL's `into @variable` is none.
 _INNER_WRITE: Final = re.compile(r"\b(?:into\s+[^@\s]|delete\s+from\b|update\s)")
 _WRITE_VERBS: Final = frozenset({"insert", "update", "delete", "merge", "replace", "call", "truncate"})
 _QUERY_VERBS: Final = frozenset({"select", "with", "values", "table", "show", "explain", "describe", "pragma"})
@@ -62,7 +66,8 @@ def parse_statement(sql: str) -> ParsedStatement:
 def _parse(sql: str) -> ParsedStatement:
     sql = sql.lower()
     if sql.startswith("insert") and "update" not in sql:
-        return ParsedStatement("insert", Effect.WRITE)  # it may be huge
+        # Skip the regular expressions, because a bulk insert may be huge.
+        return ParsedStatement("insert", Effect.WRITE)
     code = _COMMENT_OR_STRING.sub(" ", sql)
     verb = _first_word(code)
     # `from a, b` becomes `from a join b`, so that `_TABLE` finds both.

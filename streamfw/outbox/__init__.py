@@ -9,4 +9,5 @@ from .tracked import Tracked
 
 __all__ = ["Outbox", "Tracked"]
 
+# Keeps the names importable that earlier releases exported from this module.
 keep_names(__name__)

@@ -1,8 +1,18 @@
 """The subscriber's side of `Tracked`: removes finished messages from the store, and skips their copies.
 
-`Tracked` publishes a stored message again until it is removed. So one *publish* can have several *sends*, and the
-others are *copies* once one of them has finished. A *mark* in the store says which send that was; see
-`FinishedPublishes`. A *label* distinguishes a send from the first one.
+`Tracked` keeps each published message in a database, the *store*, and sends it again every `again` seconds until a
+subscriber has finished it. So one *publish* can have several *sends*. Each send has its own *label*, which is empty for
+a prompt first send. Once one send has finished, the others are *copies*, which must not run.
+
+`Acknowledger.handle` wraps each call of a handler:
+
+- Before the call, it filters out the copies. `FinishedPublishes` knows which send has finished a publish, from memory
+  or from a *mark* in the store.
+- After a success, it records the send as finished and queues a removal.
+- The background task `run` writes the marks in batches, and then deletes the stored messages.
+
+For an ordered subscriber, a late copy would break the order of its key. So there every message is looked up, and a mark
+is written at once. A `Trouble` is a failure that health reports until it is over.
 """
 
 from __future__ import annotations
@@ -30,17 +40,18 @@ from .finished_publishes import FinishedPublishes
 
 logger = logging.getLogger("streamfw")
 _REMOVAL_BATCH_SIZE: Final = 1000  # messages that are removed together
-_MAX_PENDING_REMOVALS: Final = 100_000  # messages that wait for their removal; others come again when the store is back
+# Messages that may wait for their removal. Further ones stay in the store, and are sent again.
+_MAX_PENDING_REMOVALS: Final = 100_000
 _RETRY_SECONDS: Final = 1.0  # between two tries while the store is unreachable
 
 
 def receipt_of(message: Message | Outgoing) -> tuple[str, str]:
-    """Return what identifies a tracked message in the store."""
+    """Return what identifies a tracked message in the store: its id, and the value of its `TRACKED` header."""
     return message.message_id, message.headers.get(TRACKED, "1")
 
 
 class _Removal(NamedTuple):
-    """A message to remove from the store, and the send that must be marked before."""
+    """A message to remove from the store. `send` must be marked as finished first, unless it is None."""
 
     receipt: tuple[str, str]
     send: PublishSend | None
@@ -60,7 +71,8 @@ class Acknowledger:
         self._min_age_for_copy = again / 2
         self._finished = finished
         self._pending_removals: list[_Removal] = []
-        self._failed_lookup: PublishSend | None = None  # a send of the last look-up that has failed
+        # One send of the last failed look-up, with which the store is probed.
+        self._failed_lookup: PublishSend | None = None
         self._wakeup = Signal()
         self._stopping = False
 
@@ -74,7 +86,7 @@ class Acknowledger:
         sends = [self._send_of(message) for message in messages]
         copy_indexes = await self._find_copies(messages, sends, ordered)
         if len(copy_indexes) == len(messages):
-            return None
+            return None  # all are copies; None acknowledges them
         handled = [
             (message, _Removal(receipt_of(message), sends[index]))
             for index, message in enumerate(messages)
@@ -86,8 +98,10 @@ class Acknowledger:
             return await call_next(message_or_batch)
         finally:
             unit = current_unit()
-            if self._finished is not None and unit is not None and unit.terms.shared:  # a copy may follow in it
+            # Several messages share this transaction, and a copy may follow before the commit. So record the sends now.
+            if self._finished is not None and unit is not None and unit.terms.shared:
                 self._finished.record(_sends_of([removal for _, removal in handled]))
+            # Whether a message has succeeded is only certain after the outer middleware and the commit.
             await after_verdict(partial(self._acknowledge_successes, handled, ordered), if_detached=False)
 
     def _send_of(self, message: Message) -> PublishSend | None:
@@ -102,8 +116,10 @@ class Acknowledger:
         finished = self._finished
         if finished is None:
             return []
-        # A mark may be written during the look-up, so the unwritten ones are read first.
+        # Step 1: check the sends that have finished in this process and have no mark yet. This comes first, because
+        # such a mark may be written during the look-up.
         local_copies = {send for send in sends if send is not None and finished.is_local_copy(send)}
+        # Step 2: look up the marks. Skip a first send that is too young to have a copy, unless the order matters.
         to_look_up: list[PublishSend] = []
         may_have_copy_before = wall_time() - self._min_age_for_copy
         for message, send in zip(messages, sends, strict=True):
@@ -115,10 +131,12 @@ class Acknowledger:
                 to_look_up.append(send)
         with finished.collect_recorded() as finished_meanwhile:
             marked_copies = await self._look_up_copies(finished, to_look_up, ordered)
+        # Step 3: add the copies of sends that have finished during the look-up.
         finished_publishes = {send.publish for send in finished_meanwhile}
         local_copies.update(
             send for send in to_look_up if send.publish in finished_publishes and send not in finished_meanwhile
         )
+        # Step 4: collect the indexes. A publish that occurs twice in this batch runs only once.
         copy_indexes: list[int] = []
         publishes_in_batch: set[str] = set()
         for index, send in enumerate(sends):
@@ -127,7 +145,7 @@ class Acknowledger:
             if send in marked_copies:
                 self._remove_soon([_Removal(receipt_of(messages[index]), None)])
                 copy_indexes.append(index)
-            # The other send removes the message, unless it fails.
+            # Do not remove the stored message here. The other send does that, unless it fails.
             elif send in local_copies or send.publish in publishes_in_batch:
                 copy_indexes.append(index)
             else:
@@ -140,12 +158,12 @@ class Acknowledger:
         """Return the sends that the store's marks show to be copies.
 
         While the store is unreachable, this raises `Retry` for an ordered subscriber, because a copy would break the
-        order. For any other, it returns none, so that the messages need not wait.
+        order. For any other subscriber, it reports no copies, so that the messages need not wait.
         """
         if not sends or (not ordered and self.removal_trouble.text is not None):
             return set()
         try:
-            with untimed():
+            with untimed():  # the wait does not count towards the handler's timeout
                 marked = await finished.copies_among(sends)
         except BrokerError as error:
             if not ordered:
@@ -190,7 +208,9 @@ class Acknowledger:
         return True
 
     def acknowledge_unhandled(self, message: Message, is_duplicate: bool) -> None:
-        """Remove a message that the handler has not finished: a dead letter, a dropped one, or an inbox's duplicate."""
+        """Remove a message that has ended without a success of its handler: a dead letter, a dropped one, or an inbox's
+        duplicate.
+        """
         if TRACKED not in message.headers:
             return
         send = None if is_duplicate else self._send_of(message)

@@ -1,14 +1,20 @@
 """Finds the addresses under which the store may hold the delayed and unique messages for a broker.
 
-Theory of operation
-    One broker can have several addresses, such as different lists of servers. The id and the unique key of a stored
-    message contain a digest of an address, which cannot be compared as `serves` compares addresses. So this module
-    lists the addresses that `serves` accepts, and each is digested in turn. They are the app's own address and aliases,
-    their parts, and the matching ones of the table of relays. An app with several servers adds its address to that
-    table, because others could not derive it from their own.
+The app's database, its *store*, keeps such messages until a *relay* forwards them to their broker. The id and the
+unique key of a stored message contain a hash of the broker's address, so that apps with different brokers do not
+collide.
 
-    A unique key stays with the address that has it. A new key gets the oldest address of a running relay, so that the
-    old and the new processes of a deployment lock the same row of the store.
+But one broker can have several addresses. For example, a deploy changes ``kafka://a`` to ``kafka://a,b``. The function
+`serves` treats those as the same broker, but their hashes differ. So this module lists all addresses that `serves`
+accepts, and the caller tries the hash of each. They are:
+
+- the app's own address and its aliases;
+- parts of those, with one server or all but one;
+- the matching addresses in the store's table of relays. An app with several servers adds its address to that table,
+  because others could not derive it from their own.
+
+A unique key stays with the address that has it. A new key gets the oldest address of a running relay, so that the old
+and the new processes of a deployment lock the same row of the store.
 """
 
 from __future__ import annotations
@@ -40,8 +46,8 @@ class BrokerAddresses:
     - `known`: all addresses, the app's own first.
     - `for_new_keys`: the address under which a new unique key is stored.
 
-    Methods raise `BrokerError`. As `through`, they take the caller's transaction or a connection if the app may not be
-    running.
+    Methods raise `BrokerError`. Their argument `through` is the caller's transaction, or a connection to the store. It
+    is needed if the app may not be running.
     """
 
     def __init__(self, queue: str, origin: Origin, aliases: Sequence[str], store: Callable[[], Connection]) -> None:
@@ -49,7 +55,7 @@ class BrokerAddresses:
         self._store = store
         self._own_relay = KnownRelay(origin.app, origin.target, aliases)
         configured = [origin.target, *(alias for alias in aliases if "://" in alias)]
-        # Known without the table.
+        # The addresses that are known without reading the table.
         self._derived = list(
             dict.fromkeys([*configured, *(part for address in configured for part in partial_addresses_of(address))])
         )
@@ -80,7 +86,7 @@ class BrokerAddresses:
         except BrokerRefused as error:
             self._warn(error)
             relays = ()
-            self._is_registered = True
+            self._is_registered = True  # registering would be refused too
         served = [
             relay.target
             for relay in relays
@@ -106,13 +112,18 @@ class BrokerAddresses:
         await self.refresh(through, force=True)
         if not self._is_registered and (table := self._table(through)) is not None:
             try:
+                # Adds the address to the table.
                 await table.note(self._queue, self._own_relay.app, self._own_relay.target)
             except BrokerRefused as error:
                 self._warn(error)
                 self._is_registered = True
 
     async def address_for_key(self, through: Connection | UnitOfWork, key_at: Callable[[str], tuple[str, str]]) -> str:
-        """Return the address for a unique message. `key_at` returns its queue and key for an address."""
+        """Return the address under which to store a unique message: the one that already has its key, or else
+        `for_new_keys`.
+
+        `key_at` takes an address, and returns the message's queue and stored key for that address.
+        """
         await self.refresh(through)
         known = self.known
         if len(known) == 1 or (table := self._table(through)) is None:

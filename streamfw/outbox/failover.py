@@ -1,17 +1,21 @@
-"""Makes a relay of the outbox that cannot reach its broker leave its keys to a relay that can.
+"""Makes an outbox relay that cannot reach its broker leave its messages to a relay that can.
 
-Theory of operation
-    Each relay that has no sign of an outage renews a *heartbeat* in the store: a lease (`HeldRows.take_turn`) whose
-    token all of them share. A relay that is cut off ends that heartbeat. If it finds the heartbeat again at a later
-    poll, another relay has renewed it. Then this relay goes into *standby*: its calls end, and its subscribers close
-    their sources, which releases their keys.
+A *relay* forwards the rows of an outbox from a database, the *store*, to a broker. Several processes each run a relay,
+and share the message keys. If only one of them is cut off from the broker, its keys would be stuck.
 
-    It returns when its broker passes a health check, or when the heartbeat is gone. So a single relay never goes into
-    standby, and neither do relays that are all cut off. A broker may pass the check and still take no messages from
-    this process. Then the relay waits for a cooldown first, twice as long each time.
+Each relay that has no sign of an outage renews a *heartbeat* in the store. That is a lease (`HeldRows.take_turn`) whose
+token all relays share. `poll` moves a relay through these states:
 
-    The subscriber of the write-ahead log goes on, because the server would keep its log if no relay read it. That
-    subscriber moves its rows into a table meanwhile.
+- Healthy: it renews the heartbeat.
+- Cut off: it ends the heartbeat. If it finds the heartbeat again at a later poll, another relay must have renewed it.
+- *Standby*: its running calls are ended, and its subscribers close their sources, which releases their keys.
+
+It leaves standby when its broker passes a health check, or when the heartbeat is gone. So a single relay never goes
+into standby, and neither do relays that are all cut off. A broker may pass the check and still take no messages from
+this process. So the relay first waits for a cooldown, twice as long each time.
+
+The subscriber of the write-ahead log goes on, because the server would keep its log if no relay read it. That
+subscriber moves its rows into a table meanwhile.
 
 A publish that hangs when its relay goes into standby may arrive twice, and after later messages. A relay that reaches
 some servers of a cluster is not cut off, and keeps all its keys.
@@ -34,8 +38,8 @@ from streamfw.message import Outgoing
 from .routing import RowRouter
 
 logger = logging.getLogger("streamfw")
-_HEARTBEAT_TOKEN: Final = 2  # the tokens of the turns at held queues are odd
-_PROBE_TOKEN: Final = 4  # only finds out whether there is a heartbeat
+_HEARTBEAT_TOKEN: Final = 2  # even, because the random tokens of `held_queues` are odd
+_PROBE_TOKEN: Final = 4  # a token that no relay renews, used to test for a heartbeat
 _VALID_FOR_POLLS: Final = 3  # for how many polls a heartbeat or a failed call counts
 _MAX_COOLDOWN_DOUBLINGS: Final = 5
 _Errors = Sequence[PublishError | None]
@@ -44,7 +48,8 @@ _Errors = Sequence[PublishError | None]
 class SubscriberControl(Protocol):
     """Lets a relay close and reopen subscribers of the running app, which it names by their handlers.
 
-    An operator's pause of a subscriber stays as it is.
+    `set_aside` closes a subscriber's source, and `bring_back` reopens it. An operator's pause of a subscriber stays as
+    it is. `note_reached` tells the app that a broker answers again.
     """
 
     async def set_aside(self, handler: Callable[..., object]) -> None: ...
@@ -62,13 +67,17 @@ def is_outage(result: object) -> bool:
 
 
 class RelayFailover:
-    """Watches the calls of one relay, and decides when it is in standby. `interval`: the seconds between two polls."""
+    """Watches the calls of one relay to its broker, and decides when the relay is in standby.
+
+    `activity` describes the relay's work in log lines. `interval` is the number of seconds between two polls.
+    """
 
     def __init__(self, activity: str, connection: Callable[[], Connection], interval: float) -> None:
         self._activity = activity
         self._connection = connection
         self._interval = interval
-        self._running_calls: dict[asyncio.Timeout, float] = {}  # the means to end each call, with the time of its start
+        # The timeout of each running call, with the time of its start. A standby triggers it.
+        self._running_calls: dict[asyncio.Timeout, float] = {}
         self._answered_at = 0.0  # when a call last reached the broker
         self._failed_at = 0.0  # when a call last failed to reach it, or 0 if it has answered since
         self._cooldown_until = 0.0
@@ -83,7 +92,7 @@ class RelayFailover:
             return [
                 Unavailable(self._last_error, name=message.name, message_id=message.message_id) for message in messages
             ]
-        timeout = asyncio.timeout(None)
+        timeout = asyncio.timeout(None)  # it has no deadline until `_enter_standby` sets one
         try:
             async with timeout:
                 self._running_calls[timeout] = time.monotonic()
@@ -111,11 +120,12 @@ class RelayFailover:
         if self.standby_reason is not None:
             await self._leave_standby_if_due(router, turns)
         elif not is_paused and not await self._is_cut_off():
-            self._has_heartbeat = True
+            self._has_heartbeat = True  # healthy: renew the heartbeat
             await turns.take_turn(_heartbeat_name(router.queue), _HEARTBEAT_TOKEN, _VALID_FOR_POLLS * self._interval)
-        elif self._has_heartbeat:
+        elif self._has_heartbeat:  # cut off or paused: end the heartbeat, with a lease of 0 s
             await turns.take_turn(_heartbeat_name(router.queue), _HEARTBEAT_TOKEN, 0.0)
             self._has_heartbeat = False
+        # Still cut off, and another relay has a heartbeat.
         elif not is_paused and (reachable_queues := await _queues_with_heartbeat(router, turns)):
             await router.use_substitute(reachable_queues[0])
             self._enter_standby()
@@ -129,12 +139,13 @@ class RelayFailover:
         if self._failed_at and now < self._failed_at + _VALID_FOR_POLLS * self._interval:
             return True
         waiting_since = max(self._answered_at, min(self._running_calls.values(), default=now))
+        # No call has failed, and none has waited for long without any answer from the broker.
         if not self._failed_at and now < waiting_since + self._interval / 2:
             return False
         if await self._passes_check():
             self._failed_at = 0.0
             return False
-        return self._answered_at < now
+        return self._answered_at < now  # not cut off if a call has succeeded during the check
 
     async def _passes_check(self) -> bool:
         """Return whether the broker passes its check."""
@@ -157,7 +168,7 @@ class RelayFailover:
         logger.warning("%s until it reaches the broker", self.standby_reason)
         for timeout in self._running_calls:
             with suppress(RuntimeError):  # it is ending already
-                timeout.reschedule(0)
+                timeout.reschedule(0)  # a deadline in the past ends the call now
 
     async def _leave_standby_if_due(self, router: RowRouter, turns: HeldRows) -> None:
         """Leave standby if the broker is back and the cooldown is over, or if no other relay reaches the broker."""
@@ -171,7 +182,7 @@ class RelayFailover:
         elif reachable_queues := await _queues_with_heartbeat(router, turns):
             await router.use_substitute(reachable_queues[0])
         else:
-            self._failed_at = time.monotonic()
+            self._failed_at = time.monotonic()  # still counts as cut off
             self.standby_reason = None
             router.substitute_queue = None
             logger.info("%s: no other relay reaches the broker, so this process takes part again", self._activity)
@@ -187,7 +198,10 @@ def _heartbeat_name(queue: str) -> str:
 
 
 async def _queues_with_heartbeat(router: RowRouter, turns: HeldRows) -> list[str]:
-    """Return the queues of the targets whose relays have a heartbeat, and may send the messages of this relay."""
+    """Return the queues of the relays that have a heartbeat and may send this relay's messages.
+
+    The probe asks for the lease for 0 s with another token. That fails exactly if a heartbeat holds it.
+    """
     return [
         queue
         for queue in router.possible_substitutes()

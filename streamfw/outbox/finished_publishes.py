@@ -1,15 +1,16 @@
 """Remembers which tracked messages a subscriber has finished, so that their copies do not run.
 
-Theory of operation
-    One *publish* can have several *sends*, each with its own *label*. A *mark* is an entry in the store. The mark of a
-    finished publish names the send that has finished it, and only other sends are skipped; see
-    `streamfw.inbox.publish_marks`. So the marks never hide what the broker or an operator repeats: a retry, a
-    redelivery after a crash, a requeued dead letter or a seek. That also makes it safe to mark a dead letter before the
-    broker has stored it. A prompt first send has no label.
+`Tracked` sends a stored message again until a subscriber has finished it. So one *publish* can have several *sends*,
+each with its own *label*. A prompt first send has an empty label.
 
-    For an ordered subscriber, every message is looked up, because even the first send can arrive behind a copy. A
-    success is then marked before the next message of its key starts. Otherwise a first send is looked up only if it is
-    old enough to have a copy, and marks are written in groups.
+When a send finishes, a *mark* with its label is written to the store; see `streamfw.inbox.publish_marks`. Until then it
+is only recorded in memory. Only sends with another label count as *copies*, and are skipped. So the marks never hide
+what the broker or an operator repeats: a retry, a redelivery after a crash, a requeued dead letter or a seek. That also
+makes it safe to mark a dead letter before the broker has stored it.
+
+`Acknowledger` decides when to use the store. For an ordered subscriber, every message is looked up, because even the
+first send can arrive behind a copy. A success is then marked before the next message of its key starts. Otherwise a
+first send is looked up only if it is old enough to have a copy, and marks are written in groups.
 """
 
 from __future__ import annotations
@@ -26,13 +27,18 @@ _MARK_RETENTION_SECONDS: Final = 24 * 3600.0  # a copy is never far behind the m
 
 
 class FinishedPublishes:
-    """The finished publishes of one app. Methods that query the store raise only transient `BrokerError`."""
+    """The finished publishes of one app. Methods that query the store raise only transient `BrokerError`.
+
+    If the store refuses a query for good, for example for a missing right, `is_refused` is set, and the marks are no
+    longer used.
+    """
 
     def __init__(self, app: str, marks: Callable[[], Marks]) -> None:
         self._consumer = f"{app} (tracked)"
         self._store = PublishMarks(f"Tracked of app {app!r}", marks)
-        self._unwritten: dict[str, set[bytes]] = {}  # the labels by publish
-        self._collectors: list[list[PublishSend]] = []
+        # For each finished publish without a mark, the labels that finished it.
+        self._unwritten: dict[str, set[bytes]] = {}
+        self._collectors: list[list[PublishSend]] = []  # one list for each open `collect_recorded` block
 
     def record(self, sends: Sequence[PublishSend]) -> None:
         """Count these sends as finished in this process, until `write` or `forget`."""
@@ -87,6 +93,8 @@ class FinishedPublishes:
             return set()
         marks = self._store.marks()
         try:
+            # First find the publishes that any send has finished. Then ask whether it was this same send, which is no
+            # copy.
             finished_marks = await marks.known(self._consumer, [send.any_mark() for send in sends])
             sends_by_mark = {send.own_mark(): send for send in sends if send.any_mark() in finished_marks}
             if not sends_by_mark:

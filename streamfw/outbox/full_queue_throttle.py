@@ -1,7 +1,8 @@
-"""Keeps the repeated sends of `Tracked` from flooding the other groups of a full queue.
+"""Keeps the repeated sends of `Tracked` from flooding the other groups when one group's queue is full.
 
-A name can lead to several queues, one for each group. If one is full, the broker refuses the publish, although the
-others have accepted it.
+`Tracked` stores each message, and sends it again until it is acknowledged. A name can lead to several queues, one for
+each group. If one is full, the broker refuses the publish, although the others have accepted it. Resending a large
+backlog again and again would fill those with duplicates.
 """
 
 from __future__ import annotations
@@ -21,9 +22,9 @@ _Errors = Sequence[PublishError | None]
 class FullQueueThrottle:
     """Remembers the names with a full queue, each for `remember_seconds` seconds.
 
-    Each try of such a name leaves a copy in its other queues. So its repeated messages go in calls of 1, 2, 4 and so
-    on, until one is refused. The others get that error without a try. A row that is a `Message` was read from the
-    store, and so is a repetition.
+    The resends to such a name go in calls of 1, 2, 4 and so on messages, until one call is refused. The remaining
+    messages get that error without being tried. First sends are not throttled. A row that is a `Message` was read from
+    the store, and so is a resend.
     """
 
     def __init__(self, remember_seconds: float) -> None:
@@ -61,6 +62,7 @@ class FullQueueThrottle:
             sent = 0
             refusal = None
             while sent < len(indexes) and refusal is None:
+                # Each call has one message more than all earlier calls together.
                 refusal = await send_some(indexes[sent : 2 * sent + 1])
                 sent = 2 * sent + 1
             for index in indexes[sent:]:

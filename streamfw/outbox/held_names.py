@@ -1,12 +1,18 @@
 """Decides when a relay retries a *name* (a topic or queue) whose outbox rows the broker has refused. No I/O.
 
-Theory of operation
-    The rows of such a name are *held* in a queue of their own; see `held_queues`. A refusal stands for all rows of its
-    name, so only the oldest row is tried again. A name is *open* while no refusal stands, or its retry is due. A
-    refusal ends when a row is accepted, or when the oldest row has gone, because another relay may be sending the rows.
+A *relay* forwards the rows of an outbox to a broker. If the broker refuses a name, for example because the topic is
+missing, its rows are *held* in a queue of their own; see `held_queues`. One refusal stands for all rows of its name, so
+only the oldest row is tried again, with a backoff.
 
-    A full queue refuses a message that the other queues of its name accept, so each try leaves a copy there. After such
-    a refusal, a call has one row of the name, and twice as many after each success.
+A name is *open*, so that its rows may be tried, while no refusal stands or its retry is due. A refusal ends when a row
+is accepted. It also ends when the oldest row has gone, because another relay may be sending the rows.
+
+Some refusals may end soon: another relay may have the permission that this one lacks, or a full queue may drain. For a
+*grace* period, such rows hold back the later rows of their keys for all names, to keep the order. After it, other names
+may pass them.
+
+A full queue refuses a message that the other queues of its name accept, so each try leaves a copy there. After such a
+refusal, a call has one row of the name, and twice as many after each success.
 """
 
 from __future__ import annotations
@@ -20,7 +26,7 @@ from streamfw.outcome import Backoff
 
 from .ownership import Origin
 
-SEARCH_AFTER_SECONDS = 30.0  # of refusals, until other keys are tried too
+SEARCH_AFTER_SECONDS = 30.0  # after this long of refusals, rows with other keys than the oldest row's are tried too
 _MIN_SEARCH_INTERVAL: Final = 3.0  # seconds
 
 
@@ -40,9 +46,9 @@ def concerns_only_name(error: PublishError) -> bool:
 
 
 class NameRefusal(NamedTuple):
-    """The broker's refusal of a name, from the time `since` until the latest one, whose time is `at`.
+    """A series of refusals of one name. `since` is the time of the first, and `at` the time of the latest.
 
-    `holds_key`: the rows of the name hold back their keys for all names.
+    `holds_key`: the rows of this name hold back the later rows of their keys, even those for other names.
     """
 
     error: PublishError
@@ -63,16 +69,16 @@ class HeldNameState:
         self.refusal: NameRefusal | None = None  # the refusal that stands
         self._last_refusal: NameRefusal | None = None  # also after it has ended
         self._tries = 0  # since the last success, for the backoff
-        self.oldest_id = 0  # of the oldest row at the last scan, or 0 if it is unknown
-        self.searched_until_id = 0  # up to which rows of other keys were tried
+        self.oldest_id = 0  # the id of the oldest row at the last scan, or 0 if unknown
+        self.searched_until_id = 0  # the id up to which rows of other keys were tried
         self.retry_at = 0.0  # when the name is open again
         self._search_at = 0.0  # when other keys may be tried next
-        self.max_rows = math.inf  # for the next call
-        self.origins: set[Origin | None] = set()  # of some of the rows
+        self.max_rows = math.inf  # the most rows that the next call may have
+        self.origins: set[Origin | None] = set()  # the apps that have stored some of the rows
 
     @property
     def full_queue_error(self) -> PublishError | None:
-        """The standing refusal, if it is that of a full queue."""
+        """The error of the standing refusal if a full queue has caused it, or else None."""
         if self.refusal is None or not is_queue_full(self.refusal.error):
             return None
         return self.refusal.error
@@ -94,6 +100,8 @@ class HeldNameState:
         self.oldest_id = row_id
         if not 0 < former_id < row_id:
             return False
+        # Another relay is sending the rows. If this one lacks the permission, extend the grace and keep out of the way.
+        # Otherwise the refusal is over.
         if self.refusal is not None and self.is_left_to_others(now):
             self.refusal = self.refusal._replace(since=now)
             self.retry_at = now + self._grace
@@ -125,6 +133,7 @@ class HeldNameState:
         if is_queue_full(error):
             self.max_rows = 1
         self.postpone(now)
+        # Without the permission, wait out the grace period. For a full queue, try again by its end at the latest.
         if has_grace and lacks_right(error):
             self.retry_at = since + self._grace
         elif has_grace:
@@ -136,7 +145,9 @@ class HeldNameState:
         self.retry_at = now + self._backoff.pause(self._tries)
 
     def start_search_if_due(self, now: float) -> bool:
-        """Return whether to try other keys now. The refusal may be of one partition, or of one message."""
+        """Return whether to try rows with other keys now, because the refusal may concern only one partition or
+        message.
+        """
         if self.refusal is None or self.refusal.holds_key or now < self._search_at:
             return False
         self._search_at = now + _MIN_SEARCH_INTERVAL

@@ -1,23 +1,24 @@
-"""Retries the outbox rows that a broker has refused because of their name, which is their topic or queue.
+"""Retries the outbox rows that a broker has refused because of their *name*, which is their topic or queue.
 
-Theory of operation
-    A *relay* forwards the rows of an outbox to its *target*, the address of a broker. Its subscriber keeps the order of
-    a key, so a refused row would hold back all names. The relay moves such a row to a *held queue*, one for each target
-    and name. Later rows of that name and key follow it.
+A *relay* forwards the rows of an outbox to its *target*, the address of a broker. It keeps the order of each key. So if
+one topic is missing, its refused row would block the rows of the same key for all other topics. To avoid that, the
+relay moves the row to a *held queue*, one for each target and name. Later rows of that name and key follow it there.
 
-    Held queues have no subscriber, because a store may give a key to the same process for ever, and that process may
-    lack the permission to publish. All relays of the target scan them instead, the oldest row first. A *turn* is a
-    lease in the store, by which only one relay sends at a time.
+Held queues have no subscriber, because a store may give a key to the same process for ever, and that process may lack
+the permission to publish. Instead, every relay of the target runs a `HeldRowSender`, which scans them, the oldest row
+first. A *turn* is a lease in the store, by which only one relay sends at a time.
 
-    Another relay may have the permission, and a queue may be full for a moment only. Such a row is *left*: it goes to a
-    second queue of its name, and the rows of its key follow it there for all names. They pass it after `GRACE_SECONDS`.
-    Meanwhile a relay without the permission takes no turn for that name, or many such relays would keep the others out.
+Each name has a second held queue, whose rows are called *left*. It preserves the order of a key across names: all later
+rows of a left row's key follow it, whatever their names. It is used in two cases:
 
-    A busy key may never empty its held queue. So once a name is *accepted* again, the rows of its keys follow it for
-    all names too, and go to the second queues. Held rows stay where they are, because a move would change their order.
+- The refusal may end soon, because another relay has the permission, or a queue is full only for a moment. Other names
+  may pass such rows after `GRACE_SECONDS`. Meanwhile a relay without the permission takes no turn for that name, or
+  many such relays would keep the others out.
+- The broker *accepts* the name again. A busy key might never empty its held queue, so the rows of its keys now follow
+  it for all names. Rows that are already held stay where they are, because a move would change their order.
 
-    No step reads a whole queue. A refusal stands for all rows of its name; see `held_names`. Lists leave out the names
-    that others may pass, and end after `_MAX_SEARCHED_ROWS` rows.
+No step reads a whole queue. One refusal stands for all rows of its name; see `held_names`. Lists leave out the names
+that others may pass, and end after `_MAX_SEARCHED_ROWS` rows.
 
 A held queue is named ``outbox.<broker>.to-<digest>.<digest>``, and the name of a second queue ends in ``.left``. Held
 rows of an app with another name are only logged while that app runs a relay. Otherwise they fail health, because a
@@ -56,6 +57,7 @@ GRACE_SECONDS = 6.0  # for which the left rows of a name hold back all names
 _TURN_SECONDS: Final = 30.0  # until the turn of a killed process expires
 _MIN_POLL_SECONDS: Final = 0.05
 _MAX_SEARCHED_ROWS: Final = 500  # rows that are searched for one that may be sent
+# The result of sending one row: refused for now, failed for good, or None if it was accepted.
 SendResult = PublishError | DeadLetter | None
 
 
@@ -69,9 +71,11 @@ class _HeldRow(NamedTuple):
 
 
 class _Sweep:
-    """One scan of the held queues of these `targets`, with the name queues that were `proven` or `refused` in it.
+    """The state of one scan of the held queues.
 
-    A name queue is proven when the broker has accepted one of its rows.
+    - `targets`: the queues of the targets, with whose names the names of their held queues begin.
+    - `proven`: the name queues of which the broker has accepted a row in this scan.
+    - `refused`: the name queues that it has refused in this scan.
     """
 
     def __init__(self, targets: Sequence[str]) -> None:
@@ -81,9 +85,16 @@ class _Sweep:
 
 
 class HeldRowSender:
-    """The work of one relay on the held queues of its target. `send` publishes rows in order by key.
+    """Sends the held rows of one relay's target, in a background task.
 
-    A *name queue* is the first held queue of a name, and stands for both of its queues.
+    A *name queue* is the first held queue of a name, and stands for both of its queues. Each scan updates a
+    `HeldNameState` for each name queue, chooses the rows that are due, sends them during a turn, and updates health.
+
+    - `sharing`: knows the queues and the other relays of this outbox.
+    - `store`: reads and removes held rows, and grants turns. `take_turn` with 0 seconds ends a turn, or only tests for
+      one.
+    - `send`: publishes rows in order by key.
+    - `activity`: describes the work in log lines and health.
     """
 
     def __init__(
@@ -114,7 +125,10 @@ class HeldRowSender:
 
     @property
     def count(self) -> int:
-        """The number of held rows. It is no sum, because the last count may have seen the added rows."""
+        """The number of held rows.
+
+        It is a maximum and not a sum, because the last count may already include the added rows.
+        """
         return max(self._counter.total, self._added_since_count)
 
     def record_added(self, row_count: int) -> None:
@@ -137,6 +151,7 @@ class HeldRowSender:
         interval = max_interval
         has_failed = False
         while not self._stopping:
+            # With no held rows and nothing recent, sleep until `wake`. Otherwise sleep until the next poll or retry.
             if not self._was_woken and interval >= max_interval and not (self._nonempty or has_failed):
                 await self._signal.wait()
             elif not self._was_woken:
@@ -154,6 +169,7 @@ class HeldRowSender:
                 is_busy = False
                 has_failed = True
             interval = _MIN_POLL_SECONDS if is_busy else min(2 * interval, max_interval)
+            # Pause for as long as the scan took, up to a second.
             await self._cool_down(min(time.monotonic() - started_at, 1.0))
 
     def _seconds_until_retry(self) -> float:
@@ -163,7 +179,10 @@ class HeldRowSender:
         return min(retry_times, default=float("inf")) - time.monotonic()
 
     async def _cool_down(self, seconds: float) -> None:
-        """Leave the turn to the others, and the store to other work. Only `stop` ends this pause early."""
+        """Pause, so that other relays can take the turn and the store can do other work.
+
+        Only `stop` ends this early.
+        """
         until = time.monotonic() + seconds
         while not self._stopping and (remaining := until - time.monotonic()) > 0:
             await self._signal.wait_for(remaining)
@@ -179,11 +198,12 @@ class HeldRowSender:
             and (rows := await self._choose_rows(sweep))
             and not await self._send_during_turn(rows, sweep)
         ):
-            is_busy = True
+            is_busy = True  # the turn has ended, or another relay has it
         else:
             for state in self._states.values():
                 if state.refusal is not None and state.retry_at <= started_at and not self.is_standby:
-                    state.postpone(time.monotonic())  # its rows wait behind those of other names
+                    # It was due but was not tried, because its rows wait behind those of other names.
+                    state.postpone(time.monotonic())
         self._update_health()
         return is_busy
 
@@ -202,7 +222,7 @@ class HeldRowSender:
         """Read both ends of each queue, and update the states and the count. Return whether there are new rows."""
         rows = await self._oldest_rows(targets, 1)
         now = time.monotonic()
-        oldest_ids = {row.name_queue: row.id for row in reversed(rows)}
+        oldest_ids = {row.name_queue: row.id for row in reversed(rows)}  # reversed, so that the oldest row wins
         self._nonempty = set(oldest_ids)
         self._states = {
             name_queue: state
@@ -211,12 +231,14 @@ class HeldRowSender:
         }
         self.accepted_queues.intersection_update(oldest_ids)
         for name_queue, row_id in oldest_ids.items():
-            if self._state_of(name_queue).record_oldest(row_id, now):
+            if self._state_of(name_queue).record_oldest(row_id, now):  # another relay has sent rows of this name
                 self.accepted_queues.add(name_queue)
                 self._counter.mark_outdated()
         if not (newest_ids := await self._counter.update(sorted({row.queue for row in rows}))):
             return False
-        await self._store.held_keys(list(newest_ids), [])  # so that the next publish finds the rows indexed
+        # Called for its side effect: the next publish then finds the rows indexed.
+        await self._store.held_keys(list(newest_ids), [])
+        # Sample the newest rows, to learn which apps have stored them.
         messages = await self._store.read(list(newest_ids.values()))
         for queue, row_id in newest_ids.items():
             if row_id in messages:
@@ -224,7 +246,7 @@ class HeldRowSender:
         return True
 
     def _passable(self, name_queues: Collection[str]) -> set[str]:
-        """Return those of these name queues whose rows hold back no other names."""
+        """Return the name queues among `name_queues` whose rows other names may overtake."""
         return {
             name_queue
             for name_queue in name_queues
@@ -232,7 +254,11 @@ class HeldRowSender:
         }
 
     async def _choose_rows(self, sweep: _Sweep) -> list[_HeldRow]:
-        """Return the rows for the next publish. While the oldest rows cannot be sent, list eight times as many."""
+        """Return the rows for the next publish.
+
+        It lists as many of the oldest rows as could be sent. If none of those can, it lists eight times as many, and so
+        on.
+        """
         now = time.monotonic()
         batch = self._outbox.batch
         blocked = sweep.refused | {name_queue for name_queue, state in self._states.items() if not state.is_open(now)}
@@ -255,11 +281,11 @@ class HeldRowSender:
         """Return those of these rows that go into one call.
 
         A broker may fail a whole call for a missing permission. So only the name queues in `proven` share a call. Any
-        other probes with one row.
+        other name is probed with a single row.
         """
         chosen: list[_HeldRow] = []
         chosen_counts: Counter[str] = Counter()
-        waiting_keys: set[str] = set()
+        waiting_keys: set[str] = set()  # keys with an earlier row that stays, which later rows must not overtake
         for row in rows:
             is_free = row.name_queue not in blocked and row.key not in waiting_keys
             if is_free and row.name_queue not in proven and not chosen:
@@ -277,7 +303,7 @@ class HeldRowSender:
 
     async def _send_during_turn(self, rows: Sequence[_HeldRow], sweep: _Sweep) -> bool:
         """Send these rows, and those that are due after them. Return False if some are left for the next turn."""
-        until = time.monotonic() + _TURN_SECONDS / 3
+        until = time.monotonic() + _TURN_SECONDS / 3  # stop well before the lease expires
         try:
             while rows:
                 if time.monotonic() > until or not await self._renew_turn(sweep):
@@ -288,7 +314,7 @@ class HeldRowSender:
                 if self._states[name_queue].start_search_if_due(time.monotonic()):
                     await self._try_other_keys(name_queue, sweep)
         finally:
-            with suppress(BrokerError):  # then they expire
+            with suppress(BrokerError):  # if this fails, the turns expire by themselves
                 for target in sweep.targets:
                     await self._store.take_turn(target, self._token, 0.0)
         return True
@@ -296,8 +322,9 @@ class HeldRowSender:
     async def _try_rows(self, rows: Sequence[_HeldRow], sweep: _Sweep) -> None:
         """Send rows, and record the results.
 
-        Each try of a full queue leaves a copy in the other queues, so the backoff after it applies to all relays.
-        During another relay's backoff, the last refusal counts again.
+        Each try of a full queue leaves a copy in the other queues, so the backoff after it applies to all relays. It is
+        stored as a lease of its own. While another relay holds that lease, nothing is sent, and the last refusal counts
+        again.
         """
         state = self._state_of(rows[0].name_queue)
         backoff_turn = f"{rows[0].name_queue} try"
@@ -371,6 +398,7 @@ class HeldRowSender:
             self._nonempty.add(name_queue)
             sweep.proven.add(name_queue)
             self.accepted_queues.add(name_queue)
+        # Reversed, so that the first error wins.
         errors = {row.name_queue: result for row, result in reversed(results) if isinstance(result, PublishError)}
         sweep.proven.difference_update(errors)
         if len({row.name_queue for row, _ in results}) > 1:
@@ -389,6 +417,7 @@ class HeldRowSender:
         own_errors: list[PublishError] = []
         for state in (self._states[name_queue] for name_queue in sorted(self._nonempty)):
             refusal = state.refusal
+            # A refusal within its grace period is not reported yet.
             if refusal is None or (refusal.holds_key and now < refusal.since + GRACE_SECONDS):
                 continue
             lasting_errors.append(refusal.error)

@@ -1,7 +1,9 @@
-"""Counts the outbox rows that wait in held queues after a refusal, without reading all of them for each new one.
+"""Keeps an approximate count of the outbox rows that the broker has refused, which wait in *held* queues.
 
-The count follows the rows with higher ids than before, and those that this relay removes. That misses late commits and
-the removals of others. So all rows are counted again after enough changes, or enough time, to be worth the reading.
+A full count for each new row would be too slow. So the count is incremental: it adds the rows with higher ids than
+before, and subtracts the rows that this relay removes. That misses rows that commit late with a lower id, and the
+removals of other relays. So all rows are counted again once enough has changed, or enough time has passed, to justify
+the cost.
 """
 
 from __future__ import annotations
@@ -13,8 +15,8 @@ from typing import Final
 
 from streamfw.contracts.store.relays import HeldRows
 
-_READS_PER_NEW_ROW: Final = 10  # rows that may be read for each new row
-_READS_PER_SECOND: Final = 500  # rows that may be read per second while other relays remove rows
+_READS_PER_NEW_ROW: Final = 10  # a full count may read this many rows for each row added since the last one
+_READS_PER_SECOND: Final = 500  # while other relays remove rows, full counts may read this many rows per second
 _MAX_COUNT_AGE_SECONDS: Final = 600.0  # for which a full count is trusted
 
 
@@ -41,7 +43,10 @@ class HeldRowCounter:
             self.total -= 1
 
     async def update(self, queues: Sequence[str]) -> dict[str, int]:
-        """Count the rows of the queues that have some. Return the id of the newest row for those that have grown."""
+        """Update the count. `queues` are the held queues that have rows.
+
+        Return the id of the newest row of each queue that has grown.
+        """
         previous_newest_id = self._newest_id
         self._counts = Counter({queue: self._counts[queue] for queue in queues})
         counted = await self._count_after(queues, previous_newest_id) if queues else ()
@@ -69,6 +74,7 @@ class HeldRowCounter:
         return counted
 
     def _is_full_count_due(self) -> bool:
+        """Return whether a full count is worth its cost, or the present count is too old or plainly wrong."""
         total = self._counts.total()
         age = time.monotonic() - self._counted_at
         if self._is_outdated and age * _READS_PER_SECOND >= total:
@@ -76,5 +82,5 @@ class HeldRowCounter:
         return (
             self._added_since_full_count * _READS_PER_NEW_ROW >= total
             or age >= _MAX_COUNT_AGE_SECONDS
-            or 0 in self._counts.values()
+            or 0 in self._counts.values()  # a queue with rows cannot have a count of 0
         )

@@ -1,4 +1,8 @@
-"""Reports stored messages for a former default broker, in an app whose default broker is now its store."""
+"""Reports outbox rows that are stranded after an app has made its database its default broker.
+
+Before the change, the app published to another broker through an outbox, and a *relay* forwarded the rows. Now it has
+no relay. Rows that are still stored for the former broker would wait unnoticed.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +46,7 @@ class LeftoverMonitor(Component):
     async def _check_outbox(self) -> None:
         assert self._router is not None
         try:
-            await self._router.adopt()
+            await self._router.adopt()  # this relay is not alive, so `adopt` only sets `stranded_report`
         except BrokerError as error:
             if not error.transient:  # a database role that may only publish cannot read these tables
                 self._router = None

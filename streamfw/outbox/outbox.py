@@ -9,6 +9,9 @@ Theory of operation
 
     A *relay* is the subscriber that forwards the rows. See `relay` for the second step, and `ownership` for several
     apps on one store.
+
+`row_of` turns a message into a row, and `restore_message` turns it back. The *store* is the app's database. The
+*origin* of a row is the app that stored it, with the address of its broker.
 """
 
 from __future__ import annotations
@@ -64,9 +67,12 @@ __all__ = [
 ]
 
 _OPTIONS_HEADER: Final = "streamfw-outbox-options"
-# On a row without a known relay: the group that has routed it; see `routing`.
+# Set on a row for which no relay is known yet. It records the group of the relay that has routed the row; see
+# `routing`.
 SORTED_HEADER: Final = "streamfw-outbox-sorted"
-KEEP_AGE_AFTER_SECONDS: Final = 5.0  # in the outbox, after which a message takes its age along
+# A message that has waited this long in the outbox gets a header with its original time, so that its age stays right.
+KEEP_AGE_AFTER_SECONDS: Final = 5.0
+# Publishes messages to the broker, and returns an error or None for each.
 Forward = Callable[..., Awaitable[Sequence[PublishError | None]]]
 
 
@@ -115,13 +121,15 @@ class Outbox(msgspec.Struct, frozen=True):
 
 
 def slot_options(outbox: Outbox) -> dict[str, object]:
-    """Return those options for the slot that are set."""
+    """Return the options for the replication slot that the user has set."""
     options = {name: getattr(outbox, name) for name in ("slot", "publication", "failover", "max_retained", "max_stall")}
     return {name: value for name, value in options.items() if value is not None and value is not False}
 
 
 def common_source(outbox: Outbox, store: Broker, broker: str) -> object:
-    """Return where the relays get the messages that are stored for a broker."""
+    """Return the source from which relays read the messages for `broker`: a queue table, or with `emit` the write-ahead
+    log.
+    """
     queue = queue_of(broker)
     if not outbox.emit:
         return OutboxSources.of(store).ordered_source(queue)
@@ -133,11 +141,11 @@ def common_source(outbox: Outbox, store: Broker, broker: str) -> object:
 class _RowOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     """The attributes of a row's message other than its body, key and headers. They are stored as JSON in a header.
 
-    - `at`: when a delayed message was published.
+    - `at`: when a delayed message was published. `origin`: the app that stored it.
     - `id`: the message's id, if the row has another.
 
-    Earlier releases ignore fields that they do not know. That is why `stamp` is no header of the row: their relays
-    would offer that header to a service's table that has no column for headers.
+    Earlier releases ignore fields that they do not know. That is why `stamp` is a field here, and no header of the row.
+    Their relays would pass an unknown header on, even to a service's table that has no column for headers.
     """
 
     delay: float = 0.0
@@ -147,9 +155,9 @@ class _RowOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     at: float = 0.0
     origin: Origin | None = None
     id: str | None = None
-    unique: tuple[str, bool] | None = None  # the key, and whether it replaces
+    unique: tuple[str, bool] | None = None  # the unique key, and whether the message replaces a waiting one
     reply: bool = False
-    stamp: str = ""  # see `streamfw.inbox.publish_marks`
+    stamp: str = ""  # identifies this publish in all its copies; see `streamfw.inbox.publish_marks`
     unheard: bool = False  # `Outgoing.allow_unroutable`
 
 
@@ -177,12 +185,15 @@ def published_at(row: Message | Outgoing) -> float:
 
 
 def with_age(headers: Headers, row: Message, now: float) -> Headers:
-    """Return `headers` with the time of a row that has waited long, so that its message keeps its age."""
+    """Return `headers` with the row's time as the due time, if the row has waited long.
+
+    So its message keeps its age.
+    """
     if not 0 < row.timestamp < now - KEEP_AGE_AFTER_SECONDS or DUE in headers:
         return headers
     with suppress(msgspec.DecodeError):
         if not _decode_options(row.headers.raw(_OPTIONS_HEADER)).delay:
-            return with_due(headers, row.timestamp - now)
+            return with_due(headers, row.timestamp - now)  # a negative delay gives a time in the past
     return headers
 
 
@@ -202,9 +213,10 @@ def row_of(
 ) -> Outgoing:
     """Return the outbox row for a message.
 
-    - `waiting`: the row is to get the delay and the unique key; see `waiting_messages`. Otherwise a unique message
-      raises `Rejected`, because only the broker knows whether it is a duplicate.
-    - `stamped`: the broker may be a database, whose transactional handlers recognise a copy by its stamp.
+    - `waiting`: the row itself will wait in the store with the message's delay and unique key; see `waiting_messages`.
+      Otherwise a unique message raises `Rejected`, because only the broker knows whether it is a duplicate.
+    - `stamped`: give the message a *stamp*, a value that identifies this publish. If the broker is a database, its
+      transactional handlers recognise a repeated send by it.
     """
     if message.unique is not None and not waiting:
         reason = "a unique message cannot go through the outbox: set `store`, or publish it outside of the transaction"
@@ -212,6 +224,7 @@ def row_of(
     tombstone = message.body is TOMBSTONE
     delay = 0.0 if waiting else message.delay
     may_lack_reader = not message.kept or message.is_reply or message.allow_unroutable
+    # Most messages have default options, whose encoding is cached.
     if stamped or waiting or delay or message.priority or tombstone or may_lack_reader:
         delay_starts_at = time.time() if delay else 0.0
         original_id = message.message_id if waiting else None
@@ -227,7 +240,8 @@ def row_of(
                 origin,
                 original_id,
                 unique,
-                # A relay of 0.6 sends only replies to a subject of NATS that has no stream.
+                # `reply`. It is also set for a broadcast, because a relay of release 0.6 sends only replies to a NATS
+                # subject without a stream.
                 message.is_reply or message.name[PREFIX_SLICE] == BROADCAST_PREFIX,
                 stamp,
                 message.allow_unroutable,
@@ -272,6 +286,7 @@ def restore_message(row: Message | Outgoing) -> Outgoing:
     """Return the message of a row, with its whole delay. Raises `ValueError` if it is no row of an outbox."""
     name, headers, options = _split_headers(row.headers.pairs)
     if options.stamp:
+        # The same stamp for the publish, and a new one for each send.
         headers = headers.merged({STAMP_HEADER: options.stamp, SEND_HEADER: new_stamp()})
     return Outgoing(
         name=name,
@@ -288,4 +303,5 @@ def restore_message(row: Message | Outgoing) -> Outgoing:
     )
 
 
+# Keeps the names importable that earlier releases exported from this module.
 keep_names(__name__)

@@ -19,8 +19,9 @@ class OutboxUnit(UnitOfWork):
     """Takes messages for `broker`, and stores them as rows of the outbox.
 
     If `store` is a transaction, the rows become a part of it. If `store` is a connection, they are committed at once.
-    Delayed and unique messages go to `waiting`. All messages of one call must have the same name and the same delay.
-    For `stamped`, see `row_of`.
+    Delayed and unique messages go to `waiting`, which keeps them in the store until they are due. All messages of one
+    call must have the same name and the same delay. `origin` names the app and its broker's address in each row. With
+    `stamped`, each row gets a value by which repeated sends are recognised; see `row_of`.
     """
 
     publishes = True

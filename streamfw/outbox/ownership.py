@@ -1,14 +1,21 @@
-"""Decides which relay sends a stored message, when several apps share a store.
+"""Decides which relay sends a stored message, when several apps share one outbox database (the *store*).
 
-A *relay* forwards the messages of an outbox to its *target*, the address of a broker. A message belongs to the relays
-of its broker (`owners_of`). If relays read in several groups, each group has a copy of it, and one copy counts
-(`skip_from_time`). A message at the wrong broker cannot be taken back, so in doubt it waits.
+A *relay* forwards the messages of an outbox to its *target*, the address of a broker. Two apps may both call their
+broker ``default``, but mean different servers. So each row records its `Origin`, and the table ``relay`` lists the
+known relays. A message at the wrong broker cannot be taken back, so in doubt it waits.
+
+- `owners_of` returns the relays whose target, or one of whose *aliases*, matches the origin.
+- If relays subscribe in several groups, each group gets a copy of every row. `skip_from_time` decides which copy is
+  sent.
+
+A relay with `emit` reads Postgres's write-ahead log through a replication slot, instead of a table.
 
 Credentials, options, default ports, and ``localhost`` or ``127.0.0.1`` make no difference to a broker's address. Two
-lists of servers match if they have one server in common. The table ``relay`` lists the known relays.
+lists of servers match if they have one server in common.
 
-A message without a relay fails the health of the other relays if it may be their own. That is so if its app has their
-name or no name, or if its app only stores messages and has no known relay. A store in memory does not keep apps apart.
+A message without a relay is *stranded*. It fails the health of the other relays if it may be their own. That is so if
+its app has their name or no name, or if its app only stores messages and has no known relay. A store in memory does not
+keep apps apart.
 """
 
 from __future__ import annotations
@@ -33,8 +40,8 @@ UNNAMED_APP: Final = "default"
 class Origin(msgspec.Struct, frozen=True, array_like=True):
     """The app that stored a message. It is encoded in the message's row.
 
-    `target` is the address of the broker, or empty if the app has not configured it. `group` and `relays` are options
-    of its outbox.
+    `target` is the address of the broker, or empty if the app has not configured it. `group` is the group of its relay,
+    and `relays` says whether the app runs a relay itself.
     """
 
     app: str
@@ -53,8 +60,7 @@ class Origin(msgspec.Struct, frozen=True, array_like=True):
         setting = " or the setting outbox_aliases" if class_name == "Outbox" else ""
         return (
             f"app {self.app!r} stored messages for {destination}, and no running app sends them: start it, or if they "
-            "are "
-            f"for this app's broker, use {class_name}(.., aliases=[{alias!r}]){setting}"
+            f"are for this app's broker, use {class_name}(.., aliases=[{alias!r}]){setting}"
         )
 
 
@@ -64,7 +70,7 @@ def target_of(broker: Broker, app: str) -> str:
 
 
 def digest(text: str) -> str:
-    """Return a short name for a text."""
+    """Return a hash of a text as 12 hex digits, for use in the name of a queue."""
     return hashlib.blake2b(text.encode("utf-8", "surrogatepass"), digest_size=6).hexdigest()
 
 
@@ -95,23 +101,26 @@ def serves(relay: KnownRelay, origin: Origin) -> bool:
 
 def owners_of(origin: Origin, relays: Sequence[KnownRelay]) -> list[KnownRelay]:
     """Return the relays that may send the messages of `origin`."""
-    relays = [relay for relay in relays if relay.target]
+    relays = [relay for relay in relays if relay.target]  # skip those without a configured broker
     return [relay for relay in relays if serves(relay, origin)] or _guess_owners(origin, relays)
 
 
 def _guess_owners(origin: Origin, relays: Sequence[KnownRelay]) -> list[KnownRelay]:
-    """Return the relays for an app without a relay of its own, and without the alias that it should have.
+    """Guess the relays for messages that no relay matches by address or alias.
 
-    Programs of earlier releases rely on this guess. Only a relay that serves the targets of all candidates counts.
+    Programs of earlier releases rely on this guess. It must be unambiguous, so a relay counts only if it serves the
+    targets of all candidates.
     """
     candidates = [relay for relay in relays if relay.app == origin.app]
+    # The app has configured no broker. Prefer relays of the same app, and among the candidates those of its group.
     if not origin.target:
         candidates = candidates or list(relays)
         candidates = [relay for relay in candidates if relay.group == origin.group] or candidates
+    # It names a broker, and has its own relay or no name to go by. Do not guess.
     elif origin.relays or origin.app == UNNAMED_APP:
         return []
     running_apps = {relay.app for relay in candidates if relay.alive}
-    # Not the former brokers of an app.
+    # If an app has a running relay, ignore its stopped ones, which may have had former brokers.
     candidates = [relay for relay in candidates if relay.alive or relay.app not in running_apps]
     return [
         relay for relay in candidates if all(serves(relay, Origin(other.app, other.target)) for other in candidates)
@@ -119,20 +128,24 @@ def _guess_owners(origin: Origin, relays: Sequence[KnownRelay]) -> list[KnownRel
 
 
 def skip_from_time(reader: KnownRelay, origin: Origin, owners: Sequence[KnownRelay]) -> float:
-    """Return the time from which the group of `reader` leaves the messages of `origin` to another group's copy, or
-    infinity.
+    """Return the time from which `reader` skips the rows of `origin`, because another group sends its own copy of them.
 
-    The copy that counts is that of the owners in the group that the message names, or else that of any owner. An app
-    that only stores into the table may name any group by default, so there the group needs a running relay.
+    Rows that were stored before that time exist only in the reader's group, which must send them. Infinity means that
+    it skips none, and 0 that it skips all.
+
+    The copy that counts belongs to the `owners` in the group that the message names, or else to any owner. An app that
+    only stores into the table may name a group merely by default, so in that case the group needs a running relay.
     """
     owners = [relay for relay in owners if relay.emit == reader.emit]
     in_named_group = [
         relay for relay in owners if relay.group == origin.group and (relay.alive or relay.emit or origin.relays)
     ]
     senders = in_named_group or owners
-    # Another group of the same app is that of another deployment, which may end with copies left.
+    # Skip nothing if the reader's group is a sender. The same holds if the sender is another group of the same app:
+    # that is another deployment, which may end with copies left.
     if any(relay.group == reader.group or (relay.app == reader.app and reader in owners) for relay in senders):
         return math.inf
     if reader.emit:  # a message is only written while the slot of its group exists
         return math.inf if origin.group == reader.group else 0.0
+    # Another group has copies only from the time at which it subscribed (`since`).
     return min((relay.since for relay in senders if relay.since is not None), default=math.inf)

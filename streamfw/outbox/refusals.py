@@ -1,6 +1,8 @@
 """Reports to health, and to a bounded log, the stored messages that a broker does not accept.
 
-The relay of an outbox and `Tracked` use it.
+The relay of an outbox and `Tracked` use it. A short refusal is only logged. Health fails once refused messages wait and
+nothing has been accepted for `UNHEALTHY_AFTER_SECONDS`. Another process may take a refused message over, so a message
+is forgotten if no further try is recorded in time.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from streamfw.message import Message, Outgoing
 
 UNHEALTHY_AFTER_SECONDS = 5.0  # without an accepted message, while refused ones wait
 _MAX_FOLLOWED_MESSAGES: Final = 1000
-_MAX_PUBLISH_SECONDS: Final = 40.0  # that a failing publish may take
+_MAX_PUBLISH_SECONDS: Final = 40.0  # the longest that a failing publish may take
 
 
 class RefusalTracker:
@@ -34,6 +36,7 @@ class RefusalTracker:
     ) -> None:
         """Record the results of a publish. Refused messages are tried again within `retry_seconds`."""
         now = time.monotonic()
+        # Restart the clock if no earlier refusal is still pending, or if a message was accepted (its error is None).
         if now > self._retries_over_at or None in errors:
             self._progress_at = now
         if not self._refused and not any(errors):

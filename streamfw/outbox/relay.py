@@ -1,11 +1,19 @@
 """The relay of an outbox, which forwards stored messages to their broker.
 
-It is an ordinary subscriber of the store, in order by key. It publishes each batch to the broker, and acknowledges the
-rows that the broker has accepted. If it dies in between, they are published again, with the same message id.
+It is an ordinary batch subscriber of the app's database, the *store*, in order by key. It publishes each batch of rows
+to the broker, and acknowledges the rows that the broker has accepted. If it dies in between, they are published again,
+with the same message id.
 
-All apps store into one *common queue*. Each *target*, the address of a broker, also has a queue of its own; see
-`routing`. Rows whose topic or queue the broker refuses wait in *held* queues; see `held_queues`. A relay that cannot
-reach its broker goes into *standby*; see `failover`.
+Three complications each have a helper:
+
+- Several apps may share the outbox. All store into one *common queue*, and each *target* (the address of a broker) also
+  has a queue of its own. The `RowRouter` decides whether this relay sends a row, or moves it to another target's queue.
+- The broker may refuse a topic or queue. Such rows move to *held* queues, so that they do not block others. The
+  `HeldRowSender` retries them.
+- This process may be cut off from the broker while others are not. The `RelayFailover` then puts the relay into
+  *standby*, in which it leaves its rows to them.
+
+With `emit`, the common queue is Postgres's write-ahead log instead of a table.
 """
 
 from __future__ import annotations
@@ -60,7 +68,11 @@ Outcomes = list[Outcome | None]
 class Relay(Component):
     """Sends the stored messages of `broker`.
 
-    It is a middleware of its own subscribers, so that it lives only in processes that run them. The app sets `running`.
+    A batch passes `_relay_batch` (routing), `_deliver` (held queues and retries) and `_send` (the publish). Meanwhile
+    `run` does the background work of the helpers.
+
+    The relay is also a middleware of its own subscribers. That does nothing to a batch, but makes the app start this
+    component only in processes that run them. The app sets `running`.
     """
 
     running: SubscriberControl
@@ -76,12 +88,14 @@ class Relay(Component):
         self._group = outbox.group  # of the common queue's subscriber
         self._activity = f"relaying the outbox to broker {broker!r}"
         self._refusals = RefusalTracker(self._activity)
+        # A failure of the store, which health reports until it is over.
         self._routing_trouble = Trouble(logger, f"sorting the messages of {self._common_queue!r}")
-        self._retried_by = 0.0  # when the batch that failed last has had its next try
+        self._retried_by = 0.0  # the time by which the last failed batch will have been tried again
         self._router: RowRouter | None = None  # None without `_origin`
         self._held_sender: HeldRowSender | None = None  # None if the store has no held queues
         self._failover: RelayFailover | None = None  # None if the store has no held queues
-        self._sending_handlers: list[Callable[..., object]] = []  # those that close their sources during a standby
+        # The handlers of the subscribers that are closed during a standby.
+        self._sending_handlers: list[Callable[..., object]] = []
         self._stopped = Signal()
         self.forwarded = 0  # the messages that the broker has accepted in this run
 
@@ -102,6 +116,7 @@ class Relay(Component):
         async def relay(rows: list[Message]) -> list[Outcome | None]:
             if not (damaged := _decode_headers(rows)):
                 return await self._relay_batch(rows, is_common)
+            # Relay the readable rows, and merge their outcomes with the dead letters of the others.
             outcomes = iter(
                 await self._relay_batch([row for index, row in enumerate(rows) if index not in damaged], is_common)
             )
@@ -109,6 +124,7 @@ class Relay(Component):
 
         relay.__name__ = self.name
         relay.__qualname__ = relay.__name__
+        # The reader of the write-ahead log stays open during a standby, or the server would retain its log.
         if not (is_common and self._outbox.emit):
             self._sending_handlers.append(relay)
         return Declaration(
@@ -180,6 +196,7 @@ class Relay(Component):
             try:
                 await failover.poll(router, turns, any(map(self.running.is_paused, self._sending_handlers)))
                 self._held_sender.is_standby = failover.standby_reason is not None
+                # The standby has ended because the broker answers again.
                 if was_standby and failover.standby_reason is None and not failover.has_failed:
                     self._refusals.forget()
                     self.running.note_reached(self._broker)
@@ -206,8 +223,8 @@ class Relay(Component):
                 self._retried_by = 0.0
             if not self.stopping:
                 await self._stopped.wait_for(POLL_SECONDS)
-        with suppress(BrokerError):  # then it expires
-            await router.announce(0.0)
+        with suppress(BrokerError):  # if this fails, the announcement expires by itself
+            await router.announce(0.0)  # announce that this relay has stopped
 
     def stop(self) -> None:
         """See `Component.stop`."""
@@ -244,11 +261,12 @@ class Relay(Component):
 
         results: list[RelayResult] = [SEND_HERE] * len(rows)
         try:
+            # Decide where each row goes, send this relay's own rows, and then move the others in one transaction.
             snapshot = await router.snapshot()
             results = await router.route(rows, snapshot) if is_common else _skip_duplicates(rows, snapshot)
             results = await self._deliver_own(rows, results, snapshot)
             if is_common and self._retry_blocks_others(snapshot):
-                results = _move_retries(results, router.queue)
+                results = _move_retries(results, router.queue)  # retry them in this target's own queue instead
             moves = [
                 (row, result.queue) for row, result in zip(rows, results, strict=True) if isinstance(result, MoveStep)
             ]
@@ -283,10 +301,11 @@ class Relay(Component):
         return updated
 
     async def _deliver(self, rows: Sequence[Message], held_queues: Sequence[str]) -> Sequence[RelayResult]:
-        """Send the rows that follow none in `held_queues`, and return the result of each row.
+        """Send rows to the broker, and return the result of each.
 
-        A row that is refused for its name moves to such a queue. After any other failure, a row is retried where it is,
-        and holds back its key.
+        A row whose key already waits in one of the `held_queues` is not sent, but moved behind the waiting row. A row
+        that is refused because of its name moves to a held queue too. After any other failure, a row is retried where
+        it is, and holds back its key.
         """
         router = None if self._held_sender is None else self._router
         held_queue_by_index: dict[int, str] = {}
@@ -297,23 +316,23 @@ class Relay(Component):
         sendable = [index for index in range(len(rows)) if index not in held_queue_by_index]
         send_results = dict(zip(sendable, await self._send([rows[index] for index in sendable]), strict=True))
         results: list[RelayResult] = [None] * len(rows)
-        if not held_queue_by_index and not any(send_results.values()):
+        if not held_queue_by_index and not any(send_results.values()):  # the usual case: all were accepted
             self._refusals.record(rows, [None] * len(rows), self._outbox.backoff.max)
             return results
-        # For the rows behind a failure of their key, which were not sent.
+        # For each key with a failed row: the delay for its later rows, which were not sent.
         delay_by_key: dict[str | None, float | None] = {}
-        tried: dict[int, PublishError | None] = {}
+        tried: dict[int, PublishError | None] = {}  # what `_refusals` learns about each row
         for index, row in enumerate(rows):
             send_result = send_results.get(index)
             delay: float | None = 0.0
-            if index in send_results and not isinstance(send_result, PublishError):
+            if index in send_results and not isinstance(send_result, PublishError):  # sent, or a dead letter
                 results[index] = send_result
                 tried[index] = None
-            elif row.key in delay_by_key:
+            elif row.key in delay_by_key:  # behind a failed row of its key
                 results[index] = Retry(delay_by_key[row.key])
-            elif not isinstance(send_result, PublishError):
+            elif not isinstance(send_result, PublishError):  # not tried, because it follows a held row
                 results[index] = MoveStep(held_queue_by_index[index])
-            elif router is not None and concerns_only_name(send_result):
+            elif router is not None and concerns_only_name(send_result):  # refused because of its name
                 results[index] = MoveStep(router.held_queue(row, may_succeed_soon(send_result)))
                 tried[index] = None
             else:
@@ -328,7 +347,7 @@ class Relay(Component):
     def _retry_delay(self, row: Message, error: PublishError) -> float | None:
         """Return the delay before the retry of a failed row, or None for the usual backoff.
 
-        It stays short in an outage, because the next relay with the key waits for its end.
+        The delay stays short in an outage, because a relay that takes the key over must also wait for it.
         """
         if self._failover is None or not is_outage(error):
             return None
@@ -357,7 +376,8 @@ class Relay(Component):
         )
         errors = await (send() if self._failover is None else self._failover.call(messages, send))
         for index, message, refusal in zip(indexes, messages, errors, strict=True):
-            if refusal is None or (isinstance(refusal, Unroutable) and message.is_reply):  # the requester is gone
+            # A reply whose requester is gone counts as sent.
+            if refusal is None or (isinstance(refusal, Unroutable) and message.is_reply):
                 continue
             results[index] = DeadLetter(f"{type(refusal).__name__}: {refusal}") if is_permanent(refusal) else refusal
         self.forwarded += results.count(None)
@@ -371,7 +391,7 @@ class Relay(Component):
 
 
 def _skip_duplicates(rows: Sequence[Message], snapshot: OutboxSnapshot) -> list[RelayResult]:
-    """Return the results for rows from the target's own queue: send all but those that another group sends."""
+    """Return the results for rows from the target's own queue: send each, unless another group sends its own copy."""
     return [None if is_duplicate(row, snapshot.relays) else SEND_HERE for row in rows]
 
 

@@ -1,21 +1,25 @@
 """Routes the rows of an outbox that several apps share to the relays that can send them.
 
-Theory of operation
-    A *relay* forwards rows to its *target*, the address of a broker. All apps store into the *common queue*
-    ``outbox.<broker>``, so a publish needs no look-up, and any relay may get any row. Each target also has a queue of
-    its own, ``outbox.<broker>.to-<digest>``, which only its relays read.
+A *relay* forwards rows to its *target*, the address of a broker. For example, two apps share one database but use
+different Kafka clusters. Both store into the *common queue* ``outbox.<broker>``, so a publish needs no look-up, and
+either relay may get any row. A row's *origin* names its app and target, and its *owners* are the relays that may send
+it.
 
-    A relay sends its own rows directly, and hands the others over to their target's queue. While that queue has rows,
-    the target's own relay appends to it too. A row is handed over before it is acknowledged, and the next row of its
-    key is routed after that, so the key keeps its order. Relays that know one broker by different addresses have a
-    queue each. If several of those have rows, a row goes to the one that has its key.
+Each target also has a queue of its own, ``outbox.<broker>.to-<digest>``, which only its relays read. The rules are:
 
-    Rows without a known relay wait in the queue of the address that they name. A relay adopts such a queue when it
-    turns out to be its own. If relays read in several groups, each group has a copy of such a row, and cannot know yet
-    which copy counts. So the copy records its group, and `is_duplicate` decides later.
+- A relay sends its own rows directly, and *hands over* the others by moving them to their target's queue.
+- While that queue has rows, the target's own relay appends to it too. A row is handed over before it is acknowledged,
+  and the next row of its key is routed after that, so the key keeps its order.
+- Relays that know one broker by different addresses have a queue each. If several of those have rows, a row goes to the
+  one that has its key.
+- Rows without a known relay (*strays*) wait in the queue of the address that they name. A relay *adopts* such a queue,
+  by moving its rows to its own, when it turns out to be their owner.
+- If relays read in several groups, each group has a copy of a stray, and cannot know yet which copy counts. So the copy
+  records its group, and `is_duplicate` decides later.
 
-    Rows that the broker refuses wait in *held* queues, whose names begin with that of their target's queue; see
-    `held_queues`.
+Rows that the broker refuses wait in *held* queues, whose names begin with the name of their target's queue; see
+`held_queues`. A relay that cannot reach its broker is in *standby*, and leaves its rows to a *substitute*; see
+`failover`.
 """
 
 from __future__ import annotations
@@ -43,7 +47,8 @@ from .ownership import Origin, digest, owners_of, serves, skip_from_time
 from .relay_results import SEND_HERE, MoveStep, RelayResult
 
 TARGET_GROUP: Final = "relay"  # the group that reads the queues of targets
-LEFT_SUFFIX: Final = ".left"  # of the second held queue of a name, whose rows hold back their keys for all names
+# Ends the name of a topic's second held queue, whose rows hold back their keys for all topics.
+LEFT_SUFFIX: Final = ".left"
 _ANNOUNCEMENT_SECONDS: Final = 15.0  # for which a relay counts as running
 
 
@@ -52,7 +57,7 @@ class OutboxSnapshot(NamedTuple):
 
     - `relays`: all known relays, this one first.
     - `nonempty_queues`: the queues that have rows.
-    - `held_queues`: the held queues among those that this relay may send.
+    - `held_queues`: the held queues with rows that this relay may send.
     """
 
     relays: Sequence[KnownRelay]
@@ -75,7 +80,7 @@ class RowRouter:
 
     def __init__(self, store: Connection, common_queue: str, own_relay: KnownRelay) -> None:
         self._store = store
-        self.registry = RelayStore.of(store).relays()
+        self.registry = RelayStore.of(store).relays()  # the store's table of relays
         self._common_queue = common_queue
         self._own_relay = own_relay
         self._trouble = Trouble(logging.getLogger("streamfw"), f"finding a relay for all messages of {common_queue!r}")
@@ -84,7 +89,7 @@ class RowRouter:
         self._relays: Sequence[KnownRelay] = [own_relay]  # as of the last snapshot
         self.stray_origins: list[Origin] = []  # of the rows that no running relay takes
         self.stranded_report: str | None = None  # describes such rows, if they may be meant for this relay
-        # During a standby: that of the target whose relay sends this one's rows.
+        # During a standby: the queue of the target whose relays send this relay's rows.
         self.substitute_queue: str | None = None
         self._announce_lock = asyncio.Lock()  # a regular announcement must not undo that of `use_substitute`
 
@@ -137,8 +142,8 @@ class RowRouter:
         return OutboxSnapshot(relays, nonempty, held_queues)
 
     def target_queue(self, queue: str) -> str:
-        """Return the queue of the target that a held queue belongs to. Any other queue is its own."""
-        return queue[: len(self.queue)]
+        """Return the name of the target's queue that a held queue belongs to. Any other name is returned as it is."""
+        return queue[: len(self.queue)]  # the names of all target queues have the same length
 
     def is_held(self, queue: str) -> bool:
         """Return whether a queue is for rows that the broker has refused."""
@@ -151,10 +156,10 @@ class RowRouter:
     async def find_rows_behind_held(
         self, rows: Sequence[Message], held_queues: Sequence[str], accepted_queues: Collection[str]
     ) -> dict[int, str]:
-        """Return, by index, the held queue for each row that has to follow a held row of its key.
+        """Return, by index, the held queue for each row that must follow a held row of its key.
 
-        Usually only rows of the same name follow. All names of a key follow a row in a second queue, or in one of the
-        `accepted_queues`.
+        Usually a held row stops only the rows of its key that have the same name (topic). It stops those of all names
+        if it is in a second queue, or in one of the `accepted_queues`, whose name the broker accepts again.
         """
         store = self.registry.held()
         assert store is not None
@@ -189,6 +194,7 @@ class RowRouter:
         for origin, all_indexes in self._indexes_by_origin(rows).items():
             owners = owners_of(origin, snapshot.relays)
             skip_from = skip_from_time(self._own_relay, origin, owners)
+            # Newer rows keep the result None, because another group sends its copy of them.
             indexes = [index for index in all_indexes if rows[index].timestamp < skip_from]
 
             queues = self._queues_for(origin, owners)
@@ -210,13 +216,13 @@ class RowRouter:
 
     def _indexes_by_origin(self, rows: Sequence[Message]) -> dict[Origin, list[int]]:
         """Return the indexes of the rows of each origin."""
-        # For the rows of early releases, which name none.
+        # Rows of early releases name no origin, and count as this relay's own.
         own_origin = Origin(self._own_relay.app, self._own_relay.target, self._own_relay.group)
         origins: dict[Origin, list[int]] = {}
         headers = None
         indexes: list[int] = []
         for index, row in enumerate(rows):
-            if row.headers is not headers:
+            if row.headers is not headers:  # consecutive rows often share one decoded `Headers` object
                 headers = row.headers
                 indexes = origins.setdefault(origin_of(row) or own_origin, [])
             indexes.append(index)
@@ -229,8 +235,8 @@ class RowRouter:
     def _queues_for(self, origin: Origin, owners: Sequence[KnownRelay]) -> list[str]:
         """Return the queues in which rows of an origin may wait.
 
-        The queue of the relay that sends them comes last, because the rows of the others will be adopted behind its
-        own, and new rows go behind them all.
+        The queue of the relay that sends them comes last, because it will adopt the rows of the other queues behind its
+        own. A new row goes to the first queue that has rows, and so ends up behind them all.
         """
         if self._own_relay in owners and self.substitute_queue is not None:
             sender_queue = self.substitute_queue
@@ -282,7 +288,10 @@ class RowRouter:
         return row.headers.merged({SORTED_HEADER: msgspec.json.encode((self._own_relay.group, row.timestamp))})
 
     def is_reported_by_another(self, origin: Origin | None) -> bool:
-        """Return whether the app of a held row runs beside this one. Otherwise it may be this one by a former name."""
+        """Return whether a held row belongs to another app whose relay is running, and so reports the row itself.
+
+        If that app does not run, it may be this app under a former name.
+        """
         if origin is None or origin.app == self._own_relay.app:
             return False
         return any(relay.alive and relay.app == origin.app for relay in owners_of(origin, self._relays))
@@ -290,7 +299,7 @@ class RowRouter:
     async def adopt(self) -> OutboxSnapshot:
         """Take over the queues that are meant for this relay and have no running one, and report the others.
 
-        Return the snapshot from before.
+        Return the snapshot that was read before any rows were moved.
         """
         snapshot = await self._read_snapshot()
         strays: list[Origin] = []
@@ -319,13 +328,15 @@ class RowRouter:
         """Return the queues that may have rows, and that no running relay reads."""
         running = [relay for relay in snapshot.relays if relay.alive]
         read = {queue_of_target(self._common_queue, relay) for relay in running if relay.target}
+        # Without any running relay, the common queue is unread too.
         queues = snapshot.nonempty_queues if running else [self._common_queue, *snapshot.nonempty_queues]
         return [queue for queue in queues if self.target_queue(queue) not in read and queue not in snapshot.held_queues]
 
     def _may_be_for_this_relay(self, stray: Origin, owners: Sequence[KnownRelay]) -> bool:
         """Return whether rows that no running relay takes may be meant for this one."""
         if not self._own_relay.alive and not owners:
-            return False  # without a relay of our own, an address that never had one is the next broker of a move
+            # This app runs no relay, and the address never had one. So it is the next broker of a planned move.
+            return False
         has_relay = bool(owners) or (stray.relays and bool(stray.target))
         return stray.may_be_app(self._own_relay.app) or not has_relay
 
@@ -341,7 +352,11 @@ class RowRouter:
 
 
 def is_duplicate(row: Message, relays: Sequence[KnownRelay]) -> bool:
-    """Return whether a handed-over row would have been left to another group, had its relay been known then."""
+    """Return whether a row that was handed over without a known relay is a copy that another group sends.
+
+    It repeats the decision of `route` with the relays that are known now, for the group and the time in the row's
+    header.
+    """
     if not (header := row.headers.raw(SORTED_HEADER)) or (origin := origin_of(row)) is None:
         return False
     try:
@@ -356,7 +371,10 @@ def _copy_row(row: Message, queue: str, headers: Headers) -> Outgoing:
 
 
 def _split_into_rounds(copies: Sequence[Outgoing]) -> list[list[Outgoing]]:
-    """Split copies so that a key has one queue in each round. A store keeps the order of a call only within a queue."""
+    """Split rows into successive publish calls, so that within one call all rows of a key go to the same queue.
+
+    A store keeps the order of a call only within a queue.
+    """
     rounds: list[list[Outgoing]] = [[]]
     last_by_key: dict[str | None, tuple[int, str]] = {}  # the round and the queue of each key's last copy
     for copy in copies:

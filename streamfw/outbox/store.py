@@ -1,7 +1,8 @@
-"""The contract of a store whose outbox needs a replication slot.
+"""The contract of a database whose outbox is its write-ahead log, which it keeps only for a replication slot.
 
 `OutboxSlots` returns a `Component`, which `streamfw.contracts` must not import. The outbox's other two contracts are in
-`streamfw.contracts.store.outbox`. This module exports them too, because the manual of a release named it as their home.
+`streamfw.contracts.store.outbox`. This module exports them too, because an earlier manual told users to import them
+from here.
 """
 
 from __future__ import annotations

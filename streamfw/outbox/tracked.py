@@ -12,6 +12,17 @@ Theory of operation
     So a message survives a broker that is unreachable, and one that loses its data. Unlike the outbox, this needs no
     transaction, but the store is needed on both sides. A copy of a finished message does not run; see
     `finished_publishes`. If the original is lost or refused, its copy comes after the later messages of its key.
+
+The terms of the code:
+
+- The *store* is the database that keeps the messages. A *row* is a stored message: an `Outgoing` if it comes straight
+  from a publish, and a `Message` if it was read back from the store.
+- A row is *due* when it has gone unacknowledged for `again` seconds. Its *receipt* identifies it in the store.
+- Each send carries a *label* in a header, by which a subscriber tells copies apart. Only a *prompt* first send has
+  none. It is too young to have a copy, so an unordered subscriber can skip the look-up in the store.
+- Several apps may share the store. Due rows that no running app sends are *strays*.
+
+Each broker has a sending loop with a `_BrokerState`. The subscriber's side is in `Acknowledger`.
 """
 
 from __future__ import annotations
@@ -56,9 +67,12 @@ from .refusals import RefusalTracker
 
 logger = logging.getLogger("streamfw")
 _SEND_BATCH_SIZE: Final = 1000  # messages that are sent together
-_MAX_UNSENT_MESSAGES: Final = 10_000  # messages in memory for one broker; others are sent when they are due
-_STRAY_AFTER_SECONDS: Final = 15.0  # a running app polls for its due messages more often
-# Of `again`: within it, a first send is *prompt*, and needs no label. A subscriber allows it as much again on its way.
+# Messages that may wait in memory for one broker. Further ones are sent when they are due in the store.
+_MAX_UNSENT_MESSAGES: Final = 10_000
+# Rows that are overdue for this long have no sender, because a running app polls more often.
+_STRAY_AFTER_SECONDS: Final = 15.0
+# A first send is prompt, and needs no label, within this fraction of `again` after its publish. A subscriber allows it
+# as much time again on its way.
 _PROMPT_FRACTION: Final = 0.25
 _MAX_UNSENT_BYTES: Final = 64 * 1024 * 1024
 Row = Message | Outgoing
@@ -73,14 +87,14 @@ class _BrokerState:
 
     def __init__(self, broker: str) -> None:
         self.broker = broker
-        # This app and its address of the broker, to decide which stored messages it sends.
+        # This app and its address of the broker. It decides which of the stored messages this app sends.
         self.sender = KnownRelay(UNNAMED_APP, "")
-        # The name of its messages in the store: with the app and the address, once they are known.
+        # The name under which its messages are stored. `check` replaces it with the JSON array [broker, app, address].
         self.stored_as = broker
         self.refusals = RefusalTracker(f"sending tracked messages to broker {broker!r}")
         self.stray_trouble = Trouble(logger, f"finding the sender of tracked messages to broker {broker!r}")
-        self.has_stranded = False  # whether messages without a sender may be this app's
-        self.unsent: list[Row] = []  # as rows, so that their delay runs
+        self.has_stranded = False  # whether some strays may be this app's own
+        self.unsent: list[Row] = []  # kept as rows, so that the time of waiting counts towards their delay
         self.is_behind = False  # a send has failed, so `unsent` may be in the broker already, or due in the store
         self.prompt_until = math.inf  # after this time of the loop, a message in `unsent` may have a copy ahead of it
         self.is_polling = False  # `unsent` waits for the store's answer about due messages
@@ -88,8 +102,8 @@ class _BrokerState:
         self.is_sending = False  # its loop runs, so a direct send could overtake `unsent`
         self.unsent_bytes = 0  # the size of the bodies in `unsent`
         self.arrived = Signal()  # wakes the sending loop
-        self.delay_adjuster: DelayAdjuster
-        self.throttle: FullQueueThrottle
+        self.delay_adjuster: DelayAdjuster  # takes the time of waiting off a delay; set by `begin`
+        self.throttle: FullQueueThrottle  # limits resends to a full queue; set by `begin`
 
 
 class Tracked(Sender):
@@ -126,17 +140,17 @@ class Tracked(Sender):
         self._names = frozenset(names)
         self._again = again
         self._in_memory = in_memory
-        self._store_option = store
+        self._store_option = store  # as the user gave it; `use_store` resolves it into `_store`
         self._targets: dict[str, _BrokerState] = {}  # by broker
         self._aliases = aliases
         self._app_name = UNNAMED_APP  # set at build
         self._outbox_stores: Collection[str] = ()  # a message in a transaction of these is not tracked
-        # Their delayed messages wait in the store, and are not tracked.
+        # The brokers whose delayed messages wait in the app's store. Those messages are not tracked.
         self._brokers_with_stored_delays: Collection[str] = ()
         self._store_trouble = Trouble(logger, "reading tracked messages")
         self._acknowledger: Acknowledger | None = None  # None unless it is active
         self._stored_count = 0  # the messages in the store at the last poll
-        self._oldest_seconds = 0.0  # the age of the oldest of those
+        self._oldest_seconds = 0.0  # the age of the oldest stored message at the last poll
         self._send_count = 0  # the batches sent so far, for `progress`
         self._is_active = False  # False on a store in memory, unless `in_memory` is set
         self._app: RunningApp  # set by `begin`
@@ -184,14 +198,14 @@ class Tracked(Sender):
             address = target_of(broker, self._app_name)
             target.sender = KnownRelay(self._app_name, address, normalize_aliases(self._aliases))
             target.stored_as = msgspec.json.encode((name, self._app_name, address)).decode()
+        # Only one group of a name may acknowledge.
         groups: dict[tuple[str, str], str] = {}
         for subscriber in use.subscribers:
             group = subscriber.subscription.group
             if groups.setdefault((subscriber.broker, subscriber.subscription.name), group) != group:
                 yield (
                     f"several groups of {subscriber.subscription.name!r} have it, and the first one would end a "
-                    "message "
-                    "for all: give it to one subscriber, as in @subscriber(.., middleware=[tracked])"
+                    "message for all: give it to one subscriber, as in @subscriber(.., middleware=[tracked])"
                 )
 
     async def begin(self, app: RunningApp) -> None:
@@ -248,7 +262,7 @@ class Tracked(Sender):
     async def due_messages(self) -> Collection[Hashable]:
         """Return identifiers of this app's messages that are unsent, or long overdue. See `Sender.due_messages`.
 
-        Every running app sends what is due long before it counts here.
+        A running app resends a due message long before it counts as overdue here.
         """
         if not self._is_active or not self._targets:
             return ()
@@ -268,7 +282,9 @@ class Tracked(Sender):
         return {"waiting": self._stored_count, "oldest_seconds": self._oldest_seconds}
 
     def __call__(self, message: Any, call_next: Callable[[Any], Awaitable[object]]) -> Awaitable[object]:
-        """Never called, because each broker and each subscriber has its own; see `for_publishes`."""
+        """Never called. Each broker and each subscriber gets its own middleware, from `for_publishes` and
+        `for_subscriber`.
+        """
         raise NotImplementedError("a Tracked is middleware of an App or of a subscriber")
 
     # -- publishing
@@ -285,6 +301,7 @@ class Tracked(Sender):
             ):
                 return await call_next(message)
             unit = None if message.at_once else CURRENT_UNIT.get(None)
+            # These messages are not tracked either: they are unique, or a transaction already makes them durable.
             if (
                 message.using is not None
                 or message.unique is not None
@@ -297,6 +314,7 @@ class Tracked(Sender):
             due_after = message.delay + self._again
             prompt_until = asyncio.get_running_loop().time() + _PROMPT_FRACTION * self._again
             try:
+                # In a handler's transaction of the store, the row is a part of it, and is sent only after the commit.
                 if unit is not None and self._is_transaction_of(unit, self._store):
                     await self._tracked.add_in(unit, target.stored_as, [row], due_after)
                     await add_step(partial(self._queue_for_sending, target, row, prompt_until))
@@ -353,6 +371,7 @@ class Tracked(Sender):
                     return
                 await target.arrived.wait_for(poll_at - loop.time())
             if loop.time() >= poll_at:
+                # Poll every tenth of `again`, within 1 to 10 s.
                 poll_at = loop.time() + min(10.0, max(1.0, self._again / 10))
                 target.is_polling = True
                 due_rows = await self._fetch_due_rows(target)
@@ -378,7 +397,8 @@ class Tracked(Sender):
         rows: list[Message] = []
         try:
             for stored_as in self._own_stored_names(target, await self._tracked.overdue()):
-                # A sender that does not reach the broker leaves the due messages to one that does.
+                # A sender that cannot reach the broker leaves the due messages to another process. So does one with a
+                # full buffer.
                 if (
                     not target.is_cut_off
                     and len(target.unsent) < _MAX_UNSENT_MESSAGES
@@ -397,7 +417,8 @@ class Tracked(Sender):
     def _own_stored_names(self, target: _BrokerState, overdue: Sequence[tuple[str, float]]) -> set[str]:
         """Return the names under which messages to this broker are stored, and report those without a sender.
 
-        Earlier releases store them under the broker's name alone.
+        `overdue` has each stored name with overdue messages, and the seconds of the oldest. A name is a JSON array of
+        broker, app and address. Earlier releases store messages under the broker's name alone.
         """
         own_names = {target.broker, target.stored_as}
         strays: list[Origin] = []
@@ -418,7 +439,7 @@ class Tracked(Sender):
     async def _send_batch(self, target: _BrokerState, batch: Sequence[Row], prompt_until: float) -> list[Row]:
         """Send rows, and return those that may not have reached the broker, to be tried again soon.
 
-        Those that the broker refuses are tried again when they are due.
+        Rows that the broker refuses are not returned. They stay in the store, and are tried again when they are due.
         """
         messages = [restore_message(row) for row in batch]
         label = {SEND_HEADER: new_stamp()}
@@ -438,10 +459,10 @@ class Tracked(Sender):
     ) -> Sequence[PublishError | None]:
         """Send messages, and store again those that a full queue refuses.
 
-        Such a message may still reach another group, which then acknowledges it. So the store gets it again under a new
-        receipt, which no group has seen.
+        Such a message may still reach another group, which then acknowledges it, although the full queue has never got
+        it. So the store gets it again under a new receipt, which no group has seen.
         """
-        with reported_by_caller():
+        with reported_by_caller():  # `App.forward` must not log the refusals, because `RefusalTracker` does
             errors = await target.delay_adjuster.send(rows, messages)
         refused = [row for row, error in zip(rows, errors, strict=True) if is_queue_full(error)]
         if not refused:

@@ -1,10 +1,10 @@
-"""Delayed and unique messages that wait in the store of an app.
+"""Keeps delayed and unique messages in the app's database (its *store*), for brokers that cannot do that themselves.
 
-Theory of operation
-    Such a message is a row of the outbox that is itself delayed or unique, so the relay, which forwards rows to their
-    broker, gets it when it is due. All names and apps share that queue. So the row's id and unique key have a prefix,
-    made of the broker's address and the message's name, and `cancel` and `reschedule` are those of the store. For other
-    addresses of the same broker, see `addresses`.
+Such a message becomes a row of the outbox that is itself delayed or unique. So the *relay*, which forwards rows to
+their broker, gets it only when it is due, and the store's own `cancel` and `reschedule` work on it.
+
+All names and apps share the outbox's queue. So the row's id and unique key get a prefix, a hash of the broker's address
+and the message's name, as in ``3fa2c1d09b7e:order-17``. For other addresses of the same broker, see `addresses`.
 
 If the broker has unique messages itself, a publish without a delay, window, replacement or transaction goes straight to
 it, and overlooks a message with that key in the store.
@@ -33,8 +33,9 @@ _PREFIX_LENGTH: Final = len(digest("")) + 1  # a digest and a colon
 class WaitingMessages(msgspec.Struct, frozen=True):
     """The delayed and unique messages of `broker` that wait in `store`.
 
-    - `by_target`: they are in the queue of their address, because no relay reads the common table.
-    - `has_table`: whether a name leads to a table, whose rows have their own due time.
+    - `by_target`: the rows go to the queue for the broker's address, because no relay reads the outbox's common table.
+    - `has_table`: returns whether a name is routed to a table of the user's. Its rows have their own due time, so they
+      need not wait here.
     - `takes_new`: False if the broker is the store itself.
     """
 
@@ -62,6 +63,7 @@ class WaitingMessages(msgspec.Struct, frozen=True):
                 raise
             return [Unavailable(str(failure), name=message.name, message_id=message.message_id) for message in messages]
         errors = await store.publish(rows)
+        # Translate the results from the rows back to the messages: remove the prefixes, and restore names and ids.
         for message, row in zip(messages, rows, strict=True):
             if message.unique is not None and row.unique is not None and (placed := row.unique.placed) is not None:
                 message.unique.placed = Placed(placed.how, placed.message_id[_PREFIX_LENGTH:])
@@ -92,7 +94,7 @@ class WaitingMessages(msgspec.Struct, frozen=True):
         return row
 
     def place(self, address: str, name: str) -> tuple[str, str]:
-        """Return the queue of the rows for an address and a name, and what their ids begin with."""
+        """Return the queue that has the rows for an address and a name, and the prefix of their ids and keys."""
         queue = queue_of(self.broker)
         if self.by_target:
             queue = queue_of_target(queue, Origin(self.origin.app, address))
@@ -118,10 +120,13 @@ class WaitingMessages(msgspec.Struct, frozen=True):
             for queue, prefix in (self.place(address, name) for address in addresses):
                 row_id, key = (None if value is None else prefix + value for value in (message_id, unique_key))
                 was_found |= await operation(queue, message_id=row_id, unique_key=key)
-                if was_found and key is None:  # earlier releases may have stored a key under several addresses
+                # An id occurs once. A unique key may be stored under several addresses by earlier releases, so go on
+                # for a key.
+                if was_found and key is None:
                     break
             return was_found
 
+        # Try the known addresses, then any that a fresh read adds, and last the message's own name.
         if await change_at(tried := self.addresses.known):
             return True
         await self.addresses.refresh(through, force=True)

@@ -7,7 +7,8 @@ never a handler or middleware.
 
 - `reading` and `verdicts` have the two functions. An *answer* is the outcome or error that the handler gave for a
   message. An *ending* is the outcome that the subscriber's options make of it. Neither does I/O or logs.
-- `policy` keeps what a subscriber remembers between calls, and reports the final verdict. The workers use it.
+- `policy` keeps what a subscriber remembers between calls, and reports the final *verdict*, which is the endings of all
+  messages of a call. The workers use it.
 - `call_result` is for the layers within a call, which must know whether to keep the handler's writes.
 """
 
@@ -83,7 +84,7 @@ class Retry(Outcome):
         self.counted = counted
 
     def __reduce__(self) -> tuple[object, ...]:
-        return _retry, (self.after, self.counted)
+        return _retry, (self.after, self.counted)  # for pickling: the default would not pass the keyword argument
 
 
 def _retry(after: float | None, counted: bool) -> Retry:
@@ -212,6 +213,7 @@ def dead_letter(error: BaseException, cls: type[DeadLetter] = DeadLetter) -> Dea
 
 def with_details(outcome: DeadLetter, details: Mapping[str, str]) -> DeadLetter:
     """Return a copy of `outcome` with further headers."""
+    # Copy it without calling `__init__`, which a subclass may have changed.
     copy = type(outcome).__new__(type(outcome), *outcome.args)
     vars(copy).update(vars(outcome), details={**outcome.details, **details})
     return copy
@@ -223,4 +225,5 @@ def _to_header_text(text: str) -> str:
     return encoded[:1024].decode(errors="ignore")
 
 
+# Keeps the names importable that earlier releases exported from this module.
 keep_names(__name__)

@@ -1,10 +1,12 @@
-"""Predicts the verdict on a handler's result, for the layers within the call that must commit or roll back.
+"""Tells the layers within a handler's call whether to commit or roll back its writes.
 
-Transactions, providers and ORMs end before the worker decides. They use these functions to learn whether the handler's
-writes are kept, assuming that no layer further out changes the result. An *answer* is the outcome or error that the
-result gives for one message; see `reading`.
+Transactions, providers (functions in ``Depends``) and ORMs must end before the worker decides the outcome. And "it
+raised" is not the right test: a handler that raises `Ack` has succeeded, and one that returns `Retry` has not. In a
+batch, some messages may succeed while others fail. So these functions predict the worker's decision, assuming that no
+layer further out changes the result.
 
-All functions raise what `read` raises.
+An *answer* is the outcome or error that the result gives for one message; see `reading`. All functions raise what
+`read` raises.
 """
 
 from __future__ import annotations
@@ -28,10 +30,11 @@ T = TypeVar("T")
 
 
 class BatchCall(msgspec.Struct, frozen=True):
-    """The worker's call of a batch handler.
+    """The state of the worker's current call of a batch handler.
 
-    `undone` has the messages that have not failed, but whose writes were rolled back with another's failure, by their
-    ``id()``. They would look like successes if middleware repeated only the failed messages, or replaced their errors.
+    `undone` has the messages whose writes were rolled back because another message has failed, by their ``id()``. They
+    have not failed themselves. So they would look like successes if middleware repeated only the failed messages, or
+    replaced their errors.
     """
 
     options: Options
@@ -54,9 +57,9 @@ def answers_for(message_or_batch: Message | MessageBatch | None, result: object)
 
 
 def without_plain_value(message_or_batch: Message | MessageBatch | None, result: object) -> object:
-    """Return None if the result of a batch is a plain value, and any other result as it is.
+    """Return None if the result of a batch is a plain value that gives no outcomes. Return any other result as it is.
 
-    A batch cannot end with such a value, but middleware further out may still make outcomes of it.
+    A plain value is no valid result of a batch, but middleware further out may still turn it into outcomes.
     """
     if isinstance(message_or_batch, MessageBatch) and is_plain_batch_result(result, len(message_or_batch.messages)):
         return None
@@ -69,7 +72,11 @@ def own_successes(message_or_batch: Message | MessageBatch | None, result: objec
 
 
 def final_successes(message_or_batch: Message | MessageBatch | None, result: object) -> list[bool]:
-    """Return for each message of a call whether it succeeds, which also depends on the others."""
+    """Return for each message of a call whether it will succeed.
+
+    That also depends on the other messages: a failure may roll back the whole batch, or hold back the later messages of
+    its key.
+    """
     own = own_successes(message_or_batch, result)
     if not isinstance(message_or_batch, MessageBatch) or all(own) or not any(own):
         return own
@@ -101,7 +108,7 @@ def clear_undone(messages: Iterable[Message]) -> None:
 async def repeat_undone_alone(batch: MessageBatch, call_next: Callable[[MessageBatch], Awaitable[object]]) -> object:
     """Give the outcome `Alone` to each message that would succeed although its writes were rolled back.
 
-    This is a middleware around those of the user.
+    The message then runs again, in a batch of its own. This is a middleware that wraps all of the user's middleware.
     """
     try:
         result = await call_next(batch)
@@ -153,9 +160,10 @@ def reraise_unless_success(raised: Exception) -> Exception:
 
 
 async def call_in_providers(scope: AbstractAsyncContextManager[T], handler: Callable[[T], Awaitable[object]]) -> object:
-    """Call `handler` in the `scope` of its providers, which get an exception unless its writes are kept.
+    """Call `handler` inside `scope`, the context manager of its providers.
 
-    They can fail the call with an error of their own, but cannot swallow a failure.
+    If the handler's writes must be undone, the providers get an exception, even if the handler has returned its
+    outcome. They can fail the call with an error of their own, but cannot swallow a failure.
     """
     handler_result = _HandlerResult()
     try:
@@ -175,7 +183,7 @@ class _HandlerResult:
     _raised: BaseException | None = None
 
     async def run(self, handler: Callable[[], Awaitable[object]]) -> None:
-        """Call `handler`, and raise the `undo_reason` to undo its writes."""
+        """Call `handler`, and keep its result. If its writes must be undone, raise `undo_reason` into the providers."""
         try:
             await self._call(handler)
             self.undo_reason = reason_to_undo(self._result)
@@ -193,7 +201,8 @@ class _HandlerResult:
             self._result = await handler()
         except MAY_SUCCEED as raised:
             self._result = raised
-            if not isinstance(raised, Ack):  # an `Ack` is returned, so that the session of a middleware commits too
+            # A raised `Ack` is returned instead, so that a middleware's session commits too.
+            if not isinstance(raised, Ack):
                 self._raised = raised
 
     def return_or_raise(self) -> object:
@@ -203,7 +212,7 @@ class _HandlerResult:
                 raise self._raised
             return self._result
         finally:
-            # Their tracebacks refer to this object.
+            # Break the reference cycle: their tracebacks refer to this object.
             self.undo_reason = None
             self._result = None
             self._raised = None

@@ -1,7 +1,8 @@
-"""Gives the workers of one subscriber their verdicts, and reports the final ones.
+"""`Policy` turns a handler's result into the outcome of each message, for the workers of one subscriber.
 
-`read` and `decide` are pure functions. `Policy` adds what must be remembered between calls, and the reporting. An
-`Ending` is the outcome of one message with its reasons, and a verdict has one for each message of a call.
+It works in two stages. `verdict` calls the pure functions `read` and `decide`. It returns one `Ending` per message,
+which is an outcome with its reasons. `conclude` then makes those endings final: it adds the details of errors, reports
+failures, and remembers what later calls need. `outcome` does both for a single message.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ from .reading import is_value, read
 from .verdicts import Ending, Options, Verdict, decide, rule_for
 
 logger = logging.getLogger("streamfw")
-# A limit is needed, because a source may reclaim a message that was to run again.
+# The most ids that are remembered. A limit is needed, because a message that was to run again may go to another
+# process.
 MAX_REMEMBERED_MESSAGES: Final = 10_000
 FailureCallback: TypeAlias = Callable[[Message, BaseException | None, Outcome, bool], None]
 
@@ -76,7 +78,7 @@ class Policy:
         self.attempts = attempts
         self.suspects: set[str] = set()
         self.witness: Callable[[Ending, Outcome], None] | None = None
-        self._outages: dict[str, int] = {}  # how often a broker's trouble has failed a message, by its id
+        self._outages: dict[str, int] = {}  # for each message id, how often an outage of a broker has failed it
         self._options = Options(
             attempts=attempts,
             backoff=backoff or Backoff(),
@@ -90,14 +92,17 @@ class Policy:
         self._warned_of_refusal = False
 
     def outcome(self, message: Message, result: object, chosen: CallOptions | None = None) -> Outcome:
-        """Return the final outcome of a single message, whose handler returned or raised `result`."""
+        """Return the final outcome of a single message, whose handler returned or raised `result`.
+
+        `chosen` overrides the subscriber's options for this call.
+        """
         try:
             if is_value(result):
-                warn_of_unused_work(result, self._handler)
+                warn_of_unused_work(result, self._handler)  # the value may be an awaitable that never runs
                 result = ACK
-        except TypeError as mistake:
+        except TypeError as mistake:  # the handler has forgotten an `await`
             result = mistake
-        if self.witness is None and (result is ACK or result is SETTLED):
+        if self.witness is None and (result is ACK or result is SETTLED):  # the fast path for a success
             return ACK if result is ACK else SETTLED
         return self.conclude([self.ending(message, result, chosen)])[0]
 
@@ -122,7 +127,7 @@ class Policy:
             answers = read(mistake, size)
         for answer in answers:
             if not isinstance(answer.outcome_or_error, Outcome):
-                explain_task_method(answer.outcome_or_error)
+                explain_task_method(answer.outcome_or_error)  # adds a hint to the text of some common errors
         if isinstance(result, Outcome):
             result.__traceback__ = None  # it would grow if a handler always raised the same one
         return decide(options, messages, answers)
@@ -135,6 +140,7 @@ class Policy:
             if self.witness is not None:
                 self.witness(ending, outcome)
             outcomes.append(outcome)
+        # A batch that is split up to find the failing message is reported once, and not for each message.
         split_ending = next((ending for ending in endings if isinstance(ending.outcome, Alone)), None)
         if split_ending is not None and self._told is not None:  # once for the batch
             self._told(split_ending.message, split_ending.error, split_ending.outcome, split_ending.by_rule)
@@ -144,7 +150,7 @@ class Policy:
         """Remember and report an ending that is no success. Return its outcome, with the details of its error."""
         self._remember(ending)
         outcome = ending.outcome
-        # A raised outcome has tracebacks, whose frames refer to the message.
+        # A raised outcome has tracebacks, whose frames refer to the message and would keep it alive.
         outcome.__traceback__ = None
         outcome.__context__ = None
         outcome.__cause__ = None
@@ -165,6 +171,7 @@ class Policy:
                 self.suspects.clear()
             self.suspects.add(message_id)
         if ending.in_outage:
+            # Pop and insert, so that the oldest entry comes first.
             self._outages[message_id] = self._outages.pop(message_id, 0) + 1
             if len(self._outages) > MAX_REMEMBERED_MESSAGES:
                 del self._outages[next(iter(self._outages))]
@@ -189,7 +196,10 @@ class Policy:
         return with_details(outcome, details)
 
     def _warn_of_former_rule(self, error: BaseException) -> None:
-        """Warn once if a rule applies only because errors of a commit were a `BrokerRefused` in earlier releases."""
+        """Warn once if a rule for `BrokerRefused` has matched the error of a commit.
+
+        Earlier releases raised that class for such errors. The rule still applies, but should name the new class.
+        """
         rule, matched_error = rule_for(self._options, error)
         if rule is not None and matched_error is not error and not self._warned_of_refusal:
             self._warned_of_refusal = True

@@ -1,7 +1,14 @@
-"""Reads the result of a handler's call as one `Answer` per message: the outcome or error that it gives for it.
+"""Reads the result of a handler's call as one `Answer` per message: the outcome or error that it gives for that
+message.
 
-A raised exception is read like a returned one. A batch handler may answer for its whole call, or for each *element*,
-with a list or a `PartialFailure`. `decide` then makes the verdict from the answers.
+A raised exception is read like a returned one. For a batch of three messages, for example:
+
+- None gives three successes.
+- ``Retry()`` or a `ValueError` gives the same answer for all three. Its origin is the whole *call*.
+- ``[None, Retry(), None]`` or a `PartialFailure` gives each *element* its own answer.
+
+A *value* is any result that is neither an outcome nor an error. For a single message it means success. `decide` then
+applies the subscriber's options to the answers.
 """
 
 from __future__ import annotations
@@ -39,7 +46,11 @@ class Answer(msgspec.Struct, frozen=True):
 
     @property
     def is_success(self) -> bool:
-        """Whether the handler has done its work. A group never has, because it has cancelled other tasks."""
+        """Whether the handler has done its work.
+
+        An exception group never counts, even with only an `Ack` in it, because raising that has cancelled the other
+        tasks.
+        """
         return isinstance(self.outcome_or_error, Ack) or self.outcome_or_error is SETTLED
 
 
@@ -47,7 +58,7 @@ SUCCESS: Final = Answer(ACK)
 
 
 class Uncalled(list[BaseException | None]):
-    """The runtime's result for a batch whose handler it has not called."""
+    """The runtime's result for a batch whose handler it has not called: one outcome or error per message."""
 
 
 def read(result: object, size: int | None = None) -> list[Answer]:
@@ -117,9 +128,11 @@ def is_value(result: object) -> bool:
     """Return whether a result is neither an outcome nor an error. Raises `TypeError` if it lacks an ``await``."""
     if isinstance(result, (BaseException, type)):
         return not is_outcome_or_error(result)
+    # A forgotten `await` shows as a coroutine, or a list of them. `refuse_coroutines` raises for that.
     if isinstance(result, (list, tuple)):
         if result and type(result[0]) is CoroutineType:
             refuse_coroutines(result)
+    # The set caches the types that are known to be harmless.
     elif type(result) not in CHECKED_TYPES and hasattr(type(result), "__await__"):
         refuse_coroutines(result)
     return True
@@ -153,7 +166,10 @@ def is_per_element(result: object) -> bool:
 
 
 def returned_for_whole_batch(result: object, kept: Sequence[int], size: int) -> object:
-    """Translate the result for the messages at the indices `kept` to their batch of `size`. The others succeed."""
+    """Translate the result of a reduced batch into a result for the whole batch of `size` messages.
+
+    Middleware has passed on only the messages at the indices `kept`. The removed messages succeed.
+    """
     if (outcome := as_outcome(result)) is not None:
         result = [outcome] * len(kept)
     if isinstance(result, list | tuple) and len(result) == len(kept):
@@ -165,7 +181,10 @@ def returned_for_whole_batch(result: object, kept: Sequence[int], size: int) -> 
 
 
 def raised_for_whole_batch(result: object, kept: Sequence[int]) -> PartialFailure:
-    """Translate a raised result for the messages at the indices `kept` to a `PartialFailure` of their whole batch."""
+    """Like `returned_for_whole_batch`, for a raised result.
+
+    Return a `PartialFailure` with the indices of the whole batch.
+    """
     answers = dict(zip(kept, read(result, len(kept)), strict=True))
     failure = PartialFailure(
         {index: answer.outcome_or_error for index, answer in answers.items() if answer is not SUCCESS}

@@ -1,11 +1,17 @@
-"""Decides how each message of a call ends, from its answer and the subscriber's options. An *answer* is the outcome or
-error that the handler gave for the message, and an `Ending` is the decision.
+"""Decides how each message of a handler's call ends. No I/O, and no state.
 
-Theory of operation
-    1. An answer *requests* an outcome: by itself, by a rule of ``on_error=``, or by the default for its error.
-    2. The message's attempts and ``dead_letter=`` limit that outcome.
-    3. The messages of a batch share a rollback. But none is discarded for another one's fault: it runs alone first.
-    4. If a message is delivered again, so are the later messages of its key.
+The input is one *answer* per message, the outcome or error that the handler gave for it, and the subscriber's options.
+The result is one `Ending` per message. Together they are the *verdict*. There are four steps:
+
+- An answer *requests* an outcome: by being one, by a *rule* of ``on_error=``, or by the default for its error.
+- The message's attempts and ``dead_letter=`` limit that outcome. A retry after the last attempt becomes a dead letter,
+  and a dead letter becomes a `Drop` if there is no queue for it.
+- The messages of a transactional batch share a rollback. But no message is discarded for another one's fault: it first
+  runs again in a batch of its own (`Alone`).
+- If a message is delivered again, so are the later messages of its key.
+
+`NotYet` runs a message again without using an attempt. An *outage* is a failure that a full or unreachable broker has
+caused when the handler published. It uses no attempt either.
 """
 
 from __future__ import annotations
@@ -58,7 +64,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
 
     - `rules`: the pairs of ``on_error=``.
     - `retries_hold_key`: the later messages of a key wait for a retry.
-    - `outages`: how often a broker's trouble has failed a message, by its id.
+    - `outages`: for each message id, how often an outage of a broker has failed that message.
     """
 
     attempts: int | None = None
@@ -73,7 +79,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
 class Ending(msgspec.Struct, frozen=True):
     """The outcome of one message, and its reasons.
 
-    - `succeeded`: the handler's work counts. An acknowledgement by a rule or a group is no success.
+    - `succeeded`: the handler's work counts. An acknowledgement by a rule or within an exception group is no success.
     - `error`: None if the handler has asked for the outcome. `by_rule`: a rule has decided on that error.
     - `in_outage`: the error is a broker's, so the retry uses no attempt.
     - `alone`: the message's next batch has no other message.
@@ -103,7 +109,7 @@ def decide(options: Options, messages: Sequence[Message], answers: Sequence[Answ
     failed = [(message, answer) for message, answer in pairs if not answer.is_success]
     if not failed:
         return [_success_ending(message, answer) for message, answer in pairs]
-    # An element of the batch has failed, and not the whole call.
+    # Single elements have failed, and not the whole call. But the transaction has rolled back the others too.
     if options.transactional and failed[0][1].origin == "element":
         endings = _decide_after_rollback(options, pairs, *failed[0])
     else:
@@ -117,15 +123,18 @@ def decide(options: Options, messages: Sequence[Message], answers: Sequence[Answ
 
 
 def _decide_shared_failure(options: Options, message: Message, answer: Answer) -> Ending:
-    """Return the ending of a message whose answer is that of several.
+    """Return the ending of a message whose failure is shared by several messages of its batch.
 
     Any one of them may be the cause. So a message that could be discarded for another one's fault runs alone first.
     """
     ending = _decide_message(options, message, answer, is_at_fault=False)
+    # The handler has deliberately given all this outcome.
     is_requested_for_all = answer.origin == "call" and isinstance(answer.outcome_or_error, Outcome)
+    # Its own work may be missing: it was rolled back, or an exception group has cancelled it.
     lacks_its_work = options.transactional or _is_discarding_group(options, message, answer)
     if lacks_its_work and not is_requested_for_all and _discards(options, ending):
         return replace(ending, outcome=Alone(), alone=True)
+    # A retry cannot help the message that has caused this error. Run each alone to find it.
     if ending.comes_again and never_succeeds(answer.outcome_or_error):
         return replace(ending, alone=True)
     return ending
@@ -146,8 +155,8 @@ def _decide_after_rollback(
 ) -> list[Ending]:
     """Return the endings of a transactional batch that was rolled back because some elements have failed.
 
-    The answer of `first_failed` applies to all, unless it discards. Then the successful messages run again, and the
-    failed ones get their own endings.
+    The answer of `first_failed` applies to all messages, unless it would discard them. In that case the successful
+    messages run again, and the failed ones get their own endings.
     """
     first_ending = _decide_message(options, first_failed, first_answer)
     endings: list[Ending] = []
@@ -164,15 +173,18 @@ def _decide_after_rollback(
 
 
 def _discards(options: Options, ending: Ending) -> bool:
-    """Return whether nothing may remain of a message that has not succeeded."""
+    """Return whether a message that has not succeeded would be gone, without a retry or a dead letter."""
     if isinstance(ending.outcome, Reject):
         return not options.dead_letter
     return isinstance(ending.outcome, Ack | Drop)
 
 
 def keep_key_order(options: Options, endings: Sequence[Ending]) -> list[Ending]:
-    """Return the endings, with a repetition for every message behind one of its key that is delivered again."""
-    waiting: dict[Hashable, Ending] = {}
+    """Return the endings, changed so that no message overtakes an earlier one of its key.
+
+    If a message will be delivered again, every later message of its `lane` (its key or partition) must run again too.
+    """
+    waiting: dict[Hashable, Ending] = {}  # for each lane, the first message that comes again
     ordered: list[Ending] = []
     for ending in endings:
         lane = getattr(ending.message, "lane", None)  # middleware may pass on plain messages
@@ -190,10 +202,10 @@ def _holds_key(options: Options, outcome: Outcome) -> bool:
 
 
 def _ending_behind(waiting: Ending, ending: Ending) -> Ending:
-    """Return the ending of a message behind a `waiting` one of its key.
+    """Return the ending of a message that follows the `waiting` message of its key.
 
-    If that one only waits because this message has stopped their batch, this one runs alone. Otherwise the same batch
-    would form again for ever.
+    The earlier message may be waiting only because this one has made their batch fail. Then this one runs alone next.
+    Otherwise the same batch would form again for ever.
     """
     if isinstance(ending.outcome, Release):
         return ending
@@ -248,6 +260,7 @@ def _requested_by(options: Options, message: Message, outcome_or_error: BaseExce
         return _retry_in_outage(options, message, outcome_or_error)
     if (rejection := _rejection_by_catch_all(options, outcome_or_error)) is not None:
         return Ending(message, rejection, error=outcome_or_error, by_rule=True)
+    # A message that does not fit its handler, or a request that no broker can ever fulfil, is not retried.
     if isinstance(outcome_or_error, MessageError) or (is_at_fault and never_succeeds(outcome_or_error)):
         return Ending(message, dead_letter(outcome_or_error), error=outcome_or_error)
     return Ending(message, Retry(), error=outcome_or_error)
@@ -270,7 +283,10 @@ def _requested_by_members(options: Options, message: Message, answer: Answer, is
 
 
 def _has_own_rule(options: Options, group: Answer) -> bool:
-    """Return whether a rule names the group's class, or a wider rule has nothing to add for any of its members."""
+    """Return whether an exception group counts as one error under a rule, instead of being judged by its members.
+
+    That is so if a rule names the group's class, or if the group and all its members match the same rule.
+    """
     if is_broker_trouble(group.outcome_or_error):
         return False
     if any(issubclass(cls, BaseExceptionGroup) and isinstance(group.outcome_or_error, cls) for cls, _ in options.rules):
@@ -289,7 +305,8 @@ def _category_of(outcome: Outcome) -> Hashable:
 def _limit_by_attempts(options: Options, ending: Ending, retry: Retry) -> Ending:
     """Give a retry its backoff, or make it a dead letter if the attempts are used up.
 
-    A publish that lacks a permission counts as an outage instead.
+    If the handler's publish has lacked a permission, the last attempt counts as an outage instead of becoming a dead
+    letter.
     """
     attempt = ending.message.attempt
     if options.attempts is None or attempt < options.attempts or not retry.counted:
@@ -304,7 +321,10 @@ def _limit_by_attempts(options: Options, ending: Ending, retry: Retry) -> Ending
 
 
 def _retry_in_outage(options: Options, message: Message, error: BaseException) -> Ending:
-    """Return a retry whose delays grow although it uses no attempt, because each one runs the handler again."""
+    """Return a retry that uses no attempt.
+
+    Its delay still grows with each repetition, because each one runs the handler again.
+    """
     delay = options.backoff.pause(message.attempt + options.outages.get(message.message_id, 0))
     return Ending(message, Retry(delay, counted=False), error=error, in_outage=True)
 
@@ -322,7 +342,10 @@ def rule_for(options: Options, error: BaseException) -> tuple[Rule | None, BaseE
 
 
 def is_catch_all(cls: type[BaseException]) -> bool:
-    """Return whether a rule for `cls` is too wide to mean the messages that do not fit their handler."""
+    """Return whether `cls` is as wide as `Exception`, or at least covers all of streamfw's errors.
+
+    A rule for such a class is not meant for messages that do not fit their handler.
+    """
     return issubclass(StreamError, cls)
 
 
@@ -334,14 +357,18 @@ def _rejection_by_catch_all(options: Options, error: BaseException) -> Reject | 
     if options.dead_letter or not isinstance(error, MessageError):
         return None
     rule = next((rule for cls, rule in options.rules if is_catch_all(cls)), None)
-    with suppress(Exception):  # a function need not expect this error
+    with suppress(Exception):  # the user's function need not expect this error
         if rule is not None and isinstance(outcome := _apply_rule(rule, error), Reject):
             return outcome
     return None
 
 
 def _rule_covers(cls: type[BaseException], error: BaseException) -> bool:
-    """Return whether a rule for `cls` is meant for this error. A rule for all exceptions means the handler's own."""
+    """Return whether a rule for `cls` is meant for this error.
+
+    A catch-all rule means the errors of the handler's own code. It does not cover a message that does not fit its
+    handler. An outage needs a rule for one of streamfw's own classes.
+    """
     if isinstance(error, MessageError):
         return not is_catch_all(cls)
     if is_broker_trouble(error):
@@ -352,8 +379,8 @@ def _rule_covers(cls: type[BaseException], error: BaseException) -> bool:
 def _error_for_rules(options: Options, error: BaseException) -> BaseException:
     """Return the error that the rules are matched against.
 
-    In earlier releases, an error of a commit was a `BrokerRefused`. A rule for that still applies, unless one names the
-    error itself.
+    In earlier releases, an error of a commit was a `BrokerRefused`. A rule for `BrokerRefused` still applies to it,
+    unless another rule names the error's new class.
     """
     if (refusal := refusal_behind(error)) is None:
         return error

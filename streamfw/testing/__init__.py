@@ -32,5 +32,5 @@ def _import_lazily(name: str) -> object:
     return getattr(import_module(_MODULE_BY_NAME[name], __name__), name)
 
 
-if not TYPE_CHECKING:  # or type checkers would accept a misspelt import
+if not TYPE_CHECKING:  # hidden from type checkers, which would otherwise accept a misspelt import
     __getattr__ = _import_lazily

@@ -1,8 +1,11 @@
-"""Lets apps publish on connections that are not their own, such as those of a test.
+"""Lets an app publish on a test's connections, without starting or changing the app itself.
+
+Code under test may publish through an app that is not running, or through another app than the one being tested. Those
+messages must reach the test's brokers.
 
 A *host* has open connections in one event loop. For each app that publishes there, it runs a *copy* on those
-connections. The copy has the app's codec, middleware and components, but no subscribers, relays or lifespan. So the app
-itself never starts, and stays free for a test app.
+connections. The copy has the app's codec, middleware and components, but no subscribers, outbox relays or lifespan. So
+the app itself never starts, and stays free for a test app.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ T = TypeVar("T")
 
 
 class HostedBroker(NamedTuple):
-    """A broker of a host, and its open connection. None: the copy connects by itself."""
+    """A broker of a host, and its open connection. If `connection` is None, the copy connects by itself."""
 
     broker: Broker
     connection: Connection | None
@@ -54,7 +57,7 @@ class CopyHost(ABC):
 
     @abstractmethod
     def replacement_for(self, app: App, name: str, configured: ConfiguredBroker) -> HostedBroker | None:
-        """Return what replaces a broker of `app`. None means that it stays. Call it in `loop`."""
+        """Return what replaces the broker `name` of `app`, or None to keep that broker. Call it in `loop`."""
 
     def running_copy(self, app: App) -> App | None:
         """Return the copy of `app`, if it is ready and up to date. Thread-safe."""
@@ -91,7 +94,9 @@ class CopyHost(ABC):
 
 
 def _publishing_copy(app: App, name: str | None, replacements: Mapping[str, HostedBroker]) -> App:
+    """Return a shallow copy of `app` that only publishes, on the brokers and connections in `replacements`."""
     app_copy = copy.copy(app)
+    # Reset the state of the build and the run, which the copy must not share.
     app_copy._lock = SetupLock()
     app_copy._built = None
     app_copy._current_run = None
@@ -109,6 +114,7 @@ def _publishing_copy(app: App, name: str | None, replacements: Mapping[str, Host
     settings, mistakes = app._read_settings()
     if not mistakes:  # otherwise the build reports them
         wait = 10.0 if settings.wait is None else settings.wait  # seconds
+        # `only=[]`: no subscribers.
         app_copy._settings = replace(settings, name=name or settings.name, only=[], watchdog=None, wait=wait)
     if app._outbox is not None or settings.store is not None:
         app_copy._outbox = replace(app._outbox or Outbox(), relay=False)
@@ -123,11 +129,15 @@ class _CopyRun:
         self.copy: App | None = None
         self.started: asyncio.Future[App] = host.loop.create_future()
         self._stop = asyncio.Event()
-        # Without the context of the first publish, which may be that of a handler in a transaction.
+        # Start with an empty context. The context of the first publish may be that of a handler in a transaction.
         self.task = host.loop.create_task(self._run(app, host), name="streamfw guest", context=Context())
 
     async def _run(self, app: App, host: CopyHost) -> None:
-        """Run the copy until `end`. Then give back their earlier paths to the publishers that its build has bound."""
+        """Run the copy until `end`.
+
+        The copy shares the app's `Publisher` objects, and its build binds them to its own brokers. So restore their
+        earlier bindings afterwards.
+        """
         publishers = [publisher for publisher in app._publishers if isinstance(publisher, Publisher)]
         earlier_paths = [publisher._publish_path for publisher in publishers]
         try:

@@ -2,7 +2,7 @@
 
 `TestApp` and the sandbox run the user's own `App` object, so they patch its private attributes with `override_app`. The
 "state" is what a lifespan yields for handlers. A test may give its own values instead, which `bind_state` passes to the
-handlers.
+handlers. The *sandbox* gives apps memory brokers during tests that use no test app.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ StateGiven = Sequence[object] | Mapping[Any, object]
 OVERRIDDEN_ATTRIBUTES = ("_brokers", "_built", "_lifespan", "_settings", "_on_connect")
 
 ORIGINAL_BROKERS: dict[App, Mapping[str, ConfiguredBroker]] = {}
-"""Each app that is overridden now, with the brokers that it had named before."""
+"""Each app that is overridden now, with the brokers that it was configured with before."""
 
 
 @contextmanager
@@ -61,6 +61,7 @@ def override_app(
         raise NotRunning("the app runs already, or is in a TestApp: a TestApp needs it for itself")
     app._invalidate_if_tests_changed()
     saved = {name: getattr(app, name) for name in OVERRIDDEN_ATTRIBUTES}
+    # A build binds the app's `Publisher` objects to its brokers, so save all their attributes too.
     saved_publisher_slots = [
         (publisher, slot, getattr(publisher, slot))
         for publisher in _publishers(app)
@@ -78,7 +79,7 @@ def override_app(
             wait=wait if settings.wait is None else min(settings.wait, wait),
         )
         if create_brokers is not None:
-            # Its URL may come only in production.
+            # The store needs a broker even if its URL is configured only in production.
             store_broker = [settings.store] if isinstance(settings.store, str) else []
             overrides["_brokers"] = create_brokers(
                 dict.fromkeys(["default", *settings.brokers, *saved["_brokers"], *store_broker])
@@ -100,7 +101,8 @@ def override_app(
 
 def _live_brokers(app: App, named: Mapping[str, ConfiguredBroker]) -> dict[str, str | Broker]:
     """Return the app's own brokers by name. Django's test databases replace its real ones."""
-    built_brokers = {} if app._built is None else app._built.brokers  # the same objects, not others with the same URL
+    # Reuse these objects, instead of making new ones for the same URLs.
+    built_brokers = {} if app._built is None else app._built.brokers
     own_brokers = {name: broker for name, broker in built_brokers.items() if not isinstance(broker, FakeBroker)}
     return (
         app._brokers
@@ -162,7 +164,7 @@ def bind_state(built: Built, state: StateGiven) -> None:
     Raises an `ExceptionGroup` of `BuildError` if a value is missing.
     """
     errors: list[BuildError] = []
-    if isinstance(state, Mapping):  # a broker's `Pool` is an annotated type
+    if isinstance(state, Mapping):  # Unwrap `Annotated[T, ..]` to `T`, because a broker's `Pool` is such a type.
         state = {
             get_args(state_type)[0] if hasattr(state_type, "__metadata__") else state_type: value
             for state_type, value in state.items()

@@ -14,7 +14,7 @@ from streamfw.memory.source import MemoryDelivery, MemorySource
 from streamfw.memory.store import StoredMessage
 from streamfw.message import Headers, Outgoing
 
-# Memory is the broker of an app whose URL comes only in production.
+# `memory` is included, because an app whose URL is configured only in production has that scheme in tests.
 _SCHEMES_WITH_FIELDS: Final = ("kafka", "amqp", "memory")
 
 
@@ -56,7 +56,8 @@ class DeliveryWithFields(MemoryDelivery, gc=False, kw_only=True):
 class SourceWithFields(MemorySource):
     """A memory source whose deliveries have these fields.
 
-    Set `subscription`, and the `arrivals` by a message's number and queue, before the first fetch.
+    The creator must set `subscription` and `arrivals` before the first fetch. The keys of `arrivals` are a message's
+    sequence number and the name of its queue.
     """
 
     subscription: Subscription
@@ -70,7 +71,7 @@ class SourceWithFields(MemorySource):
             fields = msgspec.structs.asdict(original)
             routed_by = routing_key_of(name, original.key, original.headers)
             delivery = DeliveryWithFields(**fields, offset=offset, exchange=exchange, routed_by=routed_by)
-            if ROUTING_KEY in original.headers:
+            if ROUTING_KEY in original.headers:  # on a real broker, the routing key is no header
                 delivery.raw_headers = Headers(pair for pair in original.headers.pairs if pair[0] != ROUTING_KEY)
             if getattr(self.subscription.source, "keeps_names", False):  # as a wildcard of NATS does
                 delivery.name = name

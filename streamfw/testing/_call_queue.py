@@ -1,13 +1,16 @@
-"""The thread of a blocking test, which makes the blocking calls of an app whose event loop runs in another thread.
+"""Runs an app's blocking calls in the thread of a blocking test, while the app's event loop runs in another thread.
 
-Theory of operation
-    The loop queues calls. The test's thread makes them whenever it waits for the loop, so that nothing can wait for it
-    in vain. But the call of a handler stays in the queue unless the test waits for handlers: in `settle`, in `advance`,
-    or for a reply or a job's result. A handler may wait for those too. Then other handlers run inside its call.
+A test's database connection and its open transaction belong to the test's thread. So `def` handlers must run there to
+see the test's data. The loop queues such calls, and the test's thread makes them in `serve`, whenever it waits for the
+loop. That way neither side waits for the other in vain.
 
-    Handlers share one database connection. So a transaction *reserves* the thread from its beginning to its end, and
-    only the calls of its own worker are made meanwhile. Savepoints nest: a handler that waits lets other transactions
-    begin, and goes on when those have ended.
+The call of a handler stays in the queue unless the test waits for handlers: in `settle`, in `advance`, or for a reply
+or a job's result. A handler may itself wait in one of these ways. Then `serve` is entered again, and other handlers run
+inside its call. So waits and calls form a stack.
+
+Handlers share one database connection. So a transaction *reserves* the thread from its beginning to its end, and only
+the calls of its own worker are made meanwhile. Savepoints nest: a handler that waits *suspends* its reservation, lets
+other transactions begin, and goes on when those have ended.
 """
 
 from __future__ import annotations
@@ -45,7 +48,8 @@ class _Wait(NamedTuple):
     """One wait of the test's thread for the future `until`.
 
     - `allows_handlers`: whether handlers may start meanwhile.
-    - `suspended_count`: how many of the workers that have reserved the thread are suspended by this wait.
+    - `suspended_count`: how many entries at the start of `_reserved_by` are suspended during this wait, and so keep no
+      one out.
     """
 
     until: Future[Any]
@@ -66,8 +70,8 @@ class ThreadOfTest:
         self._calls: list[_QueuedCall] = []
         self._reserved_by: list[WorkerState] = []  # the workers with open transactions, the innermost last
         self._waits: list[_Wait] = []  # the innermost last
-        self._has_ended_call = False  # since the last `wait_until_idle`
-        self._call_depth = 0  # calls on the thread's stack
+        self._has_ended_call = False  # whether a call has ended since the last `wait_until_idle`
+        self._call_depth = 0  # the number of calls on the thread's stack
         self._watchers: list[asyncio.Future[None]] = []  # the futures that `wait_until_idle` awaits
 
     # -- in the test's thread
@@ -103,6 +107,7 @@ class ThreadOfTest:
         """Register a wait of the test's thread for the duration of the block."""
         with self._changed:
             suspended_count = 0
+            # This wait is inside a call. If it allows handlers, it suspends all open transactions.
             if self._call_depth:
                 suspended_count = len(self._reserved_by) if allows_handlers else self._waits[-1].suspended_count
             self._waits.append(_Wait(until, allows_handlers, suspended_count))
@@ -138,6 +143,7 @@ class ThreadOfTest:
         wait = self._waits[-1]
         is_reserved = len(self._reserved_by) > wait.suspended_count
         for call in self._calls:
+            # Another worker's transaction has the thread.
             is_shut_out = is_reserved and call.worker is not None and call.worker is not self._reserved_by[-1]
             if not is_shut_out and (wait.allows_handlers or not call.starts_handler):
                 return call
@@ -169,7 +175,7 @@ class ThreadOfTest:
         return self._queue(partial(fn, *args, **kwargs), starts_handler=False)
 
     def submit_handler(self, function: Callable[[], T]) -> asyncio.Future[T]:
-        """Queue a call that starts a handler. A cancellation calls it off, unless it is being made."""
+        """Queue a call that starts a handler. Cancelling the future withdraws the call, unless it has started."""
         return asyncio.wrap_future(self._queue(function, starts_handler=True))
 
     def _queue(self, function: Callable[[], T], starts_handler: bool) -> Future[T]:
@@ -186,7 +192,7 @@ class ThreadOfTest:
         It does nothing if the caller is no worker, or has reserved the thread already.
         """
         worker = CURRENT_WORKER.get(None)
-        is_wanted = True
+        is_wanted = True  # False once the caller has left, so that a late `reserve` does nothing
         is_reserved = False
         if worker is None or worker in self._reserved_by:
             yield
@@ -212,10 +218,10 @@ class ThreadOfTest:
                     self._changed.notify()
 
     async def wait_until_idle(self) -> bool:
-        """Wait until the thread has ended its call, or waits for handlers in it.
+        """Wait until the test's thread has ended its current call, or waits for handlers inside it.
 
-        Return False if it has done nothing since the last time. Then it does nothing before the next iteration of the
-        loop either.
+        Return False if the thread has done nothing since the last call of this method. Then it will not do anything
+        before the next iteration of the loop either.
         """
         with self._changed:
             has_ended_call = self._has_ended_call
@@ -228,7 +234,8 @@ class ThreadOfTest:
 
     def _is_busy(self) -> bool:
         """Return whether the thread is working in a call, or is about to make one."""
-        is_waiting = len(self._waits) > self._call_depth
+        is_waiting = len(self._waits) > self._call_depth  # the innermost frame is a wait, and not a call
+        # Inside a call, the thread is idle only during an unfinished wait for handlers.
         if self._call_depth and (not is_waiting or not self._waits[-1].allows_handlers or self._wait_is_over()):
             return True
         return is_waiting and not self._wait_is_over() and self._first_allowed_call() is not None

@@ -1,6 +1,7 @@
 """Lets a `TestApp` on live brokers notice what is published with ``using=``, in a caller's own transaction.
 
-streamfw does not see the caller's commit. So it queries the store afterwards for the messages.
+`TestApp.settle` must wait for such a message only if the transaction commits, and streamfw does not see that commit. So
+each publish is remembered as pending, and `find_committed` later queries the database for its messages.
 """
 
 from __future__ import annotations
@@ -49,7 +50,11 @@ class _PendingPublish(NamedTuple):
 
 
 class CallerPublishes:
-    """Follows those publishes, and adds their messages to `expected` and `records` once they are committed."""
+    """Tracks the publishes with ``using=``, and adds their messages to `expected` and `records` once they are
+    committed.
+
+    `watched` has one recorder for each subscriber, which lists its deliveries.
+    """
 
     def __init__(
         self, app: App, watched: Sequence[SubscriberRecorder], expected: ExpectedMessages, records: PublishRecorder
@@ -62,7 +67,7 @@ class CallerPublishes:
         self._warned = False
 
     def watch(self, stack: ExitStack) -> None:
-        """Observe the app's brokers for the life of `stack`."""
+        """Patch the app's brokers, so that their ``using=`` publishes are recorded, until `stack` is closed."""
         for name, broker in self._app.build().brokers.items():
             vars(broker)["caller_transaction"] = partial(
                 self._wrap_transaction, name, CallerTransactions.of(broker).caller_transaction
@@ -93,6 +98,7 @@ class CallerPublishes:
         errors = await publish(messages, *group)
         if accepted := [message for index, message in enumerate(messages) if not errors or errors[index] is None]:
             delivery_counts = {subscriber: len(subscriber.entries) for subscriber in self._watched}
+            # Returns a function that finds out later which are committed.
             committed = await unit.witness(accepted, emitted=bool(group))
             self._pending.append(_PendingPublish(broker, accepted, committed, time.monotonic(), delivery_counts))
         return errors
@@ -104,6 +110,7 @@ class CallerPublishes:
             stored_ids = await pending.committed(Transactions.of(self._app.connection(pending.broker)))
             for message in list(pending.messages):
                 has_reached = partial(pending.has_reached, message)
+                # It may already have been handled and deleted.
                 if message.message_id in stored_ids or any(map(has_reached, self._watched)):
                     pending.messages.remove(message)
                     self._records.record(pending.broker, message)

@@ -1,10 +1,14 @@
 """Implements ``publish(.., using=connection)`` for the memory broker of a test.
 
-The "caller" is the database connection in ``using=``. Memory cannot know when a caller commits, so it publishes at
-once. Only Django reports a commit, by ``on_commit`` hooks. A ``TestCase`` never commits, but it removes the hooks of a
-rolled back ``atomic()`` from its list. So whenever a savepoint has ended, a publish counts as committed if its hook is
-still listed, and only the test's own savepoints are left. When the test is rolled back, its messages that still wait
-are removed.
+The *caller* is the database connection in ``using=``. In production, the message exists only if the caller commits. The
+memory broker imitates that as far as it can:
+
+- Most connections do not report their commit, so the message is published at once.
+- Inside Django's ``atomic()``, the publish becomes an ``on_commit`` hook.
+- Django's ``TestCase`` wraps the test in a transaction that never commits, so its hooks never run. But Django removes
+  the hooks of a rolled-back ``atomic()`` from its list. So whenever a savepoint has ended and only the test's own
+  blocks are left, each hook that is still listed counts as committed, and is called. When the test is rolled back, its
+  messages that still wait are removed.
 
 The record of a job is written at once, because its publisher may read it. It is removed when Django discards the hook.
 """
@@ -64,7 +68,7 @@ class _SavepointCommitWrapper:
 
     def __call__(self, savepoint: str) -> None:
         self._commit(savepoint)
-        if not _can_roll_back(self._caller):
+        if not _can_roll_back(self._caller):  # the program's outermost `atomic()` has ended
             for uncommitted in list(self.listeners):
                 uncommitted.after_savepoint(self._caller)
 
@@ -89,6 +93,8 @@ class UncommittedPublishes:
     def register(self, hook: _CommitHook) -> None:
         """Register `hook` with ``on_commit`` of its caller. If Django discards it, remove the records of its jobs."""
 
+        # Only Django's list refers to this wrapper. So the wrapper is freed when Django discards it, which runs the
+        # finalizer.
         def committed() -> None:
             hook()
 
@@ -101,7 +107,10 @@ class UncommittedPublishes:
             self._hooks.append(hook)
 
     def after_savepoint(self, caller: Any) -> None:
-        """Send what `caller` has committed, and remove what its ended tests have left. Call it in its thread."""
+        """Send what `caller` has committed, and remove the waiting messages of tests that have ended.
+
+        Call it in the thread of `caller`.
+        """
         hooks = [hook for hook in self._hooks if hook.caller is caller]
         for hook in hooks:
             self._hooks.remove(hook)
@@ -155,6 +164,7 @@ class FakeCallerUnit(UnitOfWork, UniqueMessages):
         self._uncommitted = uncommitted
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
+        # Async code in the broker's loop: there is no Django transaction to follow.
         if asyncio._get_running_loop() is self._loop:
             return await self._publisher.publish(messages)
         if in_test_case(self._caller):
@@ -190,7 +200,8 @@ def _remove_unsent_jobs(hook: _CommitHook, jobs: JobTable, keys: Sequence[str]) 
     """Remove the job records with these `keys` if `hook` was discarded without sending its messages."""
     for key in keys if hook.messages else ():
         record = jobs.rows.get(key)
-        if record is not None and record.tag is None:  # sets stay, because a set without members would be complete
+        # A member of a set (with a tag) stays, because a set without members would count as complete.
+        if record is not None and record.tag is None:
             jobs.remove(key)
 
 
@@ -200,7 +211,10 @@ def in_test_case(caller: object) -> bool:
 
 
 def _can_roll_back(caller: object) -> bool:
-    """Return whether `caller` is a connection of Django in an ``atomic()`` that can fail apart from a ``TestCase``."""
+    """Return whether `caller` is a Django connection in an ``atomic()`` of the program that can roll back by itself.
+
+    Inside a ``TestCase``, that needs a block with a savepoint.
+    """
     app_blocks = [block for block in _atomic_blocks_of(caller) if not is_test_case_block(block)]
     if in_test_case(caller):
         return any(block.savepoint for block in app_blocks)
@@ -211,7 +225,7 @@ def _atomic_blocks_of(caller: Any) -> list[Any]:
     """Return the open ``atomic()`` blocks of `caller`, or an empty list if it is no Django connection."""
     if not hasattr(type(caller), "on_commit"):
         return []
-    TEST_CASES.require()
+    TEST_CASES.require()  # raises if Django lacks the private names that are used here
     return list(caller.atomic_blocks)
 
 

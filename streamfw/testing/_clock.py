@@ -1,4 +1,4 @@
-"""A virtual clock for asyncio's event loops.
+"""A virtual clock for asyncio's event loops, with which a test skips delays and backoffs instead of sleeping.
 
 Theory of operation
     `loop.time` is replaced on the loop object by real time plus an offset. A larger offset makes timers due. Outside of
@@ -58,7 +58,7 @@ class VirtualClock:
             vars(loop)["time"] = clock.time
         if not clock._use_count:
             clock._initial_offset = clock._offset
-            CLOCK_OFFSETS.append(clock._shift)
+            CLOCK_OFFSETS.append(clock._shift)  # so that streamfw's `wall_time` moves along
         clock._use_count += 1
         return clock
 
@@ -101,7 +101,7 @@ class VirtualClock:
 
     def move_past(self, when: float) -> float:
         """Move slightly past `when`, so that no timer is early. Return by how many seconds that has overshot."""
-        margin = max(2 * self._resolution, 8 * math.ulp(when))
+        margin = max(2 * self._resolution, 8 * math.ulp(when))  # `ulp` is the spacing of floats at that time
         before = self.time()
         self.move_to(when + margin)
         return self.time() - max(before, when)
@@ -111,7 +111,10 @@ class VirtualClock:
         return [timer for timer in scheduled if not timer.cancelled()]
 
     def next_timer(self, ignored: Callable[[Any], bool]) -> float | None:
-        """Return when the earliest timer is due, without those whose callback is `ignored`. None: there is none."""
+        """Return when the earliest timer is due, or None if there is none.
+
+        Timers whose callback is `ignored` do not count.
+        """
         return min(
             (timer.when() for timer in self._timers() if not ignored(getattr(timer, "_callback", None))), default=None
         )

@@ -31,7 +31,7 @@ class ConfiguredBroker(NamedTuple):
     """A broker as an app's arguments or settings give it.
 
     - `broker`: None for ``django://``, and for one with mistakes, which the build reports.
-    - `alias`: the database of Django that it is in.
+    - `alias`: the alias of the Django database that the broker is in, if any.
     - `real`: it is in the real database of that alias, and not in the test database.
     """
 
@@ -48,7 +48,7 @@ class ConfiguredBroker(NamedTuple):
 
     @property
     def location(self) -> str | None:
-        """The same for all brokers in one database or on one server. None for memory."""
+        """A text that is equal for all brokers in one database or on one server. None for memory."""
         if self.alias is not None:
             return f"database {self.alias}"
         return self.broker.address() if self.broker is not None and self.is_other_server else None
@@ -98,7 +98,7 @@ def is_elsewhere(address: str, database: Mapping[str, Any]) -> bool:
     """Return whether a broker's address cannot lead to this entry of ``DATABASES``, not even through a pooler."""
     from streamfw.integrations.django.real_databases import test_alias_of
 
-    name = unquote(address.partition("?")[0].rpartition("/")[2])
+    name = unquote(address.partition("?")[0].rpartition("/")[2])  # the database's name is the last part of the path
     return name != str(database["NAME"]) and test_alias_of(address) is None
 
 
@@ -130,6 +130,6 @@ def on_test_database(name: str, configured: ConfiguredBroker) -> Broker:
     options = {option: value for option, value in configured.options.items() if option not in _LOCATION_OPTIONS}
     if vendor_of(database) != "sqlite":
         options["auto_migrate"] = True
-    elif in_test_case():
+    elif in_test_case():  # a TestCase keeps a transaction open
         logger.warning("live=True: a TestCase may lock SQLite against broker %r: use a TransactionTestCase", name)
     return make_broker(path, f"django://{configured.alias}?{'&'.join(query)}", options)

@@ -1,4 +1,8 @@
-"""Collects the errors of handlers in a test app, so that the test raises them unless it has expected them."""
+"""Collects the exceptions that handlers raise in a test app, so that they fail the test.
+
+In production such an exception only causes a retry or a dead letter. The test app raises it in the test instead, unless
+an `expect` block has accepted it.
+"""
 
 from __future__ import annotations
 
@@ -42,9 +46,10 @@ class _Expectation:
 
 
 class HandlerFailures:
-    """The errors that no test has expected, until they are raised. With `keep` False they are dropped.
+    """The handler errors that no `expect` block has accepted, until they are raised. If `keep` is False, they are
+    dropped.
 
-    `settle_hint` shows, in an error message, how this kind of test app waits for handlers.
+    `settle_hint` is the call by which this kind of test app waits for handlers, for an error message.
     """
 
     def __init__(self, keep: bool, settle_hint: str) -> None:
@@ -59,6 +64,7 @@ class HandlerFailures:
             error.add_note(note)
         if any(expectation.try_accept(error) for expectation in reversed(self._expectations)):
             return
+        # The messages of a batch share one error.
         if self._keep and not any(error is pending for pending in self._pending):
             self._pending.append(error)
 

@@ -1,6 +1,7 @@
-"""Keeps messages at their broker while a blocking test does not wait for handlers.
+"""Keeps messages at their broker except while a blocking test waits for handlers.
 
-A `SyncTestApp` opens the gate only while its test waits for them.
+The app of a `SyncTestApp` runs in another thread, and would otherwise fetch messages at any moment of the test. The
+gate wraps each source's `fetch`, and is open only during calls such as `settle`.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ class FetchGate:
     def __init__(self) -> None:
         self._open_count = 0
         self._changed = asyncio.Event()
-        self._running_fetches: set[asyncio.Timeout] = set()  # the means to interrupt each
+        # The timeout of each running fetch, with which it is interrupted.
+        self._running_fetches: set[asyncio.Timeout] = set()
 
     @contextmanager
     def open(self) -> Generator[None, None, None]:
@@ -30,7 +32,7 @@ class FetchGate:
         finally:
             self._open_count -= 1
             while self._running_fetches and not self._open_count:
-                self._running_fetches.pop().reschedule(-1.0)
+                self._running_fetches.pop().reschedule(-1.0)  # a deadline in the past interrupts it now
 
     def _wake(self) -> None:
         self._changed.set()
@@ -39,7 +41,8 @@ class FetchGate:
     def guard(self, source: Source, interruptible: bool) -> None:
         """Let `source` deliver only through the open gate.
 
-        If its fetch is not `interruptible`, the one that is under way goes on, and its messages wait here.
+        It patches `fetch` and `stop` of this one object. If the fetch is not `interruptible`, a running fetch goes on
+        when the gate closes, and its messages wait here.
         """
         fetch = source.fetch
         stop = source.stop

@@ -39,10 +39,14 @@ AnyTransactionFactory: TypeAlias = Callable[[], AbstractContextManager[object] |
 
 
 class HostedTestApp(TestApp, Executor):
-    """Leaves blocking calls to `thread`. It is the app's `CopyHost`, and the executor of asgiref's calls."""
+    """A `TestApp` that leaves blocking calls to the test's thread.
+
+    It implements `SyncTestThread`, through which the runtime and the ORMs reach that thread, and it is the executor for
+    asgiref's calls.
+    """
 
     _SETTLE_HINT = "a `tb.settle()`"
-    _always_hosts = True
+    _always_hosts = True  # all other apps publish to its brokers too, even outside Django's tests
 
     def __init__(
         self, app: App, thread: ThreadOfTest, transaction: AnyTransactionFactory | None, **options: Any
@@ -57,7 +61,10 @@ class HostedTestApp(TestApp, Executor):
             return await work
 
     async def settle(self, timeout: float | None = None) -> None:
-        """See `TestApp.settle`. If no handler has run, warn of messages that were published too early."""
+        """See `TestApp.settle`.
+
+        If no handler has run, warn of messages that the test has published before it entered the test app.
+        """
         await super().settle(timeout)
         if any(subscriber.entries for subscriber in self._recorders):
             return
@@ -103,6 +110,7 @@ class HostedTestApp(TestApp, Executor):
         def make_reserving_plan(source: Any) -> PumpPlan:
             plan = make_plan(source)
             plan.call = self._with_thread_reserved(plan.call)
+            # Several messages share one transaction, which must reserve the thread as a whole.
             if (sharing := plan.sharing) is not None:
                 plan.sharing = msgspec.structs.replace(
                     sharing, transaction=lambda call: self._with_thread_reserved(sharing.transaction(call))
@@ -132,7 +140,7 @@ class HostedTestApp(TestApp, Executor):
             try:
                 yield await await_call(entering)
             except BaseException as error:
-                if entering.exception() is None:
+                if entering.exception() is None:  # exit only what was entered
                     await self.run(partial(blocking.__exit__, type(error), error, error.__traceback__))
                 raise
             await self.run(partial(blocking.__exit__, None, None, None))
@@ -149,15 +157,15 @@ class HostedTestApp(TestApp, Executor):
         return self._thread.submit(call)
 
     async def run(self, function: Callable[[], T]) -> T:
-        """Make a blocking call in the test's thread. See `CopyHost.run`."""
+        """Make a blocking call in the test's thread. See `SyncTestThread.run`."""
         return await await_call(self.submit(function))
 
     def around_handler(self) -> AbstractContextManager[None]:
-        """See `CopyHost.around_handler`."""
+        """See `SyncTestThread.around_handler`."""
         return transactions_as_in_a_worker()
 
     async def run_handler(self, call: Callable[[], None]) -> None:
-        """Call a handler in the test's thread, once the test waits for handlers. See `CopyHost.run_handler`."""
+        """Call a handler in the test's thread, once the test waits for handlers. See `SyncTestThread.run_handler`."""
 
         def call_and_measure() -> float:
             started_at = real_time()
@@ -172,7 +180,7 @@ class HostedTestApp(TestApp, Executor):
     async def _apply_timeout(self, seconds: float) -> None:
         """Move the frozen clock past the handler's timeout, if its real duration of `seconds` has exceeded that.
 
-        In `advance`, a handler otherwise takes no time.
+        During `advance` the clock is frozen, so a handler would otherwise take no time, and never time out.
         """
         worker = CURRENT_WORKER.get(None)
         if worker is None or self._clock is None or not self._clock.is_frozen:
@@ -189,5 +197,5 @@ class HostedTestApp(TestApp, Executor):
                 await asyncio.sleep(0)  # a due timer runs at the end of an iteration of the loop
 
     def report(self, error: BaseException, note: str) -> None:
-        """Record an error, so that the test raises it. See `CopyHost.report`."""
+        """Record an error, so that the test raises it. See `SyncTestThread.report`."""
         self._failures.add(error, note)

@@ -1,4 +1,8 @@
-"""The records of jobs that Django's tests make outside of a test app."""
+"""Keeps the job records that Django's tests create outside of a test app, and shares them with test apps.
+
+For example, a test enqueues a task and only then enters a `SyncTestApp`. The app's new memory broker must know that
+job's record.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +14,10 @@ from streamfw.memory.jobs import JobTable
 
 
 class JobRecords:
-    """The job tables during one test, by database. `previous` is the object of the previous test.
+    """The in-memory job tables during one test, by database. `previous` is the object of the previous test.
 
-    They keep the records of earlier tests, because ``setUpTestData`` makes some. A test app sees only those of this
-    test, and what it adds is kept only for this test, because the next one may use the same ids.
+    The tables keep the records of earlier tests, because ``setUpTestData`` creates some. A test app sees only the
+    records of this test. What a test app adds is removed before the next test, which may use the same ids.
     """
 
     def __init__(self, previous: JobRecords | None) -> None:
@@ -31,6 +35,7 @@ class JobRecords:
     def shared_with(self, database: str, app_table: JobTable) -> Generator[None, None, None]:
         """Give this test's records to the table of a test app, and copy its changes back at the end."""
         table = self.table(database)
+        # The dict is in insertion order, so this test's records are the last `count` ones.
         count = max(0, len(table.rows) - self._initial_counts.get(database, 0))
         records_of_test = dict(islice(reversed(table.rows.items()), count))
         for key, record in reversed(records_of_test.items()):

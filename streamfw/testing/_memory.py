@@ -8,6 +8,10 @@ options that are meant for other brokers:
   commit.
 
 Everything else is a mistake, reported at build.
+
+A *source object* is a broker's own description of what to subscribe to, such as a RabbitMQ queue with bindings, or a
+user's table (`QueueTable`). With the source object `Shared`, several processes share one partition of a log;
+`_memory_log` simulates that.
 """
 
 from __future__ import annotations
@@ -62,9 +66,9 @@ logger = logging.getLogger("streamfw")
 
 
 class RoutedStore(MemoryStore):
-    """A store that also applies the routes of source objects.
+    """A memory store that also routes messages as the real broker would, by the subscribers' source objects.
 
-    A message without a receiver waits if nothing claims its name, and is dropped otherwise.
+    If no route matches, a message waits for the first group of its name. If its name already has groups, it is dropped.
     """
 
     __slots__ = ("_next_offsets", "arrivals", "routes", "rows")
@@ -85,6 +89,7 @@ class RoutedStore(MemoryStore):
         queues = list(queues)
         super()._put(message, size, timestamp, queues, due)
         for name in {queue.name for queue in queues}:
+            # For the offsets that handlers may read.
             self.arrivals[self._last_seq, name] = Arrival(message.name, self._next_offsets[name])
             self._next_offsets[name] += 1
 
@@ -119,7 +124,7 @@ class FakeBroker(CallerTransactions, RoutesTables, MemoryBroker):
         self._store = RoutedStore(self.routes)
         self.store = self._store
         self.connection_type = FakeConnection
-        # The log that shared readers read, by the queue that feeds it.
+        # The log for `Shared` subscribers, by the queue that feeds it.
         self.logs: dict[MemoryQueue, list[StoredMessage]] = {}
         self.journals: dict[tuple[str, str], JournalContent] = {}  # by the identity of the log, and the group
         self._connection: FakeConnection | None = None
@@ -135,7 +140,7 @@ class FakeBroker(CallerTransactions, RoutesTables, MemoryBroker):
     def capabilities_of(self, subscription: Subscription) -> Capabilities:
         if isinstance(subscription.source, Shared):
             return subscription.source.capabilities(super().capabilities_of(subscription))
-        # `transactions` is declared here. `mistakes` explains what the test must provide.
+        # Always claim transactions. If the test has provided none, `mistakes` then explains what to do.
         orderings = self.capabilities.ordered_by | {"partition"}
         return msgspec.structs.replace(super().capabilities_of(subscription), ordered_by=orderings, transactions=True)
 
@@ -164,10 +169,13 @@ class FakeBroker(CallerTransactions, RoutesTables, MemoryBroker):
             )
 
     def decoder(self, subscription: Subscription, annotation: object) -> Callable[[Any], Any] | None:
+        """Return the decoder for a subscriber of a user's table whose columns are the message, or None for
+        any other.
+        """
         if not isinstance(subscription.source, QueueTable) or subscription.source.payload is not None:
             return None
         bodies = RowBodyDecoder(annotation)
-        self.store.rows.decoders[subscription.name] = bodies
+        self.store.rows.decoders[subscription.name] = bodies  # shows `MemoryRows` which columns the handler takes
         return bodies
 
     def new_connection(self) -> Connection:
@@ -200,6 +208,7 @@ class FakeConnection(MemoryConnection, SharedLogConnection, JournalStore):
         self._fake_broker = broker
 
     def _permanent_error(self, message: Outgoing) -> PublishError | None:
+        # A message to a user's table must fit its columns, as in production.
         if (table := self._fake_broker.routes.table_of(message.name)) is not None and table.payload is None:
             try:
                 fields_of(table, message)
@@ -226,8 +235,9 @@ class FakeConnection(MemoryConnection, SharedLogConnection, JournalStore):
         await super().close()
 
     async def expect(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
-        for subscription in subscriptions:  # before their groups exist, because a group without a route gets nothing
-            if not subscription.elsewhere:
+        # Add the routes before the groups exist, because a group without a route gets nothing.
+        for subscription in subscriptions:
+            if not subscription.elsewhere:  # not one that runs in another process
                 self._fake_broker.store.routes.add(subscription)
         return await super().expect(subscriptions)
 
@@ -237,6 +247,7 @@ class FakeConnection(MemoryConnection, SharedLogConnection, JournalStore):
             return await self.open_shared(subscription)
         if subscription.ordered_by != "partition" and not subscription.transactional:
             return await self._open_queue(subscription)
+        # Memory has no partitions, so open it unordered. `_FakeSource` then imitates a single partition.
         for_memory = copy.copy(subscription)
         if subscription.ordered_by == "partition":
             for_memory.ordered_by = None
@@ -293,7 +304,7 @@ class FakeConnection(MemoryConnection, SharedLogConnection, JournalStore):
 
 
 class _FakeSource(Source):
-    """A memory source with one partition, or with the test's transactions."""
+    """Wraps a memory source, to imitate a single partition or to run handlers in the test's transactions."""
 
     def __init__(self, inner: Source, subscription: Subscription, connection: FakeConnection) -> None:
         self._inner = inner
@@ -304,7 +315,7 @@ class _FakeSource(Source):
         deliveries = await self._inner.fetch(limit, max_bytes)
         if self._partition is not None:
             for delivery in deliveries:
-                delivery.lane = self._partition
+                delivery.lane = self._partition  # the deliveries of one lane are handled one after another
         return deliveries
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:

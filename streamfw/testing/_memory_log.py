@@ -1,7 +1,10 @@
-"""A log and a journal in memory, so that `TestApp` runs the real shared reader.
+"""A log and a journal in memory, so that `TestApp` can run the real shared reader.
 
-The shared reader lets several processes share one partition of a log. It reads the messages from a `ReadableLog`, and
-records its claims on them in a `Journal`.
+The shared reader lets several processes share one partition of a log, such as a Kafka topic. It reads the messages from
+a `ReadableLog`, and records its claims on them in a `Journal`. The journal is a numbered sequence of rows, with
+occasional *snapshots* of the state. A message's *address* is its index in the log.
+
+The two contracts describe the methods in full.
 """
 
 from __future__ import annotations
@@ -32,6 +35,8 @@ class MemoryLog(ReadableLog):
         self._tasks = Supervisor()
 
     def watch(self, grown: Callable[[], None]) -> None:
+        """Call `grown` whenever messages may have been added to the log."""
+
         async def follow() -> None:
             self._append_queued()
             grown()
@@ -46,12 +51,14 @@ class MemoryLog(ReadableLog):
             self._store.free(len(taken), sum(record.size for record in taken))
 
     async def survey(self, positions: Mapping[int, int], epoch: str, most: int) -> Survey:
+        """Return the log's range, and a scan of up to `most` records from the position of partition 0."""
         self._append_queued()
         first = positions.get(0, 0)
         end = len(self._records)
         return Survey([(0, end)], [await self.rescan(first, min(end, first + most))] if first < end else [])
 
     async def rescan(self, first: int, end: int) -> Scan:
+        """Return the hashes of the keys of the records from `first` up to `end`."""
         keys = [None if record.key is None else ascii(record.key).encode() for record in self._records[first:end]]
         return Scan(first, end, pack_int64s([key_hash(key, 0) for key in keys]))
 
@@ -77,6 +84,7 @@ class MemoryLog(ReadableLog):
         return deliveries
 
     async def locate(self, to: Position) -> list[int]:
+        """Return the address for a time, for ``"earliest"`` or the end, or for an offset by partition."""
         self._append_queued()
         if isinstance(to, datetime):
             return [bisect_left(self._records, to.timestamp(), key=lambda record: record.timestamp)]
@@ -123,6 +131,10 @@ class MemoryJournal(Journal):
         return self._content.snapshots
 
     async def exchange(self, seen: int, stamp: int, row: bytes | None) -> Tail | None:
+        """Append `row` unless it is None, and return the rows after the row number `seen`.
+
+        `stamp` is the timestamp of the row `seen`. Return None if that row is gone or has another timestamp.
+        """
         rows = self._content.rows
         now = int(asyncio.get_running_loop().time() * 1e6)
         if seen not in rows or rows[seen][0] != stamp:
@@ -133,6 +145,7 @@ class MemoryJournal(Journal):
         return Tail([timestamp for timestamp, _ in unseen], [data for _, data in unseen], now)
 
     async def save(self, seen: int, stamp: int, snapshot: bytes) -> None:
+        """Store `snapshot` as the state after the row `seen`, and delete the rows before the previous snapshot."""
         content = self._content
         previous = self._content.snapshots[0]
         content.snapshots = [(seen, stamp, snapshot), previous]

@@ -1,4 +1,11 @@
-"""Simulates a service's own tables for the memory broker of a test, where their rows are messages."""
+"""Simulates a user's own tables for the memory broker of a test.
+
+In production, a subscriber can read such a table as a queue. A publish inserts a row, and the handler gets the whole
+row, including columns that the database has filled in, such as the id. Here the message's body is rewritten to look
+like that row.
+
+A `QueueTable` has the name of the column for each purpose, such as `key` or `due`, or None if there is no such column.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +48,7 @@ class MemoryRows:
             return message
         reader_names = [reader.name for reader in self.routes.readers() if reader.table.table == table.table]
         name = message.name if table.queue or message.name in reader_names else reader_names[0]
-        if table.payload is not None:
+        if table.payload is not None:  # the body is stored as it is, in one column
             return msgspec.structs.replace(message, name=name)
         row = self._stored_row(table, name, message)
         key = None if table.key is None or row.get(table.key) is None else str(row[table.key])
@@ -56,6 +63,7 @@ class MemoryRows:
         row_id = _id_as(fields.get(table.ids[-1], ANY_TYPE), row_number)
         options = {table.queue: message.name, table.key: message.key, table.priority: message.priority or None}
         row |= {column: value for column, value in options.items() if column and value is not None}
+        # Defaults for the table's special columns, added only where the handler takes the column.
         usual_defaults = {
             table.attempts: 0,
             table.priority: 0,
@@ -72,7 +80,7 @@ class MemoryRows:
 
 
 def _id_as(types: Set[object], row_number: int) -> UUID | str | int:
-    """Return the number of a row in one of the types that its handler accepts."""
+    """Return a row's id, made from its number, in one of the types that the handler accepts for it."""
     if UUID in types:
         return UUID(int=row_number)
     return str(row_number) if types == {str} else row_number

@@ -82,6 +82,7 @@ class Observations(ABC):
         for recorder in self._find_subscribers(who):
             source = recorder.built.subscription.source
             codec = recorder.built.declaration.codec or self._codec
+            # A table's row has its own encoding.
             codec = ROW_CODEC if isinstance(source, QueueTable) and source.payload is None else codec
             decode = None if kind is None else codec.decoder(kind)
             for entry in recorder.entries[self._received_before_clear.get(recorder, 0) :]:
@@ -210,8 +211,9 @@ class Observations(ABC):
     def _codec_of(self, name: str) -> Codec:
         """Return the codec for the messages that were published to `name`, judged by the first of them."""
         first = [(broker, message) for broker, message in self._sent_since_clear() if message.name == name][:1]
+        # The chained comparison means: the message is JSON, and the app's codec is not.
         if first and first[0][1].headers.get(CONTENT_TYPE) == "application/json" != self._codec.content_type:
-            return JsonCodec()  # a job's `Finished` event is JSON, whatever the app's codec is
+            return JsonCodec()  # the `Finished` message of a set of jobs is JSON, whatever the app's codec is
         tables = [self._routes[broker].table_of(name) for broker, _ in first if broker in self._routes]
         return ROW_CODEC if any(table and table.payload is None for table in tables) else self._codec
 

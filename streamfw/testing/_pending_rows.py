@@ -1,6 +1,7 @@
-"""Finds the rows that wait in a service's own tables, for `TestApp.settle` with ``live=True``.
+"""Finds the rows that wait in a user's own tables, which subscribers read as queues.
 
-The tables must be queried, because the ids of their rows need not be those of published messages.
+`TestApp.settle` with ``live=True`` waits until there are none. The tables must be queried, because the ids of their
+rows need not be those of published messages.
 """
 
 from __future__ import annotations
@@ -32,11 +33,14 @@ async def describe_pending_rows(
             if (status.name, status.group) != (subscription.name, subscription.group):
                 continue
             waiting = status.waiting or 0
-            if waiting and (delayed := _delayed_messages(recorder, not_due)):  # the table may not know of their delays
+            # The table may not know of a retry's delay. Leave out such rows, and in an ordered subscriber the rows of
+            # their keys.
+            if waiting and (delayed := _delayed_messages(recorder, not_due)):
                 ids = {message.message_id for message in delayed}
                 keys = {message.key for message in delayed if subscription.ordered_by} - {None}
                 rows = await tables.peek(subscription, waiting)
                 waiting = sum(row.message_id not in ids and row.key not in keys for row in rows)
+            # Fetched rows count too, unless the process holds them for a retry or a limit.
             if count := waiting + max(0, (status.in_work or 0) - recorder.pump.lanes.held):
                 lines.append(f"{recorder.where} has {count} rows left in table {subscription.source.table!r}")
     return lines

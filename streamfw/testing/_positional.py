@@ -2,6 +2,10 @@
 
 It is "positional": a group does not acknowledge single messages, but commits one position per partition. That position
 is the watermark, the lowest offset that is not settled yet.
+
+It lets the runtime be tested against that model without a server. `PositionalBroker` is the server, and
+`PositionalSource` is one consumer. A source's *pump* is the subscriber's loop that fetches messages and runs their
+handlers.
 """
 
 from __future__ import annotations
@@ -34,7 +38,7 @@ from streamfw.outcome import Ack, Drop
 from ._positional_group import Group
 
 MARKER_EVERY = 8
-"""Every eighth offset of a partition is a marker without a message, because real logs have gaps."""
+"""Every eighth offset of a partition is a marker without a message. Real logs have such gaps too."""
 
 
 class PositionalBroker(Broker):
@@ -260,7 +264,7 @@ class PositionalSource(Source):
         Each offset stays open in the watermark until it is settled.
         """
         log = self._log[assignment.partition]
-        watermark = assignment.watermark
+        watermark = assignment.watermark  # its `end` is the next offset to read
         size = 0
         in_flight = self._in_flight[assignment]
         while watermark.end < len(log) and len(deliveries) < limit:
@@ -272,7 +276,7 @@ class PositionalSource(Source):
                 break
             size += len(record.message.body)
             offset = watermark.end
-            watermark.hold(offset)
+            watermark.hold(offset)  # the offset stays open until it is settled
             in_flight[offset] = self._make_delivery(record, assignment, offset)
             deliveries.append(in_flight[offset])
         return size
@@ -306,6 +310,7 @@ class PositionalSource(Source):
                 raise Unsupported(f"a log cannot settle with {settlement.outcome!r}: it only moves on")
         errors = [error for settlement in settlements if (error := self._resolve(settlement.delivery)) is not None]
         for assignment in self._assigned.values():
+            # Or nothing of this partition is in flight.
             if self._settled_since_commit >= self._broker.commit_every or not assignment.watermark.open:
                 self._commit(assignment)
         if self._settled_since_commit >= self._broker.commit_every:
@@ -354,12 +359,12 @@ class PositionalSource(Source):
         """
         pump = self._subscription.pump
         if not abrupt:
-            pump.hold()
-            await pump.quiesce(drain, self.holds_back)
+            pump.hold()  # pauses it
+            await pump.quiesce(drain, self.holds_back)  # waits for the running handlers
         for partition in partitions:
             self._unassign(partition, commit=not abrupt)
         if not abrupt:
-            pump.release(drop=lambda delivery: delivery.lost)
+            pump.release(drop=lambda delivery: delivery.lost)  # resumes it
 
     def holds_back(self, delivery: Delivery) -> bool:
         """Return whether `delivery` keeps a later, settled offset of its partition from being committed."""

@@ -1,4 +1,7 @@
-"""Consumer groups of the positional broker: the owners of partitions."""
+"""The consumer groups of `PositionalBroker`, the synthetic broker that behaves like Kafka.
+
+A group assigns each partition of a topic to one of its members, and moves partitions when members join or leave.
+"""
 
 from __future__ import annotations
 
@@ -64,6 +67,8 @@ class Group(Generic[MemberT]):
         if not self.members:
             return {}
         if rotate:
+            # Each partition goes to the member after its present owner. A partition without an owner goes by its
+            # number.
             count = len(self.members)
             index_of = {member: i for i, member in enumerate(self.members)}
             return {
@@ -72,6 +77,7 @@ class Group(Generic[MemberT]):
                 ]
                 for partition in range(self._partitions)
             }
+        # Each member keeps its partitions up to its fair share. The other partitions fill the free slots.
         share, remainder = divmod(self._partitions, len(self.members))
         capacity = {member: share + (i < remainder) for i, member in enumerate(self.members)}
         new_owners: dict[int, MemberT] = {}

@@ -1,6 +1,8 @@
 """An in-process broker that pushes messages over channels, like RabbitMQ.
 
-It is one of the two synthetic brokers of `streamfw.testing.synthetic`.
+It is one of the two synthetic brokers of `streamfw.testing.synthetic`, with which the runtime is tested without a
+server. `PushBroker` is the server. `PushSource` is one consumer, which buffers the pushed messages until the subscriber
+fetches them.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ from streamfw.outcome import RELEASE, Ack, Drop
 from ._push_channel import Channel, Queue, QueuedMessage
 
 PARKED = ""
-"""The queue that keeps dead letters until a group subscribes. The first group takes it over."""
+"""The group name of the queue that keeps dead letters until a group subscribes. The first group takes it over."""
 
 
 class PushBroker(Broker):
@@ -180,7 +182,10 @@ class PushConnection(Connection):
 
 
 class PushDelivery(Delivery, gc=False, kw_only=True):
-    """A pushed message. `tag` is valid only on the channel with the number `epoch`."""
+    """A pushed message.
+
+    Tags start again on each channel, so `tag` is valid only on the channel with the number `epoch`.
+    """
 
     epoch: int
     tag: int
@@ -190,7 +195,7 @@ class PushSource(Source):
     """Consumes one queue over one channel at a time, and buffers pushed messages until they are fetched.
 
     `_in_flight` has every unsettled tag of the current channel in rising order, fetched or buffered. All tags before
-    the first one are settled, so one multiple acknowledgement can cover many.
+    the first one are settled, so one acknowledgement with AMQP's ``multiple`` flag can cover them.
     """
 
     def __init__(self, connection: PushConnection, broker: PushBroker, subscription: Subscription) -> None:
@@ -211,7 +216,7 @@ class PushSource(Source):
         self._broker.require_up()
         if self._channel is None and not self._stopped:
             self._epoch += 1
-            # Pushing begins before `channel` returns, so the source must know the channel's number before.
+            # Count the epoch first, because messages are pushed before `channel` returns.
             self._channel = self._broker.channel(
                 self._queue, self._subscription.prefetch, self._on_message, self._on_channel_broken
             )
@@ -316,7 +321,7 @@ class PushSource(Source):
                 async with asyncio.timeout_at(deadline):
                     await self._channel.written()
             except TimeoutError:
-                pass  # at most until the deadline, as the contract says
+                pass  # the contract allows waiting only until the deadline
 
     # Stopping
 

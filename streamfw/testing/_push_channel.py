@@ -1,4 +1,9 @@
-"""Queues and channels of `PushBroker`, the synthetic broker that behaves like RabbitMQ."""
+"""Queues and channels of `PushBroker`, the synthetic broker that behaves like RabbitMQ.
+
+A `Channel` plays both the client and the server. The server pushes messages, each with a *delivery tag*, up to the
+consumer's *window* (its prefetch count). The client's acknowledgements are *frames*, which reach the server one
+iteration of the event loop later. So a test can break the channel while they are on their way.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +42,7 @@ class Queue:
             channel = next((consumer for consumer in self.consumers if len(consumer.unacked) < consumer.window), None)
             if channel is None:
                 return
+            # Move the channel to the end, for the round-robin.
             self.consumers.remove(channel)
             self.consumers.append(channel)
             channel.deliver(self.messages.popleft())
@@ -79,7 +85,7 @@ class Channel:
         self._on_message = receive
         self._on_broken = broken
         self._last_tag = 0
-        # Each is the function that the server runs when it reads the frame.
+        # The frames on their way to the server. Each is the function that the server runs when it reads the frame.
         self._unread_frames: list[Callable[[], None]] = []
 
     def deliver(self, item: QueuedMessage) -> None:
@@ -127,7 +133,7 @@ class Channel:
         self._queue.requeue([self.unacked.pop(tag)])
 
     def cancel(self) -> None:
-        """Push nothing more. Unacknowledged messages stay so."""
+        """Cancel the consumer: push nothing more. Unacknowledged messages stay with this channel."""
         if self in self._queue.consumers:
             self._queue.consumers.remove(self)
 

@@ -1,7 +1,14 @@
-"""Records the messages that an app receives and publishes during a test.
+"""Records the messages that an app receives and publishes during a test, so that the test can assert on them.
 
-`TestApp` wraps each subscriber in a `SubscriberRecorder`, and all connections in one `PublishRecorder`. Tests read the
-results as `Received` and `Published`.
+The app runs unchanged, so the recorders attach to its objects from outside:
+- `TestApp` gives each subscriber a `SubscriberRecorder`. It wraps the call of the handler, and learns the outcome of
+  each delivery. Tests read its entries as `Received`.
+- One `PublishRecorder` patches the publishing methods of all connections and transactions. Tests read its messages as
+  `Published`.
+
+A *pump* is the loop of one subscriber, which fetches messages and runs their handlers. A *switch* is a subscriber that
+passes each message to one of several handlers, its *cases*. In this module, `who` is how a test names a subscriber or a
+case: by its handler function, its switch or a name.
 """
 
 from __future__ import annotations
@@ -94,8 +101,8 @@ class DeliveryRecord:
     __slots__ = ("cancelled", "case", "delivery", "error", "is_decided", "message", "outcome", "value")
 
     def __init__(self, delivery: Message, value: Any) -> None:
-        self.delivery = delivery  # kept, so that its id stays unique
-        # A copy, as it was when the handler started.
+        self.delivery = delivery  # Keeps the object alive, so that no other delivery gets the same `id()`.
+        # A copy of the delivery as it was when the handler started. A retry may change the original.
         self.message = Message(
             name=delivery.name,
             body=delivery.body,
@@ -105,17 +112,18 @@ class DeliveryRecord:
             timestamp=delivery.timestamp,
             raw_headers=delivery.headers,
         )
+        # If the handler takes only the message, its value is the copy too.
         self.value = self.message if value is delivery else value
         self.outcome: Outcome | None = None
         self.error: BaseException | None = None
         self.cancelled: BaseException | None = None  # the `CancelledError` that the handler got
-        self.is_decided = False
+        self.is_decided = False  # whether `record_outcome` has seen this entry
         self.case: Declaration | None = None  # the case of a switch that got the message
 
 
 class SubscriberRecorder:
-    """Records the deliveries of one subscriber. `TestApp` hooks `wrap_call` and `record_outcome` into the subscriber's
-    plan.
+    """Records the deliveries of one subscriber. `TestApp` hooks `wrap_call` and `record_outcome` into the `PumpPlan`,
+    from which the subscriber's pump takes the functions that it calls.
 
     - `on_error`: called with each error of the handler.
     - `on_outcome`: called with the outcome of each delivery. A released delivery has none, and is delivered again.
@@ -132,6 +140,7 @@ class SubscriberRecorder:
         self._on_outcome = on_outcome
         self.entries: list[DeliveryRecord] = []
         self._latest_entries: dict[int, DeliveryRecord] = {}  # by the `id` of the delivery
+        # Wrap the call of each case of a switch, to learn which case gets a message.
         if built.switching is not None:
             calls = built.switching.calls
             for name, case in zip(calls, built.handlers, strict=True):
@@ -139,6 +148,7 @@ class SubscriberRecorder:
 
     @property
     def where(self) -> str:
+        """The subscriber's name, as error messages show it."""
         return self.built.declaration.where
 
     @property
@@ -174,14 +184,17 @@ class SubscriberRecorder:
                 for entry in entries:
                     entry.cancelled = error
                 raise
-            return ACK if result is None else result  # None would skip the policy
+            # For None, the pump would acknowledge the message without calling `record_outcome`.
+            return ACK if result is None else result
 
         return call_recorded
 
     def _call_case(self, case: Handler, inner: Call, message: Message) -> Awaitable[object]:
         """Call one case of a switch, and record that case and its decoded value in the delivery's entry."""
-        slot = CURRENT_WORKER.get()  # It has the delivery, even if middleware has passed on another message.
-        entry = self._latest_entries[id(slot.current_of_group or slot.message)]
+        # The worker's state has the original delivery, even if middleware has passed on another message.
+        worker = CURRENT_WORKER.get()
+        # If several messages share one commit, `current_of_group` is the message whose handler runs now.
+        entry = self._latest_entries[id(worker.current_of_group or worker.message)]
         entry.case = case.declaration
         if (value := self._decode_value(message, case.compiled)) is not message:
             entry.value = value
@@ -196,6 +209,7 @@ class SubscriberRecorder:
 
     def _decode_value(self, delivery: Message, compiled: Compiled) -> Any:
         """Return the body as the handler gets it, or its bytes if it cannot be decoded."""
+        # `names` is the namespace of the code that was generated to call this handler.
         if (decode := compiled.names.get("_decode")) is None:
             return delivery  # the handler takes only the message
         try:
@@ -212,18 +226,23 @@ class SubscriberRecorder:
     def record_outcome(self, ending: Ending, outcome: Outcome) -> None:
         """Record the outcome of a delivery and its handler's error, and pass both on.
 
-        This is the `Policy.witness` hook.
+        The subscriber's `Policy`, which turns a handler's result into an outcome, calls this method as its `witness`
+        hook.
         """
         message = ending.message
-        result = ending.error
+        error = ending.error
         entry = self._latest_entries.get(id(message))
-        if entry is None or entry.is_decided:  # an undecodable element, for which no handler was called
+        # No handler was called for this attempt, as for an element of a batch that could not be decoded.
+        if entry is None or entry.is_decided:
             entry = self._add_entry(message, message.body)
         entry.is_decided = True
-        if isinstance(result, BaseException) and _is_failure(result):
-            entry.error = result
-            if result.__cause__ is None and isinstance(result, TimeoutError) and entry.cancelled is not None:
-                result.__cause__ = entry.cancelled  # its traceback shows the handler
+        if isinstance(error, BaseException) and _is_failure(error):
+            entry.error = error
+            if error.__cause__ is None and isinstance(error, TimeoutError) and entry.cancelled is not None:
+                # The timeout has cancelled the handler. The cancellation's traceback shows where the handler was.
+                error.__cause__ = entry.cancelled
+        # A released message goes back to the broker undecided. `SETTLED` means that the message needs no further
+        # settlement, which a test sees as an acknowledgement.
         if not isinstance(outcome, Release):
             entry.outcome = ACK if outcome is SETTLED else outcome
             self._on_outcome(self, entry.message, entry.outcome)
@@ -254,6 +273,8 @@ class PublishRecorder:
     - `on_refused`: called with each message that was not accepted.
     - `dead_letter_targets`: brokers and names to which the runtime itself publishes dead letters. These are not
       recorded.
+
+    A method is patched by storing a wrapper in the object's ``vars()``, where it hides the method of the class.
     """
 
     def __init__(
@@ -264,7 +285,8 @@ class PublishRecorder:
     ) -> None:
         self.messages: list[SentMessage] = []  # the accepted messages, in order
         self.in_flight = 0  # the number of publish calls that have not returned
-        # Broker, name and id of recorded messages that wait in a store.
+        # The (broker, name, id) of each recorded message that still waits in a store, such as a delayed one. The
+        # outbox's relay publishes it again when it is due, which must not be recorded a second time.
         self._awaiting_relay: set[tuple[str, str, str]] = set()
         self._on_sending = on_sending
         self._on_refused = on_refused
@@ -288,18 +310,21 @@ class PublishRecorder:
             finally:
                 self.in_flight -= 1
                 for index, message in enumerate(messages):
-                    result = results[index] if results else None
+                    result = results[index] if results else None  # an empty sequence means that all were accepted
                     is_broadcast_without_listeners = isinstance(result, Unroutable) and is_broadcast(message.name)
                     self._record_result(broker, message, result is None or is_broadcast_without_listeners)
 
         vars(connection)["publish"] = partial(publish_recorded, connection.publish)
-        if type(Emitting.of(connection)).emit is not vars(Connection)["emit"]:  # the default publishes
+        # `emit` writes messages into a database's log. The default `emit` calls `publish`, which is patched already.
+        if type(Emitting.of(connection)).emit is not vars(Connection)["emit"]:
             vars(connection)["emit"] = partial(publish_recorded, Emitting.of(connection).emit)
-        if not isinstance(connection, FakeConnection):  # its transactions publish with `connection.publish`
+        # The transactions of a `FakeConnection` publish with `connection.publish`, which is patched already.
+        if not isinstance(connection, FakeConnection):
             self._watch_transactions(broker, connection)
 
     def _watch_transactions(self, broker: str, connection: Connection) -> None:
         """Record what transactions of `connection` publish, after the commit, because it is invisible before."""
+        # First case: the transactions of transactional handlers, which come from the sources that the connection opens.
         open_ = connection.open
 
         async def open_recorded(subscription: Subscription) -> Source:
@@ -315,6 +340,8 @@ class PublishRecorder:
             return source
 
         vars(connection)["open"] = open_recorded
+        # Second case: the transactions that the connection itself begins, for example as the store of another broker's
+        # handler.
         if not isinstance(connection, MemoryConnection):  # its transactions publish with `connection.publish`
             transaction = Transactions.of(connection).transaction
             vars(connection)["transaction"] = lambda: self._recording_transaction(broker, transaction())
@@ -323,7 +350,8 @@ class PublishRecorder:
         self, broker: str, transaction: AbstractAsyncContextManager[UnitOfWork]
     ) -> AbstractAsyncContextManager[UnitOfWork]:
         """Return `transaction` with hooks that record its publishes when it commits."""
-        # Not wrapped, because it still gets its terms.
+        # A `UnitOfWork` is patched in place. The runtime sets its `terms` only if it gets the object itself, and not a
+        # wrapper.
         if isinstance(transaction, UnitOfWork) and transaction.publishes:
             self._record_on_commit(broker, transaction)
             return transaction
@@ -333,6 +361,7 @@ class PublishRecorder:
     async def _record_after_entering(
         self, broker: str, transaction: AbstractAsyncContextManager[UnitOfWork]
     ) -> AsyncIterator[UnitOfWork]:
+        """Enter `transaction`, and patch the `UnitOfWork` that it yields."""
         async with transaction as unit:
             if unit.publishes:
                 self._record_on_commit(broker, unit)
@@ -343,12 +372,15 @@ class PublishRecorder:
         has undone.
         """
         finish = unit.finish
+        # Each accepted message, with a function that returns False once a rollback to a savepoint has undone its
+        # publish.
         published: list[tuple[Outgoing, Callable[[], bool]]] = []
 
         async def publish_recorded(
             publish: PublishFunction, messages: Sequence[Outgoing], *extra_args: str
         ) -> Sequence[PublishError | None]:
             results = await publish(messages, *extra_args)
+            # `unit.watch` follows the savepoints of the transaction. Its `point` remembers the current moment.
             is_not_undone = unit.watch.point() if unit.watch is not None else lambda: True
             published.extend(
                 (message, is_not_undone)
@@ -364,24 +396,29 @@ class PublishRecorder:
             committed = False
             try:
                 await finish(outcome)
-                committed = isinstance(outcome, Ack)
+                committed = isinstance(outcome, Ack)  # any other outcome rolls the transaction back
             finally:
                 for message in accepted:
                     self._record_result(broker, message, committed)
 
         vars(unit).update(publish=partial(publish_recorded, unit.publish), finish=finish_recorded)
-        if type(unit).emit is not UnitOfWork.emit:
+        if type(unit).emit is not UnitOfWork.emit:  # the default `emit` calls `publish`
             vars(unit)["emit"] = partial(publish_recorded, unit.emit)
 
     def _record_result(self, broker: str, message: Outgoing, was_accepted: bool) -> None:
         """Report a refused message, or record an accepted one unless it is a dead letter of the runtime."""
         if not was_accepted:
             self._on_refused(broker, message)
+        # `ORIGIN_GROUP` is a header of dead letters.
         elif (broker, message.name) not in self._dead_letter_targets or message.headers.raw(ORIGIN_GROUP) is None:
             self.record(broker, message)
 
     def record(self, broker: str, message: Outgoing) -> None:
-        """Record an accepted message. One that waits in a store counts as published now, and not when it is relayed."""
+        """Record an accepted message.
+
+        A delayed or unique message may first wait as a row in the outbox of a store. It counts as published when that
+        row is written, and not when the relay forwards it to its broker.
+        """
         if is_waiting_row(message):
             broker, message = as_published(broker, message)
             self._awaiting_relay.add((broker, message.name, message.message_id))
@@ -397,11 +434,15 @@ def as_published(broker: str, message: Outgoing) -> SentMessage:
         return broker, message
     original = restore_message(message)
     original.delay = message.delay
+    # The row's queue is named ``outbox.<broker>`` or ``outbox.<broker>.to-<digest>``. Cut out the broker's name.
     return message.name.removeprefix(queue_of("")).partition(".to-")[0], original
 
 
 def deliveries_of(slot_message: object) -> Sequence[Delivery | Message]:
-    """Return the deliveries of a worker's `WorkerState.message`."""
+    """Return the deliveries that a worker handles now.
+
+    `slot_message` is its `WorkerState.message`: a batch, one message, or None between two calls.
+    """
     if isinstance(slot_message, MessageBatch):
         return slot_message.messages
     return [slot_message] if isinstance(slot_message, Message) else []

@@ -1,7 +1,10 @@
-"""Finds the subscriptions that a message reaches, by its name and the routes of source objects.
+"""Finds the subscriptions that a published message reaches, without asking a server.
 
-A route is a source object's condition on a message's key and headers, such as a binding of RabbitMQ. Tests evaluate it
-in process, to fill queues in memory and to know which subscribers a real broker will serve.
+A plain subscription gets every message with its name. A subscription may instead have a *source object*, the broker's
+own description of what to subscribe to. A `Routed` source object also selects messages, as a binding of RabbitMQ does.
+For a given name it returns a *route*, which is a condition on a message's key and headers.
+
+Tests evaluate the routes in process, to fill queues in memory and to know which subscribers a real broker will serve.
 """
 
 from __future__ import annotations
@@ -44,11 +47,14 @@ class SubscriptionRoutes:
     def _find_candidates(self, name: str) -> list[tuple[Subscription, Route]]:
         """Return the subscriptions that messages to `name` may reach, each with its condition.
 
-        If there is none, a routed subscription with this very name gets all these messages.
+        If no subscription matches, `name` is taken as the name of a queue: a routed subscription with exactly this name
+        gets all these messages.
         """
         candidates: list[tuple[Subscription, Route]] = [(plain, _match_all) for plain in self._by_name.get(name, ())]
         for subscription, source in self._routed:
-            with suppress(Unsupported):  # only the server knows
+            with suppress(Unsupported):  # Only the server can evaluate this route, so the subscription is left out.
+                # `listed_at` is the name at which the subscription's dead letters end up. They must not be routed back
+                # to it.
                 if name != subscription.listed_at and (route := source.route(name)) is not None:
                     candidates.append((subscription, route))
         return candidates or [

@@ -1,16 +1,27 @@
-"""Decides where messages go under Django's tests and while a test app runs, so that none reaches real data.
+"""Redirects the publishes of apps during tests, so that no message reaches real data.
 
-`App` calls this module through `streamfw.app.sandbox`. The rules:
-- Inside a test app, all apps publish to its brokers: to the one for the same database or server, otherwise to the one
-  with the same name. A `TestApp` leaves alone a server that its own app does not name. Outside Django's tests, it takes
-  only the publishes of its namesakes.
-- Outside a test app, a broker in one of Django's real databases is replaced by memory of the process, which nothing
-  reads.
-- An app that the test runs itself has memory of its own in the place of such a broker.
+The problem: code under test often publishes through an app that the test has not set up. For example, a Django view
+calls ``app.publish(..)``, and the app's broker is in the production database, although Django has switched to its test
+database. So while tests run, `App` asks this module where to publish, through `streamfw.app.sandbox`.
 
-A *host* has open connections in one event loop. For each app that publishes there, it runs a *copy* of the app on those
-connections. A *namesake* is an app with the name of the app under test that has no handlers and does not run, such as
-that of a service's web process.
+Terms:
+- A *test app* is a `TestApp` or a `SyncTestApp` that has been entered.
+- A *host* has open connections in one event loop. For each app that publishes there, it runs a *copy* of the app on
+  those connections. A copy has no subscribers, and the app itself never starts.
+- A *namesake* is an app with the name of the app under test that has no handlers and does not run, such as the app of a
+  service's web process.
+
+The rules, with the class that implements each:
+- `_TestAppHost`: inside a test app, all apps publish to the test app's brokers. A message goes to the broker for the
+  same database or server, and otherwise to the broker with the same name. A `TestApp` leaves alone a server that its
+  own app does not name.
+- `_NamesakeHost`: outside Django's tests, a `TestApp` takes only the publishes of its namesakes.
+- `_ProcessHost`: under Django's tests but outside a test app, a broker in one of Django's real databases is replaced by
+  memory of the process, which nothing reads.
+- `_Sandbox.fake_brokers`: an app that the test runs itself has memory of its own in the place of such a broker.
+
+The setting ``in_tests`` decides about servers that are no database of Django: "memory" replaces them too, and "live"
+keeps them.
 """
 
 from __future__ import annotations
@@ -56,6 +67,8 @@ def _is_replaced(app: App, named: ConfiguredBroker) -> bool:
     """Return whether Django's tests run, and memory must replace this broker of `app`."""
     if not under_django_tests():
         return False
+    # `real`: the broker is in a real database of Django, and not in the test database. `_read_settings` returns the
+    # settings and the mistakes in them.
     return named.real or (named.is_other_server and app._read_settings()[0].in_tests == "memory")
 
 
@@ -89,13 +102,16 @@ class _ProcessHost(CopyHost):
 
     def __init__(self, previous: _ProcessHost | None) -> None:
         super().__init__(_start_loop_in_thread() if previous is None else previous.loop)
-        vars(self.loop)["host"] = self  # otherwise the end of the process destroys its tasks, with a traceback
+        # The loop keeps the host alive. Otherwise the end of the process destroys the host's tasks, with a traceback.
+        vars(self.loop)["host"] = self
+        # A future that is done when the previous host has closed.
         self._previous_closed = (
             None if previous is None else asyncio.run_coroutine_threadsafe(previous.close(), self.loop)
         )
         self.test_identity = _current_test_identity()
+        # The records of this test's jobs.
         self.records: JobRecords = JobRecords(None if previous is None else previous.records)
-        self._places: dict[str, HostedBroker] = {}  # by `_broker_key`
+        self._places: dict[str, HostedBroker] = {}  # the memory brokers, by `_broker_key`
 
     async def stop_copy(self, app: App) -> None:
         await self._wait_for_previous()
@@ -128,6 +144,9 @@ class _ProcessHost(CopyHost):
 
 
 def _broker_key(name: str, named: ConfiguredBroker) -> str:
+    """Return the key under which apps share a memory broker: the database's alias in Django, or else the
+    broker's name.
+    """
     return f"broker {name}" if named.alias is None else f"database {named.alias}"
 
 
@@ -136,6 +155,8 @@ def _current_test_identity() -> tuple[object, str]:
     id.
     """
     outbox = getattr(sys.modules.get("django.core.mail"), "outbox", None)
+    # The variable ends with the phase, such as " (setup)" or " (call)". Without it, the value is the same for the whole
+    # test.
     return outbox, os.environ.get("PYTEST_CURRENT_TEST", "").rpartition(" ")[0]
 
 
@@ -148,7 +169,7 @@ class _TestAppHost(CopyHost):
     def __init__(self, app: App, in_tests: str) -> None:
         super().__init__(asyncio.get_running_loop(), app.settings.name)
         self._app = app
-        self._named = ORIGINAL_BROKERS[app]
+        self._named = ORIGINAL_BROKERS[app]  # the brokers that the app had before the test app replaced them
         self._in_tests = in_tests
 
     def takes_publishes_of(self, app: App) -> bool:
@@ -163,10 +184,12 @@ class _TestAppHost(CopyHost):
     def replacement_for(self, app: App, name: str, configured: ConfiguredBroker) -> HostedBroker | None:
         if (own_name := self._own_broker_for(app, name, configured)) is not None:
             return HostedBroker(self._app.broker(own_name), self._app.connection(own_name))
+        # The test app has no matching broker. The connection None lets the copy connect to the memory broker by itself.
         return HostedBroker(_SandboxBroker(app, name, configured), None) if _is_replaced(app, configured) else None
 
     def _own_broker_for(self, app: App, name: str, named: ConfiguredBroker) -> str | None:
         """Return the name of the test app's broker that stands for a broker of `app`, or None."""
+        # Prefer a broker in the same database or on the same server.
         same_location = [
             own_name
             for own_name, own_broker in self._named.items()
@@ -174,11 +197,14 @@ class _TestAppHost(CopyHost):
         ]
         if same_location:
             return name if name in same_location else same_location[0]
+        # Otherwise use the broker with the same name.
         broker = self._app.build().brokers.get(name)
         if broker is None:
             return None
         if not named.is_other_server:
             return name
+        # `app` names a server that the test app does not name. Only memory may replace it, and only if ``in_tests``
+        # allows that.
         stays_live = (app._read_settings()[0].in_tests or self._in_tests) == "live"
         return name if isinstance(broker, MemoryBroker) and not stays_live else None
 
@@ -186,13 +212,14 @@ class _TestAppHost(CopyHost):
 class _NamesakeHost(_TestAppHost):
     """The host of a `TestApp` outside Django's tests.
 
-    It serves only the apps that just publish in the name of its app.
+    It serves only the namesakes: the apps that have the same name as the app under test, and only publish.
     """
 
     def __init__(self, app: App) -> None:
         super().__init__(app, "memory")
 
     def takes_publishes_of(self, app: App) -> bool:
+        # A namesake has no handlers and does not run. `_on_connect` is set for an app in a test app, and for a copy.
         if app._handlers or app._current_run is not None or app._on_connect is not None:
             return False
         settings, _ = app._read_settings()
@@ -218,7 +245,8 @@ class _NamesakeHost(_TestAppHost):
 
 
 class _PublishPathProxy:
-    """A proxy for the `PublishPath` of an app that runs in `loop`, which may be that of another thread.
+    """A proxy for the `PublishPath` of an app that runs in `loop`, which may belong to another thread. A `PublishPath`
+    is the object through which an app publishes to one broker.
 
     `find_path` returns the real path, and is awaited in `loop`. `joins_transaction`: the publish is a part of the
     caller's transaction.
@@ -233,25 +261,31 @@ class _PublishPathProxy:
         async def call(*arguments: object, **options: object) -> object:
             path = await await_in_loop(self._loop, self._find_path())
             work = getattr(path, method)(*arguments, **options)
-            # A transaction stays with its caller.
+            # A publish in the caller's transaction runs in the caller's own loop, because it uses the caller's
+            # connection.
             return await (work if self._joins_transaction else await_in_loop(self._loop, work))
 
         return call
 
 
 class _Sandbox:
-    """Implements `streamfw.app.sandbox.Sandbox` for one process."""
+    """Implements `streamfw.app.sandbox.Sandbox` for one process.
+
+    It knows all hosts, and `_host_for` chooses the host of an app. Async publishes arrive through `path_for`, and
+    blocking calls through `copy_for`.
+    """
 
     def __init__(self) -> None:
         self.test_app_hosts: list[_TestAppHost] = []  # the last one is the innermost test app
         self.namesake_hosts: list[_NamesakeHost] = []
         self._process_host: _ProcessHost | None = None
-        # A weak set, for `_warn_of_server`.
+        # The brokers that `_warn_of_server` has checked. Only the keys matter.
         self._checked_brokers: WeakKeyDictionary[Broker, None] = WeakKeyDictionary()
         self._has_warned = False
         self._lock = threading.Lock()  # guards the replacement of `_process_host`
 
     def fake_brokers(self, app: App) -> Mapping[str, Broker]:
+        """Return a memory broker for each broker that `app` must not reach under Django's tests, by name."""
         if not under_django_tests():
             return {}
         return {
@@ -261,16 +295,22 @@ class _Sandbox:
         }
 
     def path_for(self, app: App, broker: str, name: str, joins_transaction: bool) -> PublishPath | None:
+        """Return the path that a publish to `name` must take, or None if the app's own path is right.
+
+        `joins_transaction`: the publish is a part of the caller's transaction.
+        """
         host = self._host_for(app, publishes_only=False)
         built = app._built
         loop: asyncio.AbstractEventLoop | None
         if host is not None:
             loop = host.loop
         else:
+            # No host takes the publish, so the app uses its own broker.
             if joins_transaction:
                 self._guard_caller_transactions(app)
             else:
                 self._warn_of_server(app, broker)
+            # The app still needs a proxy if it runs in the event loop of another thread.
             loop = None if built is None else built.offload.loop
             if loop is None or joins_transaction or loop is asyncio._get_running_loop():
                 return None
@@ -281,6 +321,9 @@ class _Sandbox:
         return cast(PublishPath, _PublishPathProxy(loop, find_path, joins_transaction))
 
     def copy_for(self, app: App, publishes_only: bool) -> App | None:
+        """Return the running copy of `app` on which a blocking call is made, or None to make the call on
+        `app` itself.
+        """
         host = self._host_for(app, publishes_only)
         if host is None:
             self._guard_caller_transactions(app)
@@ -288,7 +331,10 @@ class _Sandbox:
         return host.running_copy(app) or run_in_loop(host.loop, host.copy_of(app))
 
     def broker_for(self, app: App, name: str, named: ConfiguredBroker) -> Broker:
-        """Return the connected broker that takes the messages for one of `fake_brokers` now."""
+        """Return the connected broker that now takes the messages for the replaced broker `name` of `app`.
+
+        The innermost test app is asked first, and then the host of the process.
+        """
 
         async def place_in_loop(host: CopyHost) -> HostedBroker | None:
             return host.replacement_for(app, name, named)
@@ -307,16 +353,20 @@ class _Sandbox:
         return set() if self._process_host is None else self._current_process_host().published_names()
 
     async def before_run(self, app: App) -> None:
+        """Stop all copies of `app` before `app` itself starts, because they use the same components."""
         for host in filter(None, (self._process_host, *self.test_app_hosts)):
             await await_in_loop(host.loop, host.stop_copy(app))
         for host in self.namesake_hosts:
-            if host.running_copy(app) is not None:  # otherwise the test may block that loop
+            # Without a copy there is nothing to stop, and the test may be blocking the host's loop.
+            if host.running_copy(app) is not None:
                 host.require_unblocked_loop()
                 await await_in_loop(host.loop, host.stop_copy(app))
 
     async def stop_outside_copies(self) -> None:
-        """Stop the app copies that run outside a test app, so that no component has an older run than those in a test
-        app.
+        """Stop the app copies that run outside a test app.
+
+        Copies share their components with their app. After this call, no component is still in use by a copy that
+        started before the test app.
         """
         if self._process_host is not None:
             await await_in_loop(self._process_host.loop, self._process_host.close())
@@ -341,6 +391,8 @@ class _Sandbox:
             return None
         app._invalidate_if_tests_changed()
         test_app_host = next((host for host in self.test_app_hosts[-1:] if host.takes_publishes_of(app)), None)
+        # The app runs by itself, and Django's tests have not begun or ended since. With handlers, it keeps its
+        # publishes. Without any, a test app may take them.
         if app._current_run is not None and app._under_django_tests == under_django_tests():
             has_handlers = any(not subscriber.internal for subscriber in app.build().declared())
             return None if has_handlers else test_app_host
@@ -348,8 +400,10 @@ class _Sandbox:
             return test_app_host
         if not under_django_tests():
             return self._namesake_host_for(app)
-        is_guest = self._process_host is not None and self._process_host.running_copy(app) is not None
-        return self._current_process_host() if publishes_only or is_guest or self.fake_brokers(app) else None
+        # Under Django's tests and outside a test app, use a copy if the caller only publishes, if a copy runs already,
+        # or if a broker must be replaced.
+        has_running_copy = self._process_host is not None and self._process_host.running_copy(app) is not None
+        return self._current_process_host() if publishes_only or has_running_copy or self.fake_brokers(app) else None
 
     def _namesake_host_for(self, app: App) -> CopyHost | None:
         for host in reversed(self.namesake_hosts):
@@ -384,7 +438,7 @@ class _Sandbox:
         if previous is not None and previous.test_identity[0] is outbox and previous.test_identity[1] == test:
             return previous
         with self._lock:
-            if self._process_host is previous:
+            if self._process_host is previous:  # otherwise another thread has just replaced it
                 self._process_host = _ProcessHost(previous)
         assert self._process_host is not None
         return self._process_host
@@ -393,10 +447,10 @@ class _Sandbox:
         """Patch the SQL brokers of `app` under Django's tests, so that `_choose_caller_transaction` handles each
         publish with ``using=``.
         """
-        if app in ORIGINAL_BROKERS or not under_django_tests():
+        if app in ORIGINAL_BROKERS or not under_django_tests():  # the app is in a test app, or no Django test runs
             return
         for name, broker in app.build().brokers.items():
-            if broker.offers(SqlStore) and "caller_transaction" not in vars(broker):
+            if broker.offers(SqlStore) and "caller_transaction" not in vars(broker):  # not patched yet
                 original = CallerTransactions.of(broker).caller_transaction
                 vars(broker)["caller_transaction"] = partial(
                     self._choose_caller_transaction, app, name, broker.address(), original
@@ -411,12 +465,14 @@ class _Sandbox:
         Otherwise return the broker's own transaction, from `original`. Raises `BrokerRefused` instead of using memory
         if the app has jobs.
         """
+        # Only a connection of Django has `vendor`.
         if not hasattr(caller, "vendor") or not under_django_tests() or app._read_settings()[0].in_tests == "live":
             return original(caller)
         if not is_elsewhere(address, caller.settings_dict):
             return original(caller)
         problem = f"broker {name!r} ({address}) is not in Django's test database"
-        if any(isinstance(component, Jobs) for component in app._components):  # they would keep their records there
+        # The records of the jobs would still go to the real database.
+        if any(isinstance(component, Jobs) for component in app._components):
             raise BrokerRefused(f"using=: {problem}: {_MEMORY_ADVICE}, or name the broker django://")
         self._warn_once(app, f"{problem}, so a publish with using= goes to memory. Other publishes of tests reach it")
         broker = self.broker_for(app, name, ConfiguredBroker(address, {}, alias=caller.alias, real=True))
@@ -461,8 +517,11 @@ def sandbox() -> _Sandbox:
 
 @asynccontextmanager
 async def host_other_apps(app: App, always: bool) -> AsyncGenerator[None, None]:
-    """Let all apps publish to the brokers of `app`, which runs in a test app: under Django's tests, or `always`.
-    Otherwise only its namesakes do."""
+    """Within the context, let other apps publish to the brokers of `app`, which runs in a test app.
+
+    Under Django's tests, or if `always` is true, this applies to all apps. Otherwise it applies only to the namesakes
+    of `app`.
+    """
     if not always and not under_django_tests():
         async with _hosting_namesakes(app):
             yield
@@ -483,10 +542,12 @@ async def host_other_apps(app: App, always: bool) -> AsyncGenerator[None, None]:
 
 @asynccontextmanager
 async def _hosting_namesakes(app: App) -> AsyncGenerator[None, None]:
+    """Within the context, let the namesakes of `app` publish to its brokers."""
     host = _NamesakeHost(app)
     hosts = sandbox().namesake_hosts
     hosts.append(host)
     SandboxState.host_count += 1
+    # A `Publisher` does not publish through its app, so it needs a hook of its own.
     Publisher._path_in_tests = sandbox().path_of_publisher
     try:
         yield

@@ -1,6 +1,9 @@
-"""Follows and takes savepoints on the session or connection that a test gives to a transactional handler.
+"""Observes and takes savepoints on the session or connection that a test gives to a transactional handler.
 
-The memory broker of `TestApp(transaction=..)` needs them to know which publishes a rollback to a savepoint has undone.
+With `TestApp(transaction=..)`, the handler's SQL goes to the test's database, but its publishes go to a memory broker.
+If the handler rolls back to a savepoint, the memory broker must discard the publishes made since that savepoint. So
+this module reports savepoint statements to a `StatementWatch`, which keeps track of what a rollback has undone.
+SQLAlchemy, sqlite3, aiosqlite and asyncpg are supported.
 """
 
 from __future__ import annotations
@@ -21,19 +24,22 @@ async def follow_savepoints(
 ) -> Callable[[str], Awaitable[Undo]] | None:
     """Report savepoints to `watch` until `stack` is closed.
 
-    Return the function that takes a savepoint, or None if `connection` is of no known library, such as a fake.
+    Return a function that takes a savepoint with a given name, and returns an `Undo` that rolls back to it. Return None
+    if `connection` is of no known library, such as a fake.
     """
-    libraries = {base.__module__.partition(".")[0] for base in type(connection).__mro__}  # a mock may pass `isinstance`
+    # The packages of the class and its bases. `isinstance` is not used, because a mock may pass it.
+    libraries = {base.__module__.partition(".")[0] for base in type(connection).__mro__}
     if "sqlalchemy" in libraries:
         from streamfw.orm.sqlalchemy_savepoints import follow_savepoints
 
         return follow_savepoints(connection, watch, stack.enter_context(ExitStack()))
     if libraries & {"sqlite3", "aiosqlite"} and hasattr(connection, "set_trace_callback"):
-        await _call_and_await(connection.set_trace_callback, watch.note)
+        await _call_and_await(connection.set_trace_callback, watch.note)  # `note` gets the text of each statement
         stack.push_async_callback(_call_and_await, connection.set_trace_callback, None)
         return partial(_take_sqlite_savepoint, connection)
+    # An object without `is_in_transaction`, such as a pool, gets ``bool()``, which is False.
     if "asyncpg" in libraries and getattr(connection, "is_in_transaction", bool)():
-        _follow_asyncpg(without_proxy(connection), watch, stack)
+        _follow_asyncpg(without_proxy(connection), watch, stack)  # a pool hands out proxies of its connections
         return partial(_take_savepoint, connection)
     return None
 
@@ -41,8 +47,8 @@ async def follow_savepoints(
 def _follow_asyncpg(connection: Any, watch: StatementWatch, stack: AsyncExitStack) -> None:
     """Report each ``execute`` of an asyncpg connection to `watch`.
 
-    asyncpg calls its query loggers too late, and its connection has slots. So the connection gets a subclass until
-    `stack` is closed.
+    asyncpg calls its query loggers too late. Its connection has ``__slots__``, so ``execute`` cannot be patched on the
+    object either. So the connection's class is replaced by a subclass until `stack` is closed.
     """
     original_class = type(connection)
 
@@ -58,7 +64,7 @@ def _follow_asyncpg(connection: Any, watch: StatementWatch, stack: AsyncExitStac
 async def _take_sqlite_savepoint(connection: Any, name: str) -> Undo:
     """Take a savepoint, and return the function that undoes all later work.
 
-    Without a transaction, that is a rollback.
+    If no transaction is open yet, no savepoint is taken, and a plain rollback undoes the later work.
     """
     if not connection.in_transaction:
         return partial(_call_and_await, connection.rollback)
@@ -71,5 +77,6 @@ async def _take_savepoint(connection: Any, name: str) -> Undo:
 
 
 async def _call_and_await(method: Callable[..., object], *arguments: object) -> None:
+    """Call `method`, which may be blocking (sqlite3) or async (aiosqlite, asyncpg)."""
     if isawaitable(result := method(*arguments)):
         await result

@@ -2,6 +2,9 @@
 
 `SyncTestApp` runs the app's event loop in another thread, and blocking handlers in the test's own. These helpers use
 private parts of the three libraries to allow that. Neither asgiref nor Django has to be installed.
+
+Each upper-case object, such as ``asgiref.TEST_THREAD``, stands for the private names that one feature needs. If a name
+is missing, the object has a `problem`, its `require` raises, and its `warn` logs a warning and returns False.
 """
 
 from __future__ import annotations
@@ -35,7 +38,11 @@ def _uses_django() -> bool:
 
 @contextmanager
 def route_thread_sensitive_calls(executor: Executor, loop: asyncio.AbstractEventLoop) -> Generator[None, None, None]:
-    """Let `executor` make the calls of ``sync_to_async`` in `loop`, as the thread in an ``async_to_sync`` does."""
+    """Within the context, run the ``sync_to_async`` calls that are made in `loop` on `executor`.
+
+    asgiref does the same for a thread that waits in ``async_to_sync``. Here it sends Django's ORM calls to the test's
+    thread, which has the test's transaction.
+    """
     if find_spec("asgiref") is None or asgiref.TEST_THREAD.problem:
         yield
         return
@@ -75,8 +82,12 @@ def _restore_on_exit(thread_local: object) -> Generator[None, None, None]:
 
 @contextmanager
 def transactions_as_in_a_worker() -> Generator[None, None, None]:
-    """Run the ``on_commit`` hooks of the block at its end, if the test's transaction of Django holds them back. On
-    SQLite, let the block's transactions wait for a live broker."""
+    """Make Django's transactions in the block behave as they do in a worker process, although a test runs them.
+
+    - Django's ``TestCase`` never commits, so it holds back ``on_commit`` hooks. The hooks of the block run at its end
+      instead.
+    - On SQLite, the block's transactions wait for a live broker's write lock.
+    """
     with ExitStack() as stack:
         if _uses_django():
             from streamfw.integrations.django.write_locks import locking_in_test_thread

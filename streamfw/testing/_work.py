@@ -1,13 +1,19 @@
 """Finds out whether an app has work left, and waits until it has none. `TestApp.settle` and `advance` use it.
 
-A pump is idle if all its messages wait for a retry, or behind one. An app is *settled* if its pumps are idle, nothing
-is being published, and no broker has a message for its subscribers. The memory broker can be queried for that. For
-other brokers, `ExpectedMessages` derives it from published messages and their outcomes.
+A test publishes a message, and must wait for all its consequences before it asserts anything. No event announces that
+moment, so `WorkTracker` polls the app's state between iterations of the event loop.
 
-`until_settled` waits for that in real time. `until_quiet` is for a frozen clock. It waits until nothing more can happen
-without time passing: the app is settled, or every running handler sleeps. A handler that waits for anything else gets
-`GRACE_NAPS` naps (short sleeps in real time), once. The limit counts naps and not seconds, so that a suspended process
-does not use it up.
+A *pump* is the loop of one subscriber, which fetches messages and runs their handlers. It is idle if all its messages
+wait for a retry, or behind a message that does. An app is *settled* if its pumps are idle, nothing is being published,
+and no broker has a message for its subscribers. The memory broker can be queried for such messages. For other brokers,
+`ExpectedMessages` derives them from the published messages and their outcomes.
+
+There are two ways to wait:
+- `until_settled` waits in real time until the app is settled.
+- `until_quiet` is for a frozen clock. It waits until nothing more can happen without time passing: the app is settled,
+  or every running handler sleeps. A handler that waits for anything else, such as a database, gets a grace period of
+  `GRACE_NAPS` naps, once. A *nap* is a short sleep in real time. The limit counts naps and not seconds, so that a
+  suspended process does not use it up.
 """
 
 from __future__ import annotations
@@ -33,11 +39,13 @@ from ._clock import VirtualClock, real_time
 from ._records import PublishRecorder, SentMessage, SubscriberRecorder, deliveries_of
 from ._routes import SubscriptionRoutes
 
-IDLE_ITERATIONS = 10  # iterations of the event loop without work, for tasks that handlers have started
+# The app must be idle for this many iterations of the event loop, so that tasks that handlers have started can run.
+IDLE_ITERATIONS = 10
 ITERATIONS_BEFORE_NAP = 200  # iterations of the event loop before each further one includes a nap
 NAP_SECONDS = 0.0005
 GRACE_NAPS = 200  # a tenth of a second or more
-MIN_CALLS_PER_TIMEOUT = 100  # calls in the thread of a blocking test that always fit into a timeout
+# A call in the thread of a blocking test counts for at most the timeout divided by this number.
+MIN_CALLS_PER_TIMEOUT = 100
 STREAMFW_DIR = str(Path(__file__).parents[1])
 ASYNCIO_DIR = str(Path(asyncio.__file__).parent)
 
@@ -49,19 +57,25 @@ class NotSettled(StreamError):
 class ExpectedMessages:
     """The messages that subscribers should still get, for brokers that cannot be queried.
 
-    Each published message is expected from its due time until it has an outcome. A service's own tables are queried
-    instead, because their rows may have other ids.
+    Each published message is expected from its due time until it has an outcome. A subscriber that reads a table of the
+    user's as its queue (`QueueTable`) is left out, because the table's rows may have other ids. `TestApp` queries such
+    a table instead.
     """
 
     def __init__(self, recorders: Sequence[SubscriberRecorder]) -> None:
         self._recorders = recorders
         self._indexes = dict[int, int]()  # each subscriber's index in `_recorders`, by the `id` of its subscription
-        # Monotonic times, one per expected copy, by the subscriber's index and the message id.
+        # The due times by `time.monotonic`, keyed by (the subscriber's index, the message id). An id that is expected
+        # twice has two times.
         self._due_times: dict[tuple[int, str], list[float]] = defaultdict(list)
         self._routes: dict[str, SubscriptionRoutes] = defaultdict(SubscriptionRoutes)  # by broker
 
     def add(self, recorder: SubscriberRecorder, earlier: Sequence[SentMessage]) -> None:
-        """Include a subscriber. It also gets the `earlier` messages that no former subscription has finished."""
+        """Start expecting messages for a subscriber, which may have been added while the app runs.
+
+        `earlier` are the messages published so far. The subscriber is expected to get those with its name, unless a
+        subscriber of that name has finished them already.
+        """
         built = recorder.built
         index = self._recorders.index(recorder)
         self._indexes[id(built.subscription)] = index
@@ -90,7 +104,11 @@ class ExpectedMessages:
     def record_commit(
         self, broker: str, message: Outgoing, published_at: float, has_received: Callable[[SubscriberRecorder], bool]
     ) -> None:
-        """Expect a message that was published at `published_at`, at each subscriber that has not received it since."""
+        """Expect a message whose transaction was found to have committed.
+
+        The commit is noticed late, so the message is expected only at subscribers that have not received it since
+        `published_at`.
+        """
         for index in self._subscriber_indexes(broker, message.name, message):
             if not has_received(self._recorders[index]):
                 self._due_times[index, message.message_id].append(published_at + message.delay)
@@ -114,10 +132,14 @@ class ExpectedMessages:
         if due_times:
             due_times.remove(min(due_times))
         source = recorder.built.subscription.source
+        # With `dead` or `on_dead`, a failed row is marked in the user's table, and no dead letter is published.
         stays_in_table = isinstance(source, QueueTable) and (source.dead or source.on_dead)
+        # `letters_of` is set for the subscriber of an ``on_dead_letter=`` handler, which passes each dead letter on.
         is_dead_letter = isinstance(outcome, DeadLetter) or recorder.built.subscription.letters_of is not None
         if isinstance(outcome, Retry):
             due_times.append(time.monotonic() + (outcome.after or 0.0))
+        # A broker with this capability moves dead letters by itself. Otherwise the runtime publishes them, and
+        # `record_sending` sees that.
         elif is_dead_letter and recorder.built.capabilities.dead_letter and not stays_in_table:
             self._expect(recorder.built.broker, recorder.built.subscription.dead_letter or "", message, 0.0)
 
@@ -137,10 +159,11 @@ class ExpectedMessages:
             f"{self._recorders[index].where} has not had message {message_id}, which is due"
             for (index, message_id), due_times in self._due_times.items()
             if any(due <= now for due in due_times) and message_id not in self._ids_in_workers(index)
-            if not self._recorders[index].built.has_left
+            if not self._recorders[index].built.has_left  # the app has removed this subscriber
         ]
 
     def _ids_in_workers(self, index: int) -> set[str]:
+        """Return the ids of the messages that this subscriber's workers handle now, or have reserved for a batch."""
         slots: Iterable[WorkerState] = self._recorders[index].pump.worker_pool.workers
         return {delivery.message_id for slot in slots for delivery in deliveries_of(slot.message) or slot.reserved}
 
@@ -165,9 +188,11 @@ class WorkTracker:
         self._describe_ready = describe_ready
         self._raise_if_failed = raise_if_failed
         self._clock = clock
-        # The state in which the grace naps were last used up. It gets none again.
+        # The `_snapshot` at which the grace period last ran out. As long as the app stays in that state, it gets no
+        # second grace period.
         self._snapshot_after_grace: object = None
-        # Set for a blocking test: waits for the current call in its thread, see `ThreadOfTest`.
+        # Set by a blocking test, which runs ``def`` handlers in its own thread (see `ThreadOfTest`). The function waits
+        # for the current call in that thread, and returns whether there was one.
         self.wait_for_test_thread: Callable[[], Awaitable[bool]] | None = None
         self._excluded_seconds = 0.0  # time in the test's thread that does not count for deadlines
 
@@ -178,7 +203,11 @@ class WorkTracker:
         return real_time() - self._excluded_seconds
 
     async def wait_for_thread_call(self, timeout: float) -> bool:
-        """Wait for one call in the test's thread, which may stop at a breakpoint. Return whether there was one."""
+        """Wait for the current call in the test's thread, and return whether there was one.
+
+        The call may stop at a breakpoint. So only its first ``timeout / MIN_CALLS_PER_TIMEOUT`` seconds count for
+        deadlines.
+        """
         started_at = real_time()
         if self.wait_for_test_thread is None or not await self.wait_for_test_thread():
             return False
@@ -224,13 +253,15 @@ class WorkTracker:
                 if await self.wait_for_thread_call(timeout) or snapshot != last_snapshot:
                     last_snapshot = snapshot
                     unchanged_iterations = 0
+                # The app has work, but makes no progress. That is final if all handlers sleep, or if this state has had
+                # its grace period. Otherwise a handler may wait for I/O, so the grace period runs.
                 if unchanged_iterations > IDLE_ITERATIONS:
                     if snapshot == self._snapshot_after_grace or self._all_handlers_sleep():
                         return
                     if unchanged_iterations > IDLE_ITERATIONS + GRACE_NAPS:
                         self._snapshot_after_grace = snapshot
                         return
-                    _nap()  # timers stand still, so the loop cannot wait for one
+                    _nap()  # a blocking sleep, because `asyncio.sleep` never ends on a frozen clock
                 if self.now() > deadline:
                     raise self.not_settled_error(timeout_message)
             await asyncio.sleep(0)
@@ -261,8 +292,8 @@ class WorkTracker:
         return list(self._describe_ready())
 
     def _is_all_work(self, count_in_pool: Callable[[WorkerPool], int]) -> bool:
-        """Return whether the only work left is the messages that `count_in_pool` counts in each pool, and those behind
-        them.
+        """Return whether the only work left is the messages that `count_in_pool` counts in each worker pool, and the
+        later messages of their keys, which wait behind them.
         """
         if self._publishes.in_flight or self.describe_ready():
             return False
@@ -277,7 +308,9 @@ class WorkTracker:
 
         def count_sleeping(pool: WorkerPool) -> int:
             sleeping = [
-                slot for slot in pool.workers if slot.message is not None and id(_awaited_future(slot)) in sleepers
+                worker
+                for worker in pool.workers
+                if worker.message is not None and id(_awaited_future(worker)) in sleepers
             ]
             return _count_in_open_batches(pool) + sum(len(deliveries_of(slot.message)) for slot in sleeping)
 
@@ -286,7 +319,10 @@ class WorkTracker:
     def _snapshot(self) -> object:
         """Return a value that changes whenever the app makes progress."""
         busy = [
-            (slot, _awaited_future(slot)) for pump in self._pumps() for slot in pump.worker_pool.workers if slot.is_busy
+            (worker, _awaited_future(worker))
+            for pump in self._pumps()
+            for worker in pump.worker_pool.workers
+            if worker.is_busy
         ]
         counts = [(pump.in_flight, pump.lanes.held, len(pump.worker_pool.ready)) for pump in self._pumps()]
         entries = sum(len(recorder.entries) for recorder in self._recorders)
@@ -310,11 +346,11 @@ class WorkTracker:
         for recorder in self._recorders:
             pump: Pump = recorder.pump
             in_workers = 0
-            for slot in pump.worker_pool.workers:
-                deliveries = deliveries_of(slot.message) or slot.reserved
+            for worker in pump.worker_pool.workers:
+                deliveries = deliveries_of(worker.message) or worker.reserved
                 in_workers += len(deliveries)
                 if deliveries:
-                    yield self._describe_worker(recorder, slot, deliveries, sleepers)
+                    yield self._describe_worker(recorder, worker, deliveries, sleepers)
             remaining = _count_active(pump) - in_workers
             if remaining > 0:
                 yield f"{recorder.where} has {remaining} more messages at hand, to begin or to settle"
@@ -334,6 +370,7 @@ class WorkTracker:
         is_asleep = id(_awaited_future(slot)) in sleepers
         advance = "await tb.advance" if self.wait_for_test_thread is None else "tb.advance"
         limiter = recorder.pump.plan.limiter
+        # `started_at` is infinite while the handler's timeout does not count, as before its start.
         if slot.started_at == math.inf and limiter is not None and limiter.waiting_count:
             remedy = f"if a rate is used up, `{advance}(seconds)` lets time pass"
             return f"{recorder.where} has not begun message {ids}{and_more}, which waits for its Limit ({remedy})"
@@ -346,12 +383,17 @@ def _nap() -> None:
 
 
 def _count_active(pump: Pump) -> int:
-    """Return the number of fetched messages that are neither settled nor waiting for a retry."""
+    """Return the number of fetched messages that are neither settled nor waiting for a retry.
+
+    `lanes.held` counts the messages that wait for a retry or a limit, or behind a message that does.
+    """
     return 0 if pump.state == "stopped" and pump.worker_pool.is_stopping else pump.in_flight - pump.lanes.held
 
 
 def _count_parked(pump: Pump) -> int:
-    """Return the number of messages parked behind running ones."""
+    """Return the number of messages that wait behind a running message of their *lane*, which is their key or
+    partition.
+    """
     lanes = pump.lanes
     return sum(len(parked) for lane, parked in lanes.active.items() if parked and lane not in lanes.delayed_lanes)
 
@@ -366,6 +408,7 @@ def _count_in_open_batches(pool: WorkerPool) -> int:
 def _awaited_future(slot: WorkerState) -> object:
     """Return the future that a worker waits for, also through awaited tasks."""
     future: object = slot.task
+    # `_fut_waiter` is asyncio's private attribute for the future at which a task is suspended.
     while (inner := getattr(future, "_fut_waiter", None)) is not None:
         future = inner
     return future
@@ -374,6 +417,7 @@ def _awaited_future(slot: WorkerState) -> object:
 def _describe_location(task: asyncio.Task[Any]) -> str:
     """Return the innermost line of the handler outside of streamfw and asyncio."""
     location = ""
+    # Follow the chain of awaits inwards. Coroutines have ``cr_*`` attributes, and generators have ``gi_*``.
     awaited: Any = task.get_coro()
     while awaited is not None:
         frame = getattr(awaited, "cr_frame", None) or getattr(awaited, "gi_frame", None)

@@ -2,6 +2,18 @@
 
 It replaces the app's brokers by memory, records what the app receives and publishes, and lets the test wait until no
 work is left (`settle`) or move the clock (`advance`).
+
+The parts that do this:
+- `override_app` installs the test's brokers and state, and restores the app afterwards.
+- A `SubscriberRecorder` per subscriber and one `PublishRecorder` record the messages. The base class `Observations` has
+  the assertions on them.
+- `WorkTracker` waits until no work is left. With ``live=True``, `ExpectedMessages` tells it what the real brokers have
+  yet to deliver.
+- `VirtualClock` replaces the event loop's clock, so that `advance` can move it.
+- `HandlerFailures` keeps the errors of handlers until they are raised in the test.
+
+A *pump* is the loop of one subscriber, which fetches messages and runs their handlers. Its `PumpPlan` has the functions
+and limits that it uses.
 """
 
 from __future__ import annotations
@@ -94,7 +106,7 @@ class TestApp(Observations):
         self._state = state
         self._transaction = transaction
         self._timeout = timeout
-        # handlers' errors that the test has not seen yet.
+        # The errors of handlers that the test has not seen yet.
         self._failures = HandlerFailures(raise_errors, self._SETTLE_HINT)
         self._overrides = {} if dependency_overrides is None else dependency_overrides
         self._stack = ExitStack()  # restores the app at the end
@@ -124,14 +136,17 @@ class TestApp(Observations):
                     stack.callback(self._clock.release)
             self._override_app(stack)
             self._build_and_record()
-            # Follows publishes with `using=` on live brokers.
+            # Finds the messages that were published with `using=` on a live broker, once the caller's transaction has
+            # committed.
             self._caller_publishes = CallerPublishes(self.app, self._recorders, self._expected, self._publishes)
             if self._live:
                 self._caller_publishes.watch(stack)
             await self._start()
+            # Tell the ASGI integration that the app runs already, and in which loop. None accepts publishes from every
+            # loop.
             TESTED[self.app] = None if self._always_hosts else loop
             stack.callback(TESTED.pop, self.app)
-            self._stack = stack.pop_all()
+            self._stack = stack.pop_all()  # the start has succeeded, so the cleanup waits for `__aexit__`
         return self
 
     async def __aexit__(
@@ -139,8 +154,9 @@ class TestApp(Observations):
     ) -> None:
         with self._stack:
             failure = await self._stop_app()
+        # The test's own error wins. Errors of handlers and of the app are attached to it as notes.
         if error is not None:
-            explain_task_method(error)
+            explain_task_method(error)  # adds a remedy to the error's text for some common mistakes
             for other_error in (*self._failures.take(), *([failure] if failure not in (None, error) else ())):
                 if other_error is not error:
                     error.add_note("\n".join([f"meanwhile: {other_error!r}", *getattr(other_error, "__notes__", ())]))
@@ -149,6 +165,8 @@ class TestApp(Observations):
             raise failure
         self._failures.raise_pending()
 
+    # A plain ``with`` raises an error that names the remedy. Type checkers do not see these methods, so they still
+    # report it.
     if not TYPE_CHECKING:
         __enter__ = UnsupportedMethod(
             "`with TestApp(app)` lacks `async`: in an `async def` test, write `async with TestApp(app) as tb:`. A "
@@ -182,6 +200,8 @@ class TestApp(Observations):
     def _build_and_record(self) -> None:
         """Build the app and observe its subscribers."""
         self._overrides_at_entry = dict(self._overrides)  # a copy, to detect later changes
+        # The build reads the dependency overrides from a context variable. A copy of the context keeps them out of the
+        # test's own.
         context = copy_context()
         context.run(OVERRIDES.set, self._overrides_at_entry)
         built = context.run(self.app.build)
@@ -191,9 +211,10 @@ class TestApp(Observations):
             bind_state(built, self._state)
         self._recorders = []  # a recorder for each subscriber
         # The table routes, by broker.
+        # A *route* sends the messages of a name to a table of the user's.
         self._routes = {name: path.routes for name, path in built.publish_paths.items() if path.routes}
         self._expected = ExpectedMessages(self._recorders)  # what live brokers have yet to deliver
-        dead_letter_targets: set[tuple[str, str | None]] = set()
+        dead_letter_targets: set[tuple[str, str | None]] = set()  # the (broker, name) of each subscriber's dead letters
         # Records all publishes.
         self._publishes = PublishRecorder(self._on_sending, self._on_refused, dead_letter_targets)
         # Waits until no work is left.
@@ -208,19 +229,19 @@ class TestApp(Observations):
             self._recorders.append(recorder)
             self._expected.add(recorder, self._publishes.messages if self._live else ())
 
-        built.on_added = add_recorder
+        built.on_added = add_recorder  # for subscribers that are added while the app runs
         for subscriber in built.declared():
             add_recorder(subscriber)
 
     def _with_recording(
         self, subscriber: SubscriberRecorder, make_plan: Callable[[Any], PumpPlan]
     ) -> Callable[[Any], PumpPlan]:
-        """Return a wrapper of `make_plan` whose plans report to `subscriber` and use the test's clock."""
+        """Return a wrapper of `make_plan` whose plans report to the recorder `subscriber`, and use the test's clock."""
 
         def make_recorded_plan(source: Any) -> PumpPlan:
             plan = make_plan(source)
             plan.call = subscriber.wrap_call(plan.call)
-            plan.policy.witness = subscriber.record_outcome
+            plan.policy.witness = subscriber.record_outcome  # called with the outcome of each delivery
             if self._clock is not None:
                 plan.clock = self._clock.time
             return plan
@@ -238,7 +259,7 @@ class TestApp(Observations):
             await self._stop_app(at_once=True)
             raise
         if runner.done():
-            runner.result()
+            runner.result()  # raises the error of the start
             raise AssertionError("the app ended before it had started")
 
     async def _run(self, started: asyncio.Future[None]) -> None:
@@ -253,6 +274,7 @@ class TestApp(Observations):
         self._stop.set()
         if at_once:
             runner.cancel()
+        # If this task is cancelled meanwhile, cancel the runner, wait for its end all the same, and only then raise.
         if cancellation := await wait_despite_cancellation(runner, runner.cancel):
             raise cancellation
         failure = None if runner.cancelled() else runner.exception()
@@ -291,6 +313,8 @@ class TestApp(Observations):
             f"{recorder.where} has messages ready at its broker"
             for recorder in self._recorders
             if self._fake_brokers[recorder.built.broker].has_ready_message(recorder.built.subscription)
+            # A pump that has reached its limit of waiting messages fetches no more, and a removed subscriber fetches
+            # nothing.
             and recorder.pump.lanes.held < recorder.pump.plan.held
             and not recorder.built.has_left
         ]
@@ -326,7 +350,8 @@ class TestApp(Observations):
     ) -> str:
         """Publish like `App.publish`, and return the message id. Wait for the effects with `settle`."""
         self._require_running()
-        # A test may keep a transaction open, which its handlers share.
+        # Unless the test is in a unit of work, publish outside any transaction on purpose. A test may keep a
+        # transaction open, which its handlers share, and streamfw must not warn of this publish.
         with outside_transaction() if current_unit() is None else nullcontext():
             return await self.app.publish(name, payload, broker=broker, allow_unroutable=allow_unroutable, **options)
 
@@ -351,6 +376,8 @@ class TestApp(Observations):
         deadline = work.now() + seconds
         await self._wait_for_messages(work, seconds)
         while self._live and self._routes:
+            # The tables are done if they have no pending rows, and no handler has started during the query. A handler
+            # that did may have added rows.
             entry_counts = [len(recorder.entries) for recorder in self._recorders]
             pending_rows = await describe_pending_rows(self.app, self._recorders, self._expected.not_due())
             if (
@@ -372,7 +399,7 @@ class TestApp(Observations):
         await self._send_pending_publishes()
         await self._caller_publishes.find_committed()
         await work.until_settled(seconds)
-        # Handlers may have transactions of their own.
+        # Handlers may have published in transactions of their own. Each such message is new work.
         while await self._caller_publishes.find_committed() or await self._send_pending_publishes():
             if work.now() > deadline:
                 raise work.not_settled_error(f"not settled within {seconds:g} s")
@@ -396,7 +423,7 @@ class TestApp(Observations):
         """
         if not hasattr(seconds, "__float__"):
             raise not_seconds_error("advance(..)", seconds)
-        if not seconds >= 0:
+        if not seconds >= 0:  # also true for NaN
             raise ValueError(f"advance({seconds!r}): seconds, zero or more")
         timeout_seconds = self._timeout if timeout is None else timeout
         work = self._checked_work()
@@ -404,8 +431,7 @@ class TestApp(Observations):
             if seconds >= timeout_seconds:
                 raise ValueError(
                     f"advance({seconds:g}) with live=True really takes so long, and timeout is {timeout_seconds:g} s: "
-                    "let the "
-                    "pauses be shorter in this test, or give it more time with timeout="
+                    "let the pauses be shorter in this test, or give it more time with timeout="
                 )
             await asyncio.sleep(seconds)
             await self._await_and_raise_errors(self._wait_until_settled(work, timeout_seconds))
@@ -436,23 +462,30 @@ class TestApp(Observations):
                 )
                 await work.until_quiet(deadline, timeout_seconds, timeout_message)
                 thread_has_worked = await work.wait_for_thread_call(timeout_seconds)
+                # The test cannot get control back while a handler is in its thread, even if `end` is reached.
                 must_go_on = thread_has_worked or self._handler_blocks_test()
                 if (now >= end and not must_go_on) or self._failures.has_pending:
                     return
                 if work.now() > deadline:
                     raise work.not_settled_error(timeout_message)
                 if thread_has_worked:
-                    continue
+                    continue  # the call may have caused new work at the same virtual time
+                # Jump to the next timer, or to `end` if no timer is due until then.
                 due = clock.next_timer(_is_periodic_timer)
                 if due is not None and must_go_on:
-                    end = max(end, due)
+                    end = max(end, due)  # go beyond `end`, so that the blocking handler can finish
                 if due is None or due > end + SLACK_SECONDS:
                     clock.move_to(end)
                 else:
-                    end += clock.move_past(due)  # later timers move by the same time
+                    # The clock moves slightly past the timer. That shifts later timers, so `end` shifts by the same
+                    # amount.
+                    end += clock.move_past(due)
 
     def _handler_blocks_test(self) -> bool:
-        """Return whether a handler waits in the test's own thread, so that `advance` cannot return yet."""
+        """Return whether a handler waits in the test's own thread, so that `advance` cannot return yet.
+
+        That happens only in a blocking test, whose `HostedTestApp` overrides this method.
+        """
         return False
 
     async def _await_and_raise_errors(self, waiting: Coroutine[Any, Any, None]) -> None:
@@ -482,7 +515,11 @@ class TestApp(Observations):
 
 
 def _is_periodic_timer(callback: Any) -> bool:
-    """Return whether this is one of streamfw's periodic timers, which need not be awaited."""
+    """Return whether `callback` belongs to one of streamfw's periodic timers, at which `advance` need not stop.
+
+    These are the timeout check of a worker pool without busy workers, and the housekeeping of the fetcher and of the
+    job monitor.
+    """
     owner = getattr(callback, "__self__", None)
     if isinstance(owner, WorkerPool):
         return callback.__name__ == "_check_timeouts" and not owner.busy_workers

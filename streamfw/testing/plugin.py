@@ -21,7 +21,7 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     if any(
         getattr(plugin, "__name__", "") == "pytest_django.plugin" for plugin in early_config.pluginmanager.get_plugins()
     ):
-        PytestDjango.loaded = True  # for good, because threads and `atexit` may publish after the session
+        PytestDjango.loaded = True  # never reset, because threads and `atexit` may publish after the session
 
 
 def pytest_sessionstart() -> None:

@@ -1,8 +1,13 @@
 """`SyncTestApp` runs the unchanged app inside a blocking test.
 
-It wraps a `TestApp` (`HostedTestApp`), whose event loop runs in another thread. A `def` handler runs in the test's
-thread, and only while the test's thread waits. So it cannot answer a request from another thread, such as that of
-Django's live server. Its ``timeout=`` counts real time, and fails the message after the handler has returned.
+Two threads take part:
+- A background thread runs the event loop, and in it a `HostedTestApp`, which is a `TestApp`. Each method of
+  `SyncTestApp` sends a coroutine to that loop, and blocks until it is done.
+- While the test's thread is blocked in this way, it makes the app's blocking calls (`ThreadOfTest`). So a `def` handler
+  uses the test's database connection, and sees its uncommitted rows.
+
+A `def` handler runs only while the test's thread waits. So it cannot answer a request from another thread, such as the
+thread of Django's live server. Its ``timeout=`` counts real time, and fails the message after the handler has returned.
 """
 
 from __future__ import annotations
@@ -102,12 +107,15 @@ class SyncTestApp(Observations):
             runner.start()
             stack.callback(runner.join)
             stack.callback(loop.call_soon_threadsafe, loop.stop_for_good)
+            # Send asgiref's ``sync_to_async`` calls to the test's thread.
             stack.enter_context(route_thread_sensitive_calls(self._hosted, loop))
+            # Blocking calls into the app, such as those of a `SyncApp`, find this function by their loop.
             TEST_LOOPS[loop] = self._run_for_blocking_call
             stack.callback(TEST_LOOPS.pop, loop)
+            # Start the app in a context that tells its tasks which thread makes their blocking calls.
             context = copy_context()
             context.run(SYNC_TEST_THREAD.set, self._hosted)
-            context.run(self._run_in_loop, loop, self._hosted.__aenter__(), False)
+            context.run(self._run_in_loop, loop, self._hosted.__aenter__(), False)  # False: no handlers run yet
             self._recorders = self._hosted._recorders
             self._routes = self._hosted._routes
             self._stack = stack.pop_all()
@@ -116,7 +124,7 @@ class SyncTestApp(Observations):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        __tracebackhide__ = True
+        __tracebackhide__ = True  # pytest hides this frame
         with self._stack:
             self._run_in_loop(self._running_loop(), self._hosted.__aexit__(kind, error, trace), run_handlers=False)
 
@@ -140,11 +148,13 @@ class SyncTestApp(Observations):
         """Publish like `App.publish`, and return the message id. Let its handlers run with `settle`."""
         _refuse_running_loop()
         loop = self._running_loop()
+        # `with_thread_connection` replaces the proxy ``django.db.connection`` by this thread's real connection.
         publish_call = self._hosted.publish(
             name, payload, broker=broker, allow_unroutable=allow_unroutable, **with_thread_connection(options)
         )
-        if options.get("using") is not None:  # on the caller's connection
+        if options.get("using") is not None:  # the caller's connection belongs to this thread
             return run_in_this_thread(publish_call)
+        # `with_active_language` carries Django's active language over to the loop's thread.
         return self._run_in_loop(loop, with_active_language(publish_call), run_handlers=False)
 
     def settle(self, timeout: float | None = None) -> None:
@@ -194,7 +204,8 @@ class SyncTestApp(Observations):
     def _run_for_blocking_call(self, loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` for a blocking call into the app.
 
-        This replaces `run_in`, so that a request's handler can run meanwhile.
+        For this test's loop, it replaces `run_in_loop` of `streamfw.util.sync_bridge`. If `work` waits for a reply or a
+        job's result, handlers run meanwhile. The coroutine's code object shows which method was called.
         """
         try:
             return self._run_in_loop(
@@ -206,10 +217,10 @@ class SyncTestApp(Observations):
             raise
 
     def _run_in_loop(self, loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T], run_handlers: bool) -> T:
-        """Run `work` in `loop` and return its result. Meanwhile, make the app's blocking calls if this is the test's
-        thread.
+        """Run `work` in `loop`, and block until its result is there.
 
-        Handlers run only with `run_handlers`.
+        If this is the test's thread, it makes the app's blocking calls meanwhile. Handlers run only if `run_handlers`
+        is true.
         """
         __tracebackhide__ = True
         if run_handlers and loop is self._loop:
@@ -220,7 +231,7 @@ class SyncTestApp(Observations):
                 self._thread.serve(future, run_handlers)
             result, error = future.result()
         finally:
-            future.cancel()  # after Ctrl-C, or the timeout of a test
+            future.cancel()  # stops `work` if Ctrl-C or the test's timeout has ended the wait
         if error is not None:
             raise error
         return cast(T, result)
@@ -242,7 +253,9 @@ async def _result_or_error(work: Coroutine[Any, Any, Any]) -> tuple[Any, BaseExc
 
 
 class _TestLoop(asyncio.SelectorEventLoop):
-    """An event loop whose clock `advance` can move, and that keeps running while the test freezes time."""
+    """An event loop whose clock `advance` can move, and that keeps running while the test freezes time, as with
+    freezegun.
+    """
 
     _should_stop = False
 
@@ -256,9 +269,10 @@ class _TestLoop(asyncio.SelectorEventLoop):
     def run_until_stopped(self) -> None:
         """Run until `stop_for_good`. Then cancel the tasks that are left, as `asyncio.run` does, and close."""
         with asyncio.Runner(loop_factory=lambda: self) as runner:
-            runner.get_loop()
+            runner.get_loop()  # makes the runner adopt this loop, so that it cleans the loop up
             while not self._should_stop:
-                with suppress(KeyboardInterrupt, SystemExit):  # the task that raised it has it too
+                # The task that raised the error also has it as its result, so the error is not lost.
+                with suppress(KeyboardInterrupt, SystemExit):
                     self.run_forever()
 
 
@@ -272,6 +286,7 @@ def _refuse_running_loop() -> None:
 
 
 def _app_of_tasks() -> App:
+    """Return the app behind Django's task backend, which is the default app of `SyncTestApp`."""
     from streamfw.util.django_setup import has_tasks
 
     if not has_tasks():

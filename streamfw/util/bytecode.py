@@ -1,6 +1,8 @@
 """Reads from a function's bytecode whether it may have forgotten an ``await`` or a ``return``.
 
-The results are guesses. Only the build uses them, so they add no cost per message.
+For example, middleware that calls ``call_next(message)`` without ``await`` never runs its handler. And a decorator that
+does not return the handler's result hides a returned `Retry`. The results are guesses. Only the build of an app uses
+them, so they add no cost per message.
 """
 
 from __future__ import annotations
@@ -23,7 +25,10 @@ _LOAD_OPCODES: Final = ("LOAD_FAST", "LOAD_DEREF")  # Later versions of Python h
 
 
 def may_not_await_second_argument(function: Callable[..., Any]) -> bool:
-    """Return whether an `async def` function calls its second argument somewhere without awaiting the result."""
+    """Return whether an `async def` function calls its second argument somewhere without awaiting the result.
+
+    The second argument of middleware is ``call_next``.
+    """
     if (code := _async_code(function)) is None:
         return False
     try:
@@ -34,8 +39,12 @@ def may_not_await_second_argument(function: Callable[..., Any]) -> bool:
 
 
 def drops_results(function: FunctionType) -> bool:
-    """Return whether a function returns nothing but None, and raises no variable, which might hold a result."""
+    """Return whether a function, such as a decorator's wrapper, cannot pass on the result of a call.
+
+    That is so if it returns nothing but None, and never raises a variable. A raised variable might hold the result.
+    """
     for instruction, following in pairwise(dis.get_instructions(function)):
+        # This pair of instructions is ``raise some_variable``.
         if following.opname == "RAISE_VARARGS" and following.arg == 1 and instruction.opname.startswith(_LOAD_OPCODES):
             return False
     return not may_return_a_value(function)
@@ -57,7 +66,7 @@ def returns_only_none(function: Callable[..., Any]) -> bool:
 def _returns_are_none(code: CodeType) -> Iterator[bool]:
     """Yield for each return whether it surely returns None."""
     for instruction, following in pairwise(dis.get_instructions(code)):
-        if following.opname == "RETURN_CONST":
+        if following.opname == "RETURN_CONST":  # since Python 3.12
             yield following.argrepr == "None"
         elif following.opname == "RETURN_VALUE":
             # After a jump, the value may come from elsewhere, as in `return a if b else None`.
@@ -75,7 +84,7 @@ def _async_code(function: Callable[..., Any]) -> CodeType | None:
 def _has_unawaited_call(code: CodeType, name: str) -> bool:
     """Return whether a call of the variable `name` is neither awaited nor passed on to another function."""
     instructions = list(dis.get_instructions(code))
-    # Not `async with`.
+    # The source ranges of all ``await`` expressions. The argument of GET_AWAITABLE is not 0 for ``async with``.
     await_spans = [
         span_of(instruction)
         for instruction in instructions
@@ -83,10 +92,12 @@ def _has_unawaited_call(code: CodeType, name: str) -> bool:
     ]
 
     def is_awaited(instruction: dis.Instruction) -> bool:
+        """Return whether the instruction's source text lies inside an ``await`` expression."""
         start, end = span_of(instruction)
         return any(first <= start and end <= last for first, last in await_spans)
 
     loads = [instruction for instruction in instructions if instruction.opname.startswith(_LOAD_OPCODES)]
+    # The text of a call ``name(..)`` starts at the same position as the load of `name`.
     name_positions = {span_of(instruction)[0] for instruction in loads if instruction.argval == name}
     awaited_variables = [instruction.argval for instruction in loads if is_awaited(instruction)]
     for instruction, following in pairwise(instructions):
@@ -96,6 +107,8 @@ def _has_unawaited_call(code: CodeType, name: str) -> bool:
             or is_awaited(instruction)
         ):
             continue
+        # The result is the last argument of another call, as in ``create_task(name(..))``, or it is stored in a
+        # variable that is awaited somewhere.
         is_passed_on = following.opname in ("PRECALL", *_CALL_OPCODES)
         is_awaited_later = following.opname.startswith("STORE_") and following.argval in awaited_variables
         if not is_passed_on and not is_awaited_later:
@@ -104,7 +117,7 @@ def _has_unawaited_call(code: CodeType, name: str) -> bool:
 
 
 def span_of(instruction: dis.Instruction) -> tuple[tuple[int, int], tuple[int, int]]:
-    """Return the line and column where the source text of an instruction starts, and those where it ends."""
+    """Return the range of an instruction's source text, as (start, end). Each is a pair of line and column."""
     positions = instruction.positions or dis.Positions()
     return (positions.lineno or 0, positions.col_offset or 0), (
         positions.end_lineno or 0,

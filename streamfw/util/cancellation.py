@@ -12,7 +12,7 @@ __all__ = ["ended", "to_its_end", "wait_despite_cancellation"]
 
 _T = TypeVar("_T")
 
-RECANCEL_SECONDS: Final = 2.0  # until a task is cancelled again; our tasks need less to clean up
+RECANCEL_SECONDS: Final = 2.0  # The time until a task is cancelled again. The tasks of streamfw need less to clean up.
 
 
 async def ended(tasks: Iterable[asyncio.Task[Any]], *, timeout: float | None = None) -> None:
@@ -25,7 +25,7 @@ async def ended(tasks: Iterable[asyncio.Task[Any]], *, timeout: float | None = N
     loop = asyncio.get_running_loop()
     deadline = None if timeout is None else loop.time() + timeout
     pending = {task for task in tasks if not task.done()}
-    # Tasks that are cancelled already get time to clean up.
+    # A task that is cancelled already may be cleaning up, so it is left alone in the first round.
     to_cancel = [task for task in pending if not task.cancelling()]
     while pending and (deadline is None or loop.time() < deadline):
         for task in to_cancel:
@@ -43,7 +43,7 @@ async def to_its_end(step: Coroutine[Any, Any, _T]) -> _T:
     """
     task = asyncio.ensure_future(step)
     cancellation = await wait_despite_cancellation(task)
-    if cancellation is not None and not task.exception():
+    if cancellation is not None and not task.exception():  # an error of `step` wins over the cancellation
         raise cancellation
     return task.result()
 
@@ -60,7 +60,7 @@ async def wait_despite_cancellation(
             await asyncio.wait({future})
     except asyncio.CancelledError as cancellation:
         on_cancel()
-        with AnyioShield(is_active=True):
+        with AnyioShield(is_active=True):  # otherwise a cancelled scope of anyio would make this a busy loop
             while not future.done():
                 try:
                     await asyncio.wait({future})

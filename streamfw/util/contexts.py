@@ -1,4 +1,9 @@
-"""Awaits code in another context, without a task of its own."""
+"""Awaits a coroutine with other context variables, without a task of its own.
+
+asyncio binds a `Context` to a task, so the usual way to change it is to create a task. `await_in_context` instead does
+by hand what ``await`` does. It resumes the coroutine step by step, each step inside ``context.run``, and passes each
+future that the coroutine yields on to the current task.
+"""
 
 from __future__ import annotations
 
@@ -29,8 +34,8 @@ def await_in_context(
             return stop.value
         try:
             resume = coroutine.send
-            value = yield awaited
-        except BaseException as error:  # cancellation, and GeneratorExit from close()
+            value = yield awaited  # the task waits for this future, and then resumes us
+        except BaseException as error:  # Pass a cancellation, or the GeneratorExit of close(), on to the coroutine.
             resume = coroutine.throw
             value = error
 

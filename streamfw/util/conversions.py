@@ -1,4 +1,5 @@
-"""Converts the other forms in which users may give a name, a key, an id, a URL or a delay.
+"""Converts a user's name, key, id, URL or delay to plain text or seconds. The user may give it as an enum's member, a
+`Path`, a `UUID`, a secret of pydantic or a `timedelta`.
 
 Each function returns any other value unchanged, so that its caller can validate it.
 """
@@ -34,20 +35,23 @@ def exact_text(value: T) -> T:
     """Return an enum's member, or a subclass of `str`, as a plain `str`."""
     value = enum_value(value)
     if isinstance(value, str):
-        return cast(T, str.__str__(value))
+        return cast(T, str.__str__(value))  # `str(value)` would call the subclass's own `__str__`
     return value
 
 
 def is_misformatted(value: object) -> bool:
-    """Return whether an f-string gives other text than the value. For ``class Queues(str, Enum)``, it gives
-    ``Queues.ORDERS``."""
+    """Return whether `value` is a `str` that an f-string formats as other text than its content.
+
+    For example, a member of ``class Queues(str, Enum)`` is formatted as ``Queues.ORDERS``.
+    """
     return isinstance(value, str) and f"{value}" != str.__str__(value)
 
 
 def name_text(value: T) -> T:
     """Like `exact_text`, for a name.
 
-    An enum's member that is text stays as it is, because stored names and digests are made of its `str` and its `repr`.
+    An enum's member that is a `str` stays as it is. Names and digests that brokers have stored were made from its `str`
+    and its `repr`, and would change otherwise.
     """
     if (isinstance(value, str) and isinstance(value, Enum)) or is_misformatted(value):
         return value
@@ -71,14 +75,14 @@ def secret_text(value: T) -> T:
 def url_text(value: T) -> T:
     """Return a URL as a plain `str`, also a secret one, and one of pydantic such as a `PostgresDsn`."""
     value = secret_text(value)
-    if hasattr(type(value), "unicode_string"):
+    if hasattr(type(value), "unicode_string"):  # a URL type of pydantic
         return cast(T, str(value))
     return exact_text(value)
 
 
 def id_text(value: T | int | UUID) -> T | str:
     """Return a whole number, a UUID or the member of an enum as text. True and False are no ids."""
-    if type(value) is str:  # saves calls
+    if type(value) is str:  # the usual case, without further calls
         return value
     value = enum_value(value)
     if isinstance(value, bool):

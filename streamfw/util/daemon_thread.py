@@ -14,10 +14,11 @@ T = TypeVar("T")
 def in_daemon_thread(function: Callable[[], T]) -> Future[T]:
     """Start `function` in a daemon thread, and return a future of its result.
 
-    In the loop's executor, it would delay DNS look-ups and the end of the process.
+    The event loop's default executor is not used. A call that hangs there would delay DNS look-ups, which share its
+    threads, and the end of the process.
     """
     result: Future[T] = Future()
-    result.set_running_or_notify_cancel()
+    result.set_running_or_notify_cancel()  # from now on, the future cannot be cancelled
 
     def run() -> None:
         try:

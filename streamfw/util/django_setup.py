@@ -1,4 +1,9 @@
-"""Prepares a process for handlers that use the models of a Django project."""
+"""Sets Django up for handlers that use its models, and tells which parts of streamfw a Django project uses.
+
+The parts are the Django application ``streamfw`` in ``INSTALLED_APPS``, and the backend for Django's tasks in
+``settings.TASKS``. The ``has_*`` functions look into `sys.modules`, so that they never import Django into a program
+that does not use it.
+"""
 
 from __future__ import annotations
 
@@ -65,11 +70,13 @@ def task_aliases() -> list[str]:
 
 
 def _is_our_backend(backend: object) -> bool:
-    """Return whether this dotted path names our task backend, or a class that derives from one in its package."""
+    """Return whether this dotted path names streamfw's task backend, or a class that derives from a class of the
+    backend's package.
+    """
     if backend == TASK_BACKEND:  # without an import, which fails if Django lacks the task API
         return True
     try:
         classes = resolve_name(str(backend)).__mro__
-    except (ImportError, AttributeError, ValueError):  # Django reports it
+    except (ImportError, AttributeError, ValueError):  # Django itself reports a wrong path
         return False
     return any(cls.__module__.startswith(TASK_BACKEND.removesuffix("Backend")) for cls in classes)

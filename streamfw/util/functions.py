@@ -20,7 +20,8 @@ RunLocation: TypeAlias = Literal["loop", "thread", "process"]
 
 def is_async(handler: Callable[..., Any]) -> bool:
     """Return whether calling `handler` returns a coroutine, without calling it."""
-    own_call = getattr(type(handler), "__call__", None)  # noqa: B004 - not whether there is one, but of which kind
+    # The `__call__` of a callable object may be async.
+    own_call = getattr(type(handler), "__call__", None)  # noqa: B004
     return inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(own_call)
 
 
@@ -48,7 +49,10 @@ def location_of(handler: Callable[..., Any]) -> str:
 
 
 def run_location_of(handler: Callable[..., Any], run_in: object) -> RunLocation:
-    """Return where `handler` runs, also for a declaration with mistakes."""
+    """Return where `handler` runs.
+
+    `run_in` is the subscriber's option, which may have any value, even an invalid one.
+    """
     if is_async(handler):
         return "loop"
     return "process" if run_in == "process" else "thread"

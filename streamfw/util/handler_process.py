@@ -19,6 +19,6 @@ call has started does not see them."""
 CALL_PARENT: Callable[..., Any] | None = None
 """Calls the parent process. It is None outside of a child, and while a child still imports its handlers.
 
-``PARENT(function, *arguments)`` returns the result of ``await function(app, *arguments)`` in the parent. That call runs
-in the task of the worker that waits for the child. The function, the arguments and the result are pickled.
+``CALL_PARENT(function, *arguments)`` returns the result of ``await function(app, *arguments)`` in the parent. That call
+runs in the task of the worker that waits for the child. The function, the arguments and the result are pickled.
 """

@@ -1,4 +1,8 @@
-"""Indents JSON from outside, such as a message's body, for people to read."""
+"""Indents JSON from outside, such as a message's body, for people to read.
+
+Indentation adds bytes in proportion to the depth of each value. So a large and deeply nested body could grow to many
+times its size, and such a body is left in one line.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from typing import Final
 import msgspec
 
 _ALWAYS_INDENTED_DEPTH: Final = 8  # JSON up to this many levels is indented at any size
-_MAX_DEPTH_TIMES_BYTES: Final = 4_000_000  # the limit for deeper JSON
+_MAX_DEPTH_TIMES_BYTES: Final = 4_000_000  # deeper JSON is indented only up to this product of depth and size
 _NON_STRUCTURAL_BYTES: Final = bytes(set(range(256)) - set(b'[]{}"'))
 _DEPTH_CHANGES: Final = {ord("["): 1, ord("{"): 1, ord("]"): -1, ord("}"): -1}
 
@@ -29,7 +33,10 @@ def indent_json(encoded: bytes) -> str | None:
 
 def _nesting_depth(valid_json: bytes) -> int:
     """Return how deeply valid JSON is nested, without decoding it. Brackets inside strings are removed first."""
+    # Remove escaped backslashes and quotes, so that each remaining quote opens or closes a string.
     without_escapes = valid_json.replace(b"\\\\", b"").replace(b'\\"', b"")
+    # Keep only brackets and quotes. Most strings are then ``""``, and a plain replacement removes them quickly.
     structure = without_escapes.translate(None, _NON_STRUCTURAL_BYTES).replace(b'""', b"")
+    # Remove the strings that contain brackets. The depth is the highest running sum over the remaining brackets.
     brackets = re.sub(rb'"[^"]*"', b"", structure)
     return max(accumulate(map(_DEPTH_CHANGES.__getitem__, brackets)), default=0)

@@ -15,7 +15,10 @@ T = TypeVar("T")
 
 
 def is_lazy_text(value: object) -> bool:
-    """Return whether `value` is a lazy text. A lazy object has the methods of its result's class."""
+    """Return whether `value` is a lazy text.
+
+    A lazy object has the methods of its result's class, so the method ``casefold`` shows that the result is a `str`.
+    """
     functional = sys.modules.get("django.utils.functional")
     return functional is not None and isinstance(value, functional.Promise) and hasattr(value, "casefold")
 
@@ -47,7 +50,9 @@ async def in_language(language: str, work: Coroutine[Any, Any, T]) -> T:
 
 
 def with_active_language(work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
-    """Prepare `work` for another thread. Newer versions of asgiref hide the active language from other threads, even
-    in a copy of the context."""
+    """Return `work` wrapped so that it runs with this thread's active language, also in another thread.
+
+    Newer versions of asgiref hide the active language from other threads, even in a copy of the context.
+    """
     language = chosen_language()
     return work if language is None else in_language(language, work)

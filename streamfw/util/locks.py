@@ -9,8 +9,8 @@ import threading
 class SetupLock:
     """A reentrant lock for each process. Use it as ``with lock.here():``.
 
-    A forked child has its own, because the thread that held the parent's does not exist there. The lock is created at
-    its first use, and so after gevent has patched `threading`.
+    A forked child gets a new lock. The parent's lock may be held by a thread that does not exist in the child. The lock
+    is created at its first use, and so after gevent has patched `threading`.
     """
 
     def __init__(self) -> None:
@@ -21,4 +21,4 @@ class SetupLock:
         return self._by_process.setdefault(os.getpid(), threading.RLock())
 
     def __reduce__(self) -> tuple[type[SetupLock], tuple[()]]:
-        return SetupLock, ()  # its owner can still be copied
+        return SetupLock, ()  # A copy gets a new lock, so that the object that owns this one can be copied and pickled.

@@ -14,7 +14,8 @@ _MAX_KINDS: Final = 100
 class LogThrottle:
     """Allows a line for the first event of each kind, and then one per minute. Thread-safe.
 
-    While `_MAX_KINDS` kinds have had a line within a minute, all further kinds count as one.
+    A *kind* is any value by which the caller tells events apart, such as the name of an error. To limit memory, only
+    `_MAX_KINDS` kinds are kept apart within a minute, and all further ones count as one kind.
     """
 
     def __init__(self) -> None:
@@ -26,11 +27,12 @@ class LogThrottle:
         """Count events of one kind. Return None if they must not be logged, or else the suffix for their log line."""
         now = monotonic()
         with self._lock:
+            # The table is full, so forget the kinds whose quiet time is over.
             if kind not in self._quiet_until and len(self._quiet_until) >= _MAX_KINDS:
                 self._quiet_until = {key: until for key, until in self._quiet_until.items() if now < until}
                 self._unlogged = {key: number for key, number in self._unlogged.items() if key in self._quiet_until}
                 if len(self._quiet_until) >= _MAX_KINDS:
-                    kind = None
+                    kind = None  # the common kind of all further events
             if now < self._quiet_until.get(kind, now):
                 self._unlogged[kind] = self._unlogged.get(kind, 0) + count
                 return None

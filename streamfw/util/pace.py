@@ -7,14 +7,16 @@ import time
 from collections import deque
 from typing import Final
 
-# Values count as wanted for this many seconds after a read. A browser lets a hidden tab poll only once a minute.
+# Values count as wanted for this many seconds after a read. That is over a minute, because a browser lets a hidden tab
+# poll only once a minute.
 WANTED_FOR_SECONDS: Final = 90.0
-# An outage also makes a measurement slow, and alerts need recent values after it.
+# The cooldown has a limit, because an outage also makes a measurement slow, and alerts need recent values after it.
 MAX_COOLDOWN_SECONDS: Final = 600.0
 
 
 class MeasurementPace:
-    """Knows whether the values of a measurement have a reader, and how long the cooldown after it is. Does no I/O.
+    """Tells the loop that repeats a measurement whether anyone reads its values, and how long to wait after each
+    measurement. That wait is the *cooldown*. This class does no I/O.
 
     A cooldown lasts `factor` times as long as the measurement took, and at most `MAX_COOLDOWN_SECONDS`. So measuring a
     large table loads the server no more than measuring a small one.
@@ -22,7 +24,7 @@ class MeasurementPace:
     A measurement may also be slow by chance, for example behind a lock. Three options keep that from causing a long
     cooldown:
     - `samples`: the shortest of this many recent measurements counts.
-    - `max_initial_cooldown`: the longest cooldown, in seconds, until there are that many.
+    - `max_initial_cooldown`: the longest cooldown, in seconds, until there are `samples` measurements.
     - `warm_up`: this many seconds of the first measurement do not count.
     """
 

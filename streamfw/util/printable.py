@@ -10,16 +10,18 @@ __all__ = ["error_text", "one_line", "printable", "quoted_lines"]
 
 def printable(text: str, keep: str = "\n\t") -> str:
     """Return `text` with control characters and lone surrogates as Python escapes, except those in `keep`."""
-    unkept = text
-    for kept in keep:
-        unkept = unkept.replace(kept, "")
-    if unkept.isprintable():
+    # The fast path: the text has nothing to escape.
+    checked_text = text
+    for kept_character in keep:
+        checked_text = checked_text.replace(kept_character, "")
+    if checked_text.isprintable():
         return text
+    # `repr` gives the escape, and the slice removes its quotes.
     return "".join(char if char.isprintable() or char in keep else repr(char)[1:-1] for char in text)
 
 
 def error_text(error: BaseException) -> str:
-    """Return the text of an error. That of a group also names its first causes."""
+    """Return the text of an error. For an exception group, also name its first three errors."""
     if not isinstance(error, BaseExceptionGroup):
         return str(error)
     causes = "; ".join(f"{type(cause).__name__}: {error_text(cause)}" for cause in error.exceptions[:3])

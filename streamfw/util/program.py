@@ -1,6 +1,7 @@
-"""The words that start our command line, for hints to the user.
+"""The command that starts streamfw's command line, for hints to the user.
 
-They differ in a Django project, where a bare ``streamfw`` finds no settings.
+It is usually ``streamfw``. In a Django project it is ``manage.py streamfw``, because a bare ``streamfw`` finds no
+settings there.
 """
 
 from __future__ import annotations

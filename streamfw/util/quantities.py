@@ -16,7 +16,7 @@ def age(seconds: float) -> str:
         return f"{minutes} min {int(seconds) % 60} s"
     if minutes < 48 * 60:
         return f"{minutes // 60} h {minutes % 60} min"
-    return f"{minutes // 1440} d {minutes // 60 % 24} h"
+    return f"{minutes // 1440} d {minutes // 60 % 24} h"  # a day has 1440 minutes
 
 
 def number(value: int | None) -> str:

@@ -27,8 +27,10 @@ class UnsupportedMethod:
     def __get__(self, instance: object, owner: type | None = None) -> object:
         """Return a mixin's method if there is one.
 
-        Otherwise raise on an instance, and return this object on the class.
+        Otherwise raise `_WrongUse` if the method is read from an instance, and return this descriptor if it is read
+        from the class.
         """
+        # The classes that follow the owner in the method resolution order.
         later_classes = super(self._owner, owner if instance is None else instance)
         with suppress(AttributeError):
             return getattr(later_classes, self._name)

@@ -1,4 +1,7 @@
-"""Remedies for a value of the wrong type. Each is the end of an error's text, and is empty if there is no advice."""
+"""Remedies for a value of the wrong type, such as "; write .total_seconds() after the timedelta".
+
+Each function returns the end of an error's text, starting with "; ". The result is empty if there is no advice.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from enum import Enum
 from os import PathLike
 from typing import Final
 
-# By the name of a wrong option.
+# The advice for each wrong option by which a user may try to set a time zone.
 TIME_ZONE_REMEDIES: Final = dict.fromkeys(
     ("timezone", "time_zone", "tzinfo", "tz"), 'for a time zone, write @cron(.., tz="Europe/Berlin")'
 )
@@ -21,7 +24,7 @@ def seconds_remedy(*values: object) -> str:
             return "; write .total_seconds() after the timedelta"
         if isinstance(value, datetime):
             return "; for a point in time, write max(0, moment.timestamp() - time.time())"
-        if isinstance(value, int | float) and 1e9 <= value < 1e10:
+        if isinstance(value, int | float) and 1e9 <= value < 1e10:  # as a Unix time, the years 2001 to 2286
             return "; this looks like a timestamp, so subtract time.time()"
     return ""
 

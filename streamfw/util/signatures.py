@@ -36,7 +36,8 @@ def undefined_name_in(hint: object, function: Callable[..., object]) -> str | No
     if sys.version_info >= (3, 14) and isinstance(hint, typing.ForwardRef):
         names = None if hint.__forward_module__ else getattr(inspect.unwrap(function), "__globals__", None)
         try:
-            hint.evaluate(globals=names)  # A recursive alias leaves a `ForwardRef` too.
+            # A recursive alias leaves a `ForwardRef` too, so only a failed evaluation shows an undefined name.
+            hint.evaluate(globals=names)
         except Exception as error:  # Evaluating may raise anything.
             return error.name if isinstance(error, NameError) and error.name else hint.__forward_arg__
     for part in typing.get_args(hint):

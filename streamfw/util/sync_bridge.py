@@ -1,8 +1,11 @@
 """Runs coroutines for synchronous callers, also under gevent.
 
-asyncio knows one running loop per thread of the system, and gevent's threads are greenlets in one of those. A loop in a
-greenlet would seem to run in all others, where Django and `asyncio.run` then refuse to work. So no loop ever runs in
-the thread of gevent's greenlets.
+There are two ways. `run_in_loop` sends a coroutine to an event loop in another thread, and blocks until it is done.
+`run_in_this_thread` runs it in the caller's thread, for work that uses the caller's database connection.
+
+gevent needs special care. asyncio knows one running loop per thread of the system, and gevent's "threads" are greenlets
+that share one such thread. A loop in one greenlet would seem to run in all the others, where Django and `asyncio.run`
+then refuse to work. So no loop ever runs in the thread of gevent's greenlets.
 """
 
 from __future__ import annotations
@@ -18,8 +21,9 @@ from .lazy_text import with_active_language
 
 T = TypeVar("T")
 TEST_LOOPS: Final[dict[asyncio.AbstractEventLoop, Callable[..., Any]]] = {}
-"""The loops of blocking tests, each with its own `run_in_loop`, which lets the test's thread work for its app while it
-waits.
+"""The event loops of blocking tests (`SyncTestApp`), each with a replacement for `run_in_loop`.
+
+The replacement lets the test's thread make the app's blocking calls while it waits.
 """
 
 
@@ -39,14 +43,16 @@ def start_thread(main: Callable[[], None]) -> None:
 def run_in_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
     """Run `work` in the loop of another thread, with a copy of this context. Return its result."""
     work = with_active_language(work)
-    if TEST_LOOPS and (test_runners := list(TEST_LOOPS.values())):  # the loop of another app may lead to the test's
+    # Any other loop gets the latest test's function too, because its work may in turn wait for the test's app.
+    if TEST_LOOPS and (test_runners := list(TEST_LOOPS.values())):
         return cast(T, TEST_LOOPS.get(loop, test_runners[-1])(loop, work))
     if not _is_gevent_patched():
         return asyncio.run_coroutine_threadsafe(work, loop).result()
-    # Only a watcher wakes a greenlet from another thread, and keeps its hub from giving up meanwhile.
+    # Under gevent, only an async watcher can wake a greenlet from another thread. The active watcher also keeps
+    # gevent's hub from concluding that it would block for ever.
     watcher = import_module("gevent").get_hub().loop.async_()
     done = import_module("gevent.event").Event()
-    tasks: list[asyncio.Task[T]] = []
+    tasks: list[asyncio.Task[T]] = []  # a holder for the task, which the loop's thread creates
 
     def start() -> None:
         tasks.append(loop.create_task(work))
@@ -65,8 +71,8 @@ def run_in_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -
 def run_in_this_thread(work: Coroutine[Any, Any, T], needs_loop: bool = True) -> T:
     """Run `work` in the calling thread, because it uses the caller's connection.
 
-    Under gevent, or without `needs_loop`, the coroutine is driven without an event loop. A new loop costs as much as a
-    statement.
+    Under gevent, or if `needs_loop` is false, the coroutine is driven by hand, without an event loop. That works if it
+    only makes blocking calls. It saves time, because creating a loop costs as much as an SQL statement.
     """
     if needs_loop and not _is_gevent_patched():
         return asyncio.run(work)
@@ -82,7 +88,10 @@ def run_in_this_thread(work: Coroutine[Any, Any, T], needs_loop: bool = True) ->
 
 
 async def await_with_loop(work: Coroutine[Any, Any, T]) -> T:
-    """Await a part of the work of `run_in_this_thread` that needs an event loop."""
+    """Await a part of the work of `run_in_this_thread` that needs an event loop.
+
+    If no loop runs, the part gets a temporary one. Under gevent, that loop runs in a real thread of gevent's pool.
+    """
     if asyncio._get_running_loop() is not None:
         return await work
     if not _is_gevent_patched():

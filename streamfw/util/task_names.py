@@ -1,7 +1,8 @@
-"""Reads the name of a Django task from the start of its message, without Django.
+"""Reads the name of a Django task from the start of its message's body, without Django.
 
-The tasks of a queue share the message name ``tasks.ALIAS.QUEUE``, and each body begins with ``{"task":"NAME","args":``.
-Every release writes that, and the stores index it. So no writer has to store the name a second time.
+All tasks of a queue share the message name ``tasks.ALIAS.QUEUE``, so only the body tells them apart. It begins with
+``{"task":"NAME","args":``. Every release of streamfw writes that start, and the stores have an index on it. So no
+writer has to store the task's name a second time.
 """
 
 from __future__ import annotations
@@ -10,10 +11,12 @@ import json
 import re
 from typing import Final
 
-FIRINGS_PREFIX: Final = "schedule.tasks."  # of the name of a periodic task's firings, whose result is the id of a task
+# The start of the message name of a periodic task's runs. The result of such a run is the id of a task.
+FIRINGS_PREFIX: Final = "schedule.tasks."
 HEAD_BYTES: Final = 512  # This much of a body suffices for these functions. MySQL has it in an index.
-_INDEX_KEY_BYTES: Final = 255  # of a task's name
+_INDEX_KEY_BYTES: Final = 255  # the index has at most this much of a task's name
 _BEFORE_NAME: Final = b'{"task":"'
+# The limit of 490 bytes keeps a match within `HEAD_BYTES`.
 _BODY_START: Final = re.compile(rb'\{"task":"([^"]{1,490})","args":\[')
 
 
@@ -30,7 +33,7 @@ def task_name_in(name: str, body: object) -> str | None:
     if not is_task_queue(name) or not isinstance(body, bytes) or (start := _BODY_START.match(body)) is None:
         return None
     try:
-        return str(json.loads(b'"%b"' % start[1]))
+        return str(json.loads(b'"%b"' % start[1]))  # decodes the JSON escapes in the name
     except ValueError:
         return None
 
@@ -45,6 +48,7 @@ def arguments_in(head: bytes) -> bytes:
         parts = [json.dumps(value, ensure_ascii=False) for value in call["args"]]
         parts += [f"{name}={json.dumps(value, ensure_ascii=False)}" for name, value in call["kwargs"].items()]
     except (ValueError, LookupError, AttributeError, TypeError, RecursionError):
+        # Cut off the task's name, and the empty list if there are no positional arguments.
         return _BODY_START.sub(b"", head, count=1).removeprefix(b'],"kwargs":')
     return ", ".join(parts).encode(errors="backslashreplace")
 
@@ -57,6 +61,9 @@ def index_key(body: bytes) -> bytes | None:
 
 
 def index_keys(task: str) -> list[bytes]:
-    """Return the keys under which a task may be indexed. Earlier releases escape what is not ASCII."""
+    """Return the keys under which a task may be indexed.
+
+    A name that is not ASCII has two, because earlier releases wrote such characters as JSON escapes.
+    """
     spellings = {json.dumps(task, ensure_ascii=escapes)[1:-1] for escapes in (False, True)}
     return sorted({spelling.encode(errors="backslashreplace")[:_INDEX_KEY_BYTES] for spelling in spellings})

@@ -1,4 +1,12 @@
-"""Finds the line of the user's program that has led to a call."""
+"""Finds the line of the user's program that has led to a call, so that a warning can name it.
+
+The innermost frames belong to streamfw or to a library such as an ORM, and are skipped. The user's frame may not be on
+the current stack at all, so these places are searched in turn:
+- the current stack;
+- the stack of the parent greenlet, for SQLAlchemy's async sessions;
+- the stack of a thread that waits for this call (`WAITING_CALLER`);
+- the coroutines in which a given task waits.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +34,7 @@ _INTERMEDIARIES: Final = {
     "uvloop",
 }
 _DRIVERS: Final = {"aiosqlite", "asyncpg", "psycopg", "asyncmy", "aiomysql"}
+# The empty name is that of a frame without a module.
 _LIBRARIES: Final = frozenset({*_ORMS, *_DRIVERS, *_INTERMEDIARIES, *sys.stdlib_module_names, "streamfw", ""})
 
 
@@ -79,6 +88,7 @@ def _awaiting_frames(task: asyncio.Task[object]) -> Iterator[FrameType]:
     awaitable: object = task.get_coro()
     while (frame := getattr(awaitable, "cr_frame", None) or getattr(awaitable, "gi_frame", None)) is not None:
         yield frame
+        # `await_in_context` drives its coroutine by hand, so the chain goes on in a local variable.
         if frame.f_code is await_in_context.__code__:
             awaitable = frame.f_locals.get("coroutine")
         else:

@@ -1,4 +1,7 @@
-"""Recognises a name that was meant as a pattern. The build warns of such a name, and ``status`` explains its effect."""
+"""Recognises a name that was meant as a pattern. The build warns of such a name, and ``status`` explains its effect.
+
+For example, a subscriber of ``orders.*`` gets nothing on a broker that takes names literally.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +18,8 @@ _WILDCARD: Final = re.compile(
     """,
     re.VERBOSE,
 )
+# Signs of a regular expression: a leading ``^``, an escaped dot, ``d`` or ``w``, a range such as ``[a-z``, or
+# alternatives such as ``(a|``.
 _REGEX_SYNTAX: Final = re.compile(r"^\^|\\[.dw]|\[\w-\w|\(.*\|")
 
 

@@ -10,5 +10,6 @@ def require_app(argument: object, function_name: str, remedy: str) -> None:
     """
     if isinstance(argument, type):
         raise TypeError(f"{function_name}() takes the streamfw App, not the class {argument.__name__}: {remedy}")
+    # By attributes and not by class, so that mocks pass.
     if not hasattr(argument, "running") and not hasattr(argument, "health"):
         raise TypeError(f"{function_name}() takes the streamfw App, not {type(argument).__name__}: {remedy}")

@@ -1,4 +1,8 @@
-"""The cases of a `Switch`, as they were declared. The build checks them."""
+"""The cases of a `Switch`, as they were declared. The build of the app checks them.
+
+A switch is one subscriber that reads the type of each message, and passes the message to the handler for that type.
+Each such handler is a *case*.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,11 @@ class Case(NamedTuple):
 
 
 class Cases(NamedTuple):
-    """The arguments and cases of the switch `owner`. If `otherwise` is a handler, it is also the last of `cases`."""
+    """The arguments and cases of the switch `owner`. If `otherwise` is a handler, it is also the last of `cases`.
+
+    `otherwise` is the outcome or the handler for messages without a case. `sets_transactional` says whether the switch
+    or one of its routers has the option ``transactional=``. If not, the parameters of the cases decide it.
+    """
 
     owner: object
     name: str

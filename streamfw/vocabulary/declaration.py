@@ -1,4 +1,9 @@
-"""`@subscriber` marks a function as a handler. The function itself stays unchanged."""
+"""`@subscriber` marks a function as a handler. The function itself stays unchanged.
+
+The decorator only records its arguments as a `Declaration`, in an attribute of the function. When the app is built, it
+reads the declarations of the handlers that it was given, and checks them. So a wrong option raises nothing here, and
+the build can report all mistakes together.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +45,7 @@ __all__ = [
 ]
 
 F = TypeVar("F", bound=Callable[..., Any])
+# A placeholder. `Declaration.listed_at` replaces it by the subscriber's name with ".dead".
 DEFAULT_DEAD_LETTER: Final = "<name>.dead"
 MARKED: Final[WeakSet[Callable[..., Any]]] = WeakSet()
 """The functions that are marked as handlers in this process."""
@@ -148,6 +154,7 @@ class Declaration(msgspec.Struct, kw_only=True):
             return [self]
         per_case: list[Declaration] = []
         for case in self.switch.cases:
+            # Take only the options that a case may have.
             case_options = {name: value for name, value in case.options.items() if name in CaseOptions.__annotations__}
             per_case.append(msgspec.structs.replace(self, handler=case.handler, case=case, batch=None, **case_options))
         return per_case
@@ -304,7 +311,7 @@ def refuse_extra_sources(extra: Sequence[object]) -> None:
     if not extra:
         return
     remedy = "put one @subscriber per name above the function, and give options by keyword"
-    if type(extra[0]).__name__.endswith("Exchange"):
+    if type(extra[0]).__name__.endswith("Exchange"):  # the habit of FastStream: ``subscriber(queue, exchange)``
         remedy = 'write RabbitQueue("a name", exchange=Exchange(..), bind="a key")'
     raise TypeError(f"@subscriber takes one source, not {1 + len(extra)}: {remedy}")
 
@@ -316,7 +323,7 @@ def source_name(source: object) -> str:
 
 
 def record_marked_handler(handler: Callable[..., Any]) -> None:
-    """Remember a marked function, so that an app can name those that it was not given."""
+    """Remember a marked function, so that an app can name the handlers that were marked but never given to it."""
     if isinstance(handler, types.FunctionType):
         MARKED.add(handler)
 
@@ -325,11 +332,15 @@ def declare(handler: Callable[..., Any], source: object, options: Mapping[str, A
     """Return the declaration for these options. Unknown ones are kept and reported at build."""
     valid = {name: value for name, value in options.items() if name in SubscriberOptions.__annotations__}
     unknown = {name: value for name, value in options.items() if name not in valid}
+    # For these two options, None means the default.
     for name, default in (("backoff", Backoff()), ("on_error", {})):
         if valid.get(name) is None:
             valid[name] = default
+    # With ``on_dead_letter=``, an expired message becomes a dead letter by default, so that this handler sees it too.
     if valid.get("on_dead_letter") is not None and valid.get("dead_letter", DEFAULT_DEAD_LETTER) is not None:
         valid.setdefault("expired", DeadLetter)
+    # Names may be given as members of an enum. The three functions differ in what they do with a member that is a
+    # `str`.
     for name in ("broker", "publishes", "transactional"):
         if name in valid:
             valid[name] = name_text(valid[name])

@@ -1,15 +1,20 @@
 """Warns when middleware turns a failure into a success, because it does not pass on the answer of ``call_next``.
 
+For example, this middleware lacks a ``return``. If the handler returns `Retry`, the message is acknowledged all the
+same::
+
+    async def audit(message, call_next):
+        await call_next(message)
+
 `streamfw.vocabulary.middleware` wraps each *layer* (one middleware) of the user with a function of this module.
 
-Theory of operation
-    The *answer* of ``call_next`` is its result, or the outcome that it raised. Each call of a user's middleware keeps
-    the last answer for each message, so middleware that repeats a call is judged by its last try. The answer is
-    *dropped* if it is a failure, and the middleware then returns something that is neither an outcome nor an error. The
-    message is still settled as the middleware says. Middleware that means this returns `Ack`, and gets no warning.
+The *answer* of ``call_next`` is its result, or the outcome that it raised. Each call of a user's middleware keeps the
+last answer for each message, so middleware that repeats a call is judged by its last try. The answer is *dropped* if it
+is a failure, and the middleware then returns something that is neither an outcome nor an error. The message is still
+settled as the middleware says. Middleware that wants this returns `Ack`, and gets no warning.
 
-    An ordinary error that middleware catches around a handler is not reported, because only an ``except`` can do that,
-    and error handling is a usual job of middleware. But ``except Exception`` also catches a raised `Retry`.
+An ordinary error that middleware catches around a handler is not reported. Only an explicit ``except`` can drop it, and
+error handling is a usual job of middleware. A raised `Retry` is reported, because ``except Exception`` catches it too.
 """
 
 from __future__ import annotations
@@ -42,13 +47,16 @@ _RETURN_REMEDY: Final = "write `return await call_next(message)`"
 
 
 def is_builtin_layer(layer: Callable[..., object]) -> bool:
-    """Return whether the code of `layer` is that of streamfw, which drops nothing and so is not watched."""
+    """Return whether `layer` is one of streamfw's own. Such middleware drops nothing, so it needs no check."""
     module = getattr(function_of(layer), "__globals__", {}).get("__name__", "")
     return str(module).startswith("streamfw.")
 
 
 def stores_result(layer: _F) -> _F:
-    """Mark middleware that stores the handler's value as the result of a job, so the layers in it must return that."""
+    """Mark middleware that stores the handler's value as the result of a job.
+
+    The layers inside it must then return that value.
+    """
     setattr(layer, _STORES_RESULT_ATTRIBUTE, True)
     return layer
 
@@ -69,6 +77,8 @@ def wrap_with_drop_check(layer: _Layer, inner: _Call, result_is_stored: bool) ->
         if _is_failure(answer):
             if not is_outcome_or_error(result):
                 warnings.warn_of_outcome(message, answer, 1)
+        # The answer is a plain value, which a job needs as its result. An unawaited coroutine is no such value, and
+        # gets an error of its own.
         elif (
             result_is_stored and result is None and not is_outcome_or_error(answer) and not unstarted_coroutines(answer)
         ):
@@ -91,15 +101,16 @@ def wrap_publish_with_drop_check(layer: _Layer, inner: _Call) -> _Call:
 def fill_with_drop_check(fill: _Fill) -> _Fill:
     """Return `Component.fill` with a warning if it drops the handler's outcome or value.
 
-    Like middleware, that method runs around the handler. It runs inside replies and ``publishes=``, which need the
-    value.
+    A component's `fill` supplies values for some parameters of a handler (`claimed`), and calls the handler with them.
+    So it runs around the handler, like middleware. The handler's plain value matters here too, because replies and
+    ``publishes=`` get it from `fill`.
     """
     warnings = _DropWarnings(fill, "the method")
 
     def compare(message: Message | MessageBatch, answer: object, result: object) -> None:
         if isinstance(message, MessageBatch):
             is_lost = bool(_failures_of(message.messages, answer))
-            message = message.messages[0]
+            message = message.messages[0]  # the warning names the first message
         else:
             is_lost = _is_failure(answer) or not is_outcome_or_error(answer)
         if is_lost and result is None:
@@ -138,20 +149,24 @@ def _wrap_and_compare(
                 was_raised = True
                 raise
             finally:
-                if has_returned and answer is not None:  # The middleware has left the call to a task.
+                # The middleware has started the call in a task, and has returned before it ended.
+                if has_returned and answer is not None:
                     compare(message, answer, result)
 
         try:
             result = await layer(message, call_next)
             has_returned = True
+            # Nothing is dropped if the middleware has returned the very answer that it got.
             if answer is not None and (answer is not result or was_raised):
                 compare(message, answer, result)
+                # The handler may have returned a coroutine that nothing awaits. `check_not_dropped` counts its
+                # references, so this one must go first.
                 coroutines = unstarted_coroutines(answer)
                 answer = None
                 check_not_dropped(coroutines)
             return result
         finally:
-            answer = None  # The traceback of a raised answer refers to this variable.
+            answer = None  # Breaks a reference cycle, because the traceback of a raised answer refers to this variable.
 
     return call
 
@@ -163,27 +178,31 @@ def batch_layer_with_drop_check(layer: _Layer) -> _Layer:
 
     async def checked_layer(batch: MessageBatch, inner: _Call) -> object:
         failures: dict[int, _FailedMessage] = {}  # by the `id` of the message
-        coroutines: list[Any] = []
+        coroutines: list[Any] = []  # unawaited coroutines that the handler has returned
         result: object = None
         has_returned = False
 
         def record_answer(passed_on: MessageBatch, answer: object) -> None:
+            """Replace the recorded failures of the messages that were passed on by those in `answer`."""
             for message in passed_on.messages:
                 failures.pop(id(message), None)
-            # After `without`, the answer is for the whole batch.
+            # `kept` is set if the middleware has removed messages with `MessageBatch.without`. The answer is then for
+            # the whole batch.
             answered = passed_on if passed_on.kept is None else batch
             failures.update(_failures_of(answered.messages, answer))
-            if has_returned:  # The middleware has left the call to a task.
+            if has_returned:  # The middleware has started the call in a task, and has returned before it ended.
                 compare()
 
         def compare() -> None:
+            # Each outcome in the middleware's result is taken to stand for one failure. Warn of the rest, and name the
+            # first failed message.
             if failures and (dropped_count := len(failures) - _count_explicit_outcomes(result, len(failures))) > 0:
                 warnings.warn_of_outcome(*next(iter(failures.values())), dropped_count)
 
         async def call_next(passed_on: MessageBatch) -> object:
             try:
                 answer = await inner(passed_on)
-            except DELIBERATE as raised:
+            except DELIBERATE as raised:  # an outcome, or a `PartialFailure`
                 record_answer(passed_on, raised)
                 raise
             if answer is not None or failures:
@@ -196,7 +215,8 @@ def batch_layer_with_drop_check(layer: _Layer) -> _Layer:
             has_returned = True
             compare()
         finally:
-            failures.clear()  # The traceback of a raised answer refers to this variable.
+            # Breaks a reference cycle, because the traceback of a raised answer refers to this variable.
+            failures.clear()
         check_not_dropped(coroutines)
         return result
 
@@ -205,11 +225,13 @@ def batch_layer_with_drop_check(layer: _Layer) -> _Layer:
 
 def _failures_of(messages: list[Message], answer: object) -> dict[int, _FailedMessage]:
     """Return the failure of each message of a batch that has one in `answer`."""
-    if unstarted_coroutines(answer):  # reading would close them
+    if unstarted_coroutines(answer):  # `read` would close them, and so hide the missing `await`
         return {}
     try:
+        # `read` turns the result of a batch into one `outcome_or_error` per message.
         pairs = zip(messages, read(answer, len(messages)), strict=True)
-    except (TypeError, IndexError):  # middleware may still make outcomes of it
+    # The answer does not fit the batch, but middleware may still turn it into outcomes.
+    except (TypeError, IndexError):
         return {}
     return {
         id(message): (message, reading.outcome_or_error)

@@ -1,4 +1,12 @@
-"""The lifespan of an app, and the state that handlers get from it by type."""
+"""The lifespan of an app, and the state that handlers get from it by type.
+
+A *lifespan* is an async generator or context manager that runs around the app, to open and close resources. The values
+that it yields, as in ``yield pool, mailer``, are the *state*. A handler asks for one by its type:
+``pool: Annotated[Pool, State]``.
+
+The build checks such a parameter against the lifespan's annotation (`state_type`, `may_yield`). When the app starts,
+`find_state` looks up the real value.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +25,10 @@ Lifespan: TypeAlias = "Callable[..., AsyncIterator[Any] | AbstractAsyncContextMa
 
 
 def lifespan_mistakes(lifespan: object) -> Iterator[tuple[str, str]]:
-    """Yield the argument's name and a text for each mistake in `lifespan`, as far as that is known before it runs."""
+    """Yield (option, text) for each mistake in `lifespan` that shows before it runs.
+
+    The option is always "lifespan".
+    """
     if lifespan is None:
         return
     name = getattr(lifespan, "__qualname__", repr(lifespan))
@@ -30,7 +41,7 @@ def lifespan_mistakes(lifespan: object) -> Iterator[tuple[str, str]]:
 
 
 def _required_parameters(lifespan: Callable[..., Any]) -> list[str]:
-    """Return the required parameters: none, or one for the app."""
+    """Return the names of the required parameters. A valid lifespan has none, or one for the app."""
     try:
         parameters = signature_of(lifespan).parameters.values()
     except ValueError:  # it has no signature
@@ -44,12 +55,16 @@ def _required_parameters(lifespan: Callable[..., Any]) -> list[str]:
 
 
 def state_type(lifespan: Lifespan | None) -> Any:
-    """Return the type that the lifespan yields by its annotation. Any: unknown. None: there is no lifespan."""
+    """Return the type that the lifespan yields according to its annotation, such as ``Pool`` for
+    ``AsyncIterator[Pool]``.
+
+    Return `Any` if that is unknown, and None if there is no lifespan.
+    """
     if lifespan is None:
         return None
     try:
         returns = typing.get_type_hints(lifespan).get("return")
-    except Exception:  # an invalid annotation; checked when it yields
+    except Exception:  # An invalid annotation. The value is checked when the lifespan yields it.
         return Any
     arguments = typing.get_args(returns)
     if not arguments:
@@ -64,12 +79,13 @@ def open_lifespan(lifespan: Lifespan, app: object) -> AbstractAsyncContextManage
         context_manager: AbstractAsyncContextManager[Any] = result
         return context_manager
     if hasattr(result, "__anext__"):
-        return asynccontextmanager(lambda: result)()
+        return asynccontextmanager(lambda: result)()  # wraps the generator that exists already
     raise TypeError(f"the lifespan gave {result!r}, neither an async generator nor an async context manager")
 
 
 def find_state(state: Sequence[object], kind: Any) -> tuple[object | None, str | None]:
-    """Return the only value of `kind` that the lifespan has yielded, and None. Otherwise return None and the reason.
+    """Return (value, None) if `state`, the yielded values, has exactly one value of the type `kind`. Otherwise return
+    (None, reason).
 
     A value of exactly that class is preferred to those of its subclasses.
     """
@@ -100,11 +116,16 @@ def may_yield(state: Any, kind: Any) -> bool:
 
 
 def _may_be_instance_of(part: Any, wanted: Any) -> bool:
+    """Return whether a value with the annotation `part` may be an instance of the class `wanted`.
+
+    In doubt, return True.
+    """
     if typing.get_origin(part) in (typing.Union, types.UnionType):
         return any(_may_be_instance_of(member, wanted) for member in typing.get_args(part))
     part = typing.get_origin(part) or part
     if not (isinstance(part, type) and isinstance(wanted, type)) or part is object:
-        return part is not Ellipsis  # Any or a type variable: unknown
+        # `Any` or a type variable may be anything. The ``...`` of ``tuple[X, ...]`` is no type.
+        return part is not Ellipsis
     try:
         return issubclass(part, wanted)
     except TypeError:  # a protocol with attributes

@@ -8,8 +8,9 @@
             log(message.message_id, time.monotonic() - started)
 
 `call_next` returns or raises the handler's result. The middleware's own result replaces it, and
-`streamfw.vocabulary.dropped_outcomes` warns if a failure gets lost that way. Middleware never settles. If it has
-nothing to do afterwards, it may be a plain function that returns ``call_next(message)``, which saves a coroutine.
+`streamfw.vocabulary.dropped_outcomes` warns if a failure gets lost that way. Middleware never settles a message, that
+is, it never reports an outcome to the broker itself. If middleware has nothing to do afterwards, it may be a plain
+function that returns ``call_next(message)``, which saves a coroutine.
 
 Middleware of a batch subscriber gets a `MessageBatch`, and may pass on fewer messages with `MessageBatch.without`.
 
@@ -62,6 +63,8 @@ def compose(call: Next, middleware: Sequence[Middleware]) -> Next:
     The layers are closures, because a `partial` with a keyword costs twice as much.
     """
     for index, layer in reversed(list(enumerate(middleware))):
+        # streamfw's own middleware is trusted. The user's gets a check that it passes on failures, and also the
+        # handler's value if an outer layer stores that as a job's result.
         if is_builtin_layer(layer):
             call = _wrap(layer, call)
         else:
@@ -91,6 +94,12 @@ def compose_batch(call: Next, middleware: Sequence[Middleware]) -> Next:
 
 
 def _wrap_batch(layer: Middleware, inner: Next) -> Next:
+    """Return `inner` inside the batch middleware `layer`.
+
+    If `layer` passes on a batch from `MessageBatch.without`, that batch has `kept`: the indices of its messages in the
+    original batch.
+    """
+
     def call(batch: MessageBatch) -> Awaitable[object]:
         def call_next(passed_on: MessageBatch) -> Awaitable[object]:
             return (
@@ -107,7 +116,9 @@ def _wrap_batch(layer: Middleware, inner: Next) -> Next:
 async def _call_with_remainder(inner: Next, batch: MessageBatch, remainder: MessageBatch) -> object:
     """Call `inner` with the messages of `batch` that middleware has kept.
 
-    Return or raise its result for the whole batch.
+    Return or raise its result, translated to the indices of the whole batch. The removed messages count as successful.
+    For example, if messages 0 and 2 of three are kept and the result is ``[None, Retry()]``, return
+    ``[None, None, Retry()]``.
     """
     kept_indices = remainder.kept or []
     if not kept_indices:
@@ -122,8 +133,10 @@ async def _call_with_remainder(inner: Next, batch: MessageBatch, remainder: Mess
     except BaseException as error:
         if isinstance(error, CancelledError) or ends_app(error) or _applies_to_whole_batch(batch, error):
             raise
+        # Turn the error into a `PartialFailure` of the kept messages only.
         try:
             batch_error = raised_for_whole_batch(error, kept_indices)
+        # The error does not fit the batch, as with an index out of range. That mistake replaces it.
         except (TypeError, IndexError) as mistake:
             if _applies_to_whole_batch(batch, mistake):
                 raise
@@ -134,6 +147,7 @@ async def _call_with_remainder(inner: Next, batch: MessageBatch, remainder: Mess
 def _applies_to_whole_batch(batch: MessageBatch, result: object) -> bool:
     """Return whether `result` also applies to the messages that middleware has removed.
 
-    It does in a transaction, whose end they share, unless the result names single messages.
+    That is so if the batch runs in a transaction (`unit`), because all its messages share the commit or rollback. A
+    result that names single messages never applies to the others.
     """
     return batch.unit is not None and not is_per_element(result)

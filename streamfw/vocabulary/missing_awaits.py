@@ -1,7 +1,11 @@
 """Checks for a missing ``await`` that middleware would otherwise hide.
 
-`read` refuses a coroutine that is returned as a result. But a coroutine that middleware drops never gets there.
-The check of ``call_next`` costs calls for each message, so only middleware whose code looks suspicious gets it.
+A coroutine that a handler returns is normally refused, when `streamfw.outcome.reading.read` turns the result into an
+outcome. But a coroutine that middleware drops never gets there, and its message would be acknowledged without the work.
+There are two cases:
+- Middleware calls ``call_next`` and does not await it (`with_await_check`). This check costs calls for each message, so
+  only middleware whose bytecode looks suspicious gets it.
+- The handler returns a coroutine, and middleware drops that result (`check_not_dropped`).
 """
 
 from __future__ import annotations
@@ -32,11 +36,13 @@ def with_await_check(layer: _Layer) -> _Layer:
             return call
 
         result = await layer(message, call_and_record)
+        # The middleware has either dropped the coroutine, or returned it from an ``async def``, where nothing awaits
+        # it.
         if unawaited := _dropped_coroutines(calls) or [
             coroutine for coroutine in unstarted_coroutines(calls) if coroutine is result
         ]:
             for coroutine in unawaited:
-                coroutine.close()
+                coroutine.close()  # prevents Python's own "never awaited" warning
             raise missing_await_error(
                 f"the middleware {name_of(layer)} called call_next without awaiting it, so the message went no "
                 "further: write `return await call_next(message)`",
@@ -58,7 +64,9 @@ def _dropped_coroutines(recorded: list[Any]) -> list[Coroutine[Any, Any, object]
 
     A coroutine that middleware has given to a task, or has stored to await it later, has more references.
     """
-    recorded.append(object())  # Versions of Python count differently, so this object shows the count of a dropped one.
+    # Versions of Python count references differently. So add an object that only the list refers to, and compare with
+    # its count.
+    recorded.append(object())
     *counts, count_if_dropped = map(sys.getrefcount, recorded)
     recorded.pop()
     return unstarted_coroutines(

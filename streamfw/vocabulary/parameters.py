@@ -1,4 +1,8 @@
-"""Markers for the parameters of handlers: headers, state, and fields of the delivery."""
+"""Markers for the parameters of handlers: headers, state, and fields of the delivery.
+
+A marker goes into ``Annotated[type, marker]``. When the app is built, it reads the markers of each handler to decide
+what to pass.
+"""
 
 from __future__ import annotations
 
@@ -64,6 +68,7 @@ class Borrowed:
 
 Attempt: Final = DeliveryField("attempt")
 """Marks a parameter for the number of this delivery: ``attempt: Annotated[int, Attempt]``. 1 is the first."""
-LAST_ATTEMPT_MARKER: Final = DeliveryField("attempt")  # The build recognises it by identity.
+# Another object than `Attempt`. The build recognises it by identity, and passes a bool instead of the number.
+LAST_ATTEMPT_MARKER: Final = DeliveryField("attempt")
 LastAttempt: TypeAlias = Annotated[bool, LAST_ATTEMPT_MARKER]
 """A parameter that is True if a failure would use up the subscriber's ``attempts``: ``last: LastAttempt``."""

@@ -1,4 +1,7 @@
-"""Checks the argument of `publish_many` and similar methods, to catch one payload that is given instead of many."""
+"""Checks the argument of `publish_many` and similar methods, to catch one payload that is given instead of many.
+
+For example, ``publish_many("orders", {"id": 1})`` would publish the key "id" as a message.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ def check_payloads(method: str, name: object, payloads: object) -> None:
 
     A single payload that can be iterated, such as a dict, only gets a warning. A program may really mean its parts.
     """
-    if not isinstance(name, str):  # the arguments may be swapped, which the check of the name explains
+    if not isinstance(name, str):  # The arguments may be swapped. The later check of the name explains that.
         return
     call = f"{method} to {name!r}"
     type_name = type(payloads).__name__
@@ -50,6 +53,7 @@ def _part_name_if_single(payloads: object) -> str | None:
 
 @lru_cache(maxsize=256)
 def _warn_once(call: str, type_name: str, part_name: str) -> None:
+    """Log the warning. The cache makes that happen only once for the same arguments."""
     logger.warning(
         "%s got one %s instead of a list of payloads, so each %s of it becomes a message (logged once). For one "
         "message, write [payload], or call publish(). If you mean the %ss, write list(..) around it",

@@ -1,4 +1,9 @@
-"""The options of a publish, and the encoding of one message."""
+"""The options of a publish, and the encoding of one message.
+
+`outgoing` turns the arguments of a publish into an `Outgoing`, the message that a broker gets. It checks the options,
+encodes the payload, builds the headers, and checks the sizes. It runs for every message, so it avoids function calls in
+the usual cases. The rest of this module writes error texts with remedies.
+"""
 
 from __future__ import annotations
 
@@ -72,6 +77,7 @@ def outgoing(codec: Codec, name: str, payload: object, **options: Unpack[Publish
     malformed options."""
     if not isinstance(name, str) or not name:
         raise ValueError(_wrong_name_text(name, payload))
+    # The same dict, whose values `_check_and_normalize` replaces in place.
     normalized: dict[str, Any] = options  # type: ignore[assignment]
     if normalized:
         _check_and_normalize(normalized)
@@ -82,6 +88,8 @@ def outgoing(codec: Codec, name: str, payload: object, **options: Unpack[Publish
         raise encoding_error(error, name, message_id) from error
     user_headers = options.get("headers")
     headers = NO_HEADERS if user_headers is None else _convert_headers(user_headers)
+    # `LETTER_TO` names the queue in which a message counts as a dead letter. It must follow a dead letter that is
+    # moved.
     if user_headers is not None and _moves_dead_letter(name, payload, body, message_id, headers):
         headers = headers.merged({LETTER_TO: name})
     option_headers = (
@@ -92,6 +100,7 @@ def outgoing(codec: Codec, name: str, payload: object, **options: Unpack[Publish
     )
     if extra_headers := {header: value for header, value in option_headers if value is not None}:
         headers = headers.merged(extra_headers)
+    # Add the headers with the due time and the expiry. The tests with ``in`` come first, because they need no call.
     if ("delay" in options or "expires" in options) and (options.get("delay") or options.get("expires")):
         headers = with_due(headers, normalized.get("delay", 0.0), normalized.get("expires"))
     message = Outgoing(
@@ -103,7 +112,7 @@ def outgoing(codec: Codec, name: str, payload: object, **options: Unpack[Publish
         delay=normalized.get("delay", 0.0),
         priority=options.get("priority", 0),
     )
-    # A slice tests a length without a call.
+    # A slice beyond `LONGEST` is not empty only if the text is too long. That tests the length without a call of `len`.
     if headers.pairs or name[LONGEST:] or message_id[LONGEST:] or (message.key or "")[LONGEST:]:
         check_sizes(message)
     return message
@@ -114,10 +123,11 @@ def _evaluate_lazy_text(value: Any) -> Any:
 
 
 def _without_stamp(headers: Headers) -> Headers:
-    """Return the headers without the stamp of an earlier publish.
+    """Return the headers without the *stamp* of an earlier publish.
 
-    A handler may pass on the headers of its message. What it publishes for two copies of that message must still count
-    as two publishes.
+    The stamp is a header that is the same in all copies that an outbox or `Tracked` makes of one publish, so that
+    duplicates can be recognised. A handler may pass on the headers of its message. What it publishes for two copies of
+    that message must still count as two publishes.
     """
     for name, _ in headers.pairs:
         if name == STAMP_HEADER:
@@ -126,7 +136,10 @@ def _without_stamp(headers: Headers) -> Headers:
 
 
 def _wrong_name_text(name: object, payload: object) -> str:
-    """Return the text of the error for a wrong name. It is not quoted, because it may be the payload."""
+    """Return the text of the error for a wrong name.
+
+    A value that is no text is not shown, because it may be the payload.
+    """
     shown = repr(name) if name is None or isinstance(name, str) else type(name).__name__
     text = f"the name to publish to is text and not empty, not {shown}"
     if inspect.isfunction(name):
@@ -163,10 +176,13 @@ def encoding_error(error: Exception, name: str, message_id: str) -> PublishError
 
 
 def _moves_dead_letter(name: str, payload: object, body: bytes, message_id: str, headers: Headers) -> bool:
-    """Return whether a handler passes its dead letter on unchanged. It stays a dead letter, unless it goes to its
-    origin.
+    """Return whether a handler publishes the dead letter that it is handling, unchanged, to another queue.
 
-    A decoded value under a new id may be an event about the same order, which a subscriber by pattern must not miss.
+    Such a message stays a dead letter, unless it goes back to the queue that it came from. "Unchanged" means one of two
+    things:
+    - The payload is the dead letter's raw bytes, under any id.
+    - The payload encodes to the same body, and has the same id. Under a new id, a decoded value may be a new event
+      about the same order, and a subscriber by pattern, which skips dead letters, must not miss it.
     """
     worker = CURRENT_WORKER.get(None)
     if worker is None or (dead_letter_queue := headers.get(LETTER_TO)) is None or name == headers.get(ORIGIN):
@@ -224,7 +240,7 @@ def _check_and_normalize(options: dict[str, Any]) -> None:
         elif option == "priority":
             if type(value) is not int and not isinstance(value, int):
                 raise ValueError(f"priority={value!r}: a whole number")
-        elif option == "using":
+        elif option == "using":  # A publish has taken `using` out before, so only a request gets here.
             raise TypeError("using=: a request cannot wait for a commit, because its reply comes only after that")
         elif option not in _KNOWN_OPTIONS:
             raise TypeError(f"a publish has no option {option!r}{_suggest_option(option)}")

@@ -37,6 +37,8 @@ from .declaration import (
 __all__ = ["Router", "joined_options", "prefixed"]
 
 F = TypeVar("F", bound=Callable[..., Any])
+# An app listens to its routers, to warn of a handler that is added too late. A router listens to the routers that it
+# includes.
 Listener: TypeAlias = Callable[[Callable[..., Any]], None]
 
 
@@ -49,7 +51,7 @@ class Router:
 
     def __init__(self, prefix: str = "", **options: Unpack[SubscriberOptions]) -> None:
         prefix = enum_value(prefix)
-        unchecked: object = prefix
+        unchecked: object = prefix  # as `object`, so that type checkers allow the check
         if not isinstance(unchecked, str):
             raise TypeError(
                 f"the first argument of Router is a prefix for names, not {type(unchecked).__name__}: add handlers "
@@ -137,15 +139,18 @@ def joined_options(outer: Mapping[str, Any], inner: Mapping[str, Any]) -> dict[s
     Inner options override outer ones, but `middleware` and `dependencies` are concatenated.
     """
     joined = {**outer, **inner}
-    # The limit is a default for each subscriber. They would share the same object, so it is copied.
+    # A limit of the outer router is a default for each subscriber. Subscribers with the same `Limit` object could count
+    # together, so each gets a copy, unless the limit is meant to be shared.
     if "limit" in outer and "limit" not in inner:
         limits = outer["limit"] if isinstance(outer["limit"], list | tuple) else [outer["limit"]]
         copies = [copy(limit) if isinstance(limit, Limit) and not limit.shared else limit for limit in limits]
+        # Keep a list a list, and a single limit single.
         joined["limit"] = copies if limits is outer["limit"] else copies[0]
     for option in ("middleware", "dependencies"):
         if outer.get(option) and inner.get(option):
             not_iterable = [value for value in (outer[option], inner[option]) if not isinstance(value, Iterable)]
-            joined[option] = not_iterable[0] if not_iterable else [*outer[option], *inner[option]]  # reported at build
+            # A value of a wrong type is passed on, so that the build reports it.
+            joined[option] = not_iterable[0] if not_iterable else [*outer[option], *inner[option]]
     return joined
 
 

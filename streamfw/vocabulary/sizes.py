@@ -1,4 +1,7 @@
-"""The limit of a message's parts other than its body, on every broker. A broker may have lower ones."""
+"""The size limit for a message's name, id, key and headers, which holds on every broker.
+
+A broker may have lower limits.
+"""
 
 from __future__ import annotations
 

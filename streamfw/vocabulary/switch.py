@@ -1,4 +1,13 @@
-"""Switches: one subscriber with a handler for each type of event."""
+"""Switches: one subscriber with a handler for each type of event.
+
+    events = Switch("orders", by=Header("type"), otherwise=Drop())
+
+    @events.case("paid")
+    async def ship(order: Order) -> None: ...
+
+A `Switch` is a `Router` with exactly one declaration. The rest of streamfw knows a subscriber by its handler function,
+so the switch supplies a placeholder function with its own name and line. The real handlers are in `Declaration.switch`.
+"""
 
 from __future__ import annotations
 
@@ -50,8 +59,9 @@ class Switch(Router):
         name = name or source_name(source).removeprefix(BROADCAST_PREFIX)
         self._name = re.sub(r"\W+", "_", name).strip("_") or "switch"
         self._cases: list[Case] = []
+        # The frame that creates the switch, for the file and line of the placeholders.
         caller = getattr(sys, "_getframe")(1)  # noqa: B009 - type checkers refuse the private name
-        # These two stand for the switch's handler. `declarations` chooses one of them.
+        # Two placeholders for the switch's handler. `declarations` chooses the async one if all cases are async.
         self._async_stand_in = _placeholder_handler(_async_template, self._name, caller)
         self._blocking_stand_in = _placeholder_handler(_blocking_template, self._name, caller)
         record_marked_handler(self._async_stand_in)
@@ -96,6 +106,7 @@ class Switch(Router):
         placeholder = self._async_stand_in if all_async else self._blocking_stand_in
 
         options = joined_options(options or {}, self._options)
+        # The last argument says whether ``transactional=`` was given. If not, the parameters of the cases decide it.
         switch = Cases(self, self._name, self._by, cases, self._otherwise, "transactional" in options)
         return [msgspec.structs.replace(declare(placeholder, prefixed(self._source, prefix), options), switch=switch)]
 

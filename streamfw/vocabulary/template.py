@@ -1,4 +1,9 @@
-"""`Template`, a name with placeholders, and the rules for its values."""
+"""`Template`, a name with placeholders, and the rules for its values.
+
+One subscriber can serve many queues that become known at run time. With ``Template("orders.{tenant}")``, a call of
+`App.subscribe` with ``tenant="acme"`` adds a subscription of ``orders.acme``. A value becomes a part of a queue's name,
+so it is limited to characters that no broker treats specially.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +24,8 @@ TEMPLATE_VALUES: Final[ContextVar[Mapping[str, str]]] = ContextVar("streamfw_tem
 _PLACEHOLDER: Final = re.compile(r"\{([A-Za-z_][A-Za-z0-9_]*)\}")
 _SAFE_CHARACTER: Final = "[A-Za-z0-9_-]"  # has no special meaning on any broker
 _VALUE_PATTERN: Final = f"{_SAFE_CHARACTER}{{1,100}}"
-# Of the names that streamfw derives from a subscriber's name.
+# The last words of the names that streamfw derives from a subscriber's name, such as ``orders.dead``. No value may be
+# one of them.
 _RESERVED_SUFFIXES: Final = ("dead", "retry", "delay", "kept")
 
 
@@ -44,13 +50,16 @@ def fill_placeholders(name: str, values: Mapping[str, str]) -> str:
 
 
 def shape_of(template: Template) -> str:
-    """Return a text that is equal for templates that give the same names."""
+    """Return the template's name with ``*`` for each placeholder.
+
+    Two templates that give the same names have the same shape.
+    """
     return _PLACEHOLDER.sub("*", template.name)
 
 
 def values_in(name: str, template: Template) -> dict[str, str] | None:
     """Return the values with which a template gives `name`, or None."""
-    fixed_parts = _PLACEHOLDER.split(template.name)[::2]
+    fixed_parts = _PLACEHOLDER.split(template.name)[::2]  # `split` alternates between fixed text and placeholders
     match = re.fullmatch(f"({_VALUE_PATTERN})".join(map(re.escape, fixed_parts)), name)
     if match is None or any(value in _RESERVED_SUFFIXES for value in match.groups()):
         return None
@@ -97,7 +106,7 @@ def template_mistakes(template: Template) -> Iterator[str]:
         yield f'a Template takes a plain name, not {type(name).__name__}: write Template("orders.{{tenant}}")'
         return
     placeholders = placeholders_in(name)
-    fixed_parts = _PLACEHOLDER.split(name)[::2]
+    fixed_parts = _PLACEHOLDER.split(name)[::2]  # `split` alternates between fixed text and placeholders
     if BROADCAST_PREFIX in name:
         yield "a broadcast cannot be a Template: listen to it with app.listen(..)"
     elif set("{}*#>").intersection("".join(fixed_parts)):
@@ -108,5 +117,6 @@ def template_mistakes(template: Template) -> Iterator[str]:
         yield 'a value could name any queue of the broker: add a fixed part, as in Template("orders.{tenant}")'
     elif len(set(placeholders)) < len(placeholders):
         yield "the Template has a placeholder twice: remove one"
+    # The text between two placeholders must have a character that no value can have.
     elif any(re.fullmatch(f"{_SAFE_CHARACTER}*", part) for part in fixed_parts[1:-1]):
         yield "different values could give the same name: put a dot between the placeholders"

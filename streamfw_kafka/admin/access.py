@@ -1,11 +1,12 @@
-"""How much of a cluster this user sees.
+"""Finds out how much of a cluster this user sees, so that commands can warn of incomplete results.
 
-With access rules, the server shortens three answers without an error:
+With access rules (ACLs), the server shortens three answers without an error:
 
 - ListGroups has only the groups that the user may describe, unless the user may describe the cluster.
 - Metadata of all topics, and OffsetFetch of all topics, have only the topics that the user may describe.
 
-Neither answer shows that it was shortened. The error code of DescribeAcls tells whether it may be.
+No answer shows that it was shortened. So this module sends a DescribeAcls request, and looks at its error code.
+SECURITY_DISABLED means that there are no rules. No error means that the user may describe the cluster.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ class _AclProbeRequest(Request[DescribeAclsRequest_v1]):  # type: ignore[misc, u
     API_KEY: ClassVar[int] = 29
 
     def build(self, request_struct_class: type[DescribeAclsRequest_v1]) -> DescribeAclsRequest_v1:
+        # The fields: resource type, resource name, pattern type, principal, host, operation and permission type.
         return request_struct_class(
             _RESOURCE_TYPE_CLUSTER,
             "kafka-cluster",
@@ -81,6 +83,8 @@ class AccessProbe:
             except BrokerRefused as error:
                 if not isinstance(error.__cause__, IncompatibleBrokerVersion | NotImplementedError):
                     raise
-                self._error_code = ClusterAuthorizationFailedError.errno  # a managed server may have rules of its own
+                # The server lacks this request. It may be a managed service with rules of its own, so assume
+                # restrictions.
+                self._error_code = ClusterAuthorizationFailedError.errno
             self._cached_until = time.monotonic() + _CACHE_SECONDS
         return self._error_code

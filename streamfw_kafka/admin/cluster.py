@@ -1,8 +1,14 @@
 """`Cluster`: the administration requests about topics, partitions, offsets and consumer groups.
 
-It also creates topics, deletes records, and commits for groups without members. Each connection has one, which its
-sources, its publisher and the commands share. A node is one Kafka server. A parameter `action` says what a request is
-for, as in "creating topic 'x'", and goes into error messages.
+It also creates topics, deletes records, and commits for groups without members. Each `KafkaConnection` has one
+`Cluster`, which its sources, its publisher and the commands share.
+
+A *node* is one Kafka server. A request about a partition goes to the partition's leader, and one about a group to the
+group's coordinator. Both can move, so most methods define one try as an inner function, and `with_backoff` repeats it.
+Responses are aiokafka's tuples, with the fields in the order of Kafka's protocol guide. An error code of 0 means
+success.
+
+A parameter `action` says what a request is for, as in "creating topic 'x'", and goes into error messages.
 """
 
 from __future__ import annotations
@@ -96,7 +102,7 @@ class Cluster:
     def __init__(
         self, settings: Settings, connector: LinkConnector | None = None, owner: Supervisor | None = None
     ) -> None:
-        self.tasks = owner or Supervisor()
+        self.tasks = owner or Supervisor()  # owns the background tasks
         self.nodes = Nodes(settings, connector, self.tasks)
         self.access = AccessProbe(self.nodes)
         self._settings = settings
@@ -147,11 +153,18 @@ class Cluster:
         return leaders_by_topic
 
     async def hidden_topics(self, names: Collection[str]) -> set[str]:
-        """Return those of these topics that the user may not describe. The server does not tell whether they exist."""
+        """Return the topics among `names` that the user may not describe.
+
+        The server does not tell whether they exist.
+        """
         return set(names).difference(await self.fetch_leaders(names, strict=False)) if names else set()
 
     async def _fetch_metadata(self, names: list[str] | None) -> Any:
-        """Request metadata without creating topics, whatever auto.create.topics.enable says."""
+        """Request the metadata of these topics, and update the list of nodes from the response.
+
+        None asks for all topics, and an empty list only for the nodes. No topic is created, whatever
+        auto.create.topics.enable says.
+        """
         for name in names or ():
             if mistake := topic_name_mistake(name):
                 raise BrokerRefused(f"Kafka: {mistake}")
@@ -178,7 +191,8 @@ class Cluster:
         """Return the leaders of a topic's partitions. If it does not exist, create it (`create` and the setting
         `create_topics`) or raise `MissingTopic`."""
         leaders = await self.leaders(name)
-        if leaders is None and is_broadcast(name):  # an outdated response would silently discard the message
+        # The cache may be outdated, and a broadcast to a missing topic is discarded silently.
+        if leaders is None and is_broadcast(name):
             leaders = await self.leaders(name, fresh=True)
         if leaders is not None:
             return leaders
@@ -219,9 +233,10 @@ class Cluster:
             name,
             settings.partitions if partitions is None else partitions,
             settings.replication if replication is None else replication,
-            [],
+            [],  # no manual assignment of replicas
             list((config or {}).items()),
         )
+        # The last argument is ``validate_only``.
         request = CreateTopicsRequest([new_topic], round(settings.request_timeout * 1000), False)
 
         async def try_create() -> Leaders:
@@ -237,6 +252,7 @@ class Cluster:
                 raise LeaderNotAvailableError("its partitions have no leaders yet")
             return leaders
 
+        # Learn the nodes first if none is known, to find the controller.
         await self.nodes.discover() if not self.nodes.numbers else None
         return await self.with_backoff(action, try_create)
 
@@ -267,8 +283,11 @@ class Cluster:
         )
 
     async def at(self, partitions: Iterable[TopicPartition], timestamp: float) -> dict[TopicPartition, int | None]:
-        """Return the first offset of each partition that was published at `timestamp` (seconds since 1970) or later, or
-        None."""
+        """Return the first offset of each partition whose record was published at `timestamp` (seconds since 1970) or
+        later.
+
+        A partition without such a record gets None.
+        """
         offsets = await self._list_offsets(dict.fromkeys(partitions, max(0, round(timestamp * 1000))))
         return {tp: offset if offset >= 0 else None for tp, offset in offsets.items()}
 
@@ -284,6 +303,7 @@ class Cluster:
         async def query_leader(leader: int, partitions: Collection[TopicPartition]) -> None:
             topics = by_topic((tp, (tp.partition, timestamps[tp])) for tp in partitions)
             isolation_level = int(self._settings.isolation == "read_committed")
+            # The replica id -1 says that the request comes from a client, and not from another server.
             response = await self.nodes.send_request(OffsetRequest(-1, isolation_level, topics), action, node=leader)
             for topic, results in response.topics:
                 for partition, code, _, offset in results:
@@ -300,7 +320,7 @@ class Cluster:
 
     async def check_deletion(self, partitions: Iterable[TopicPartition]) -> None:
         """Delete nothing, but raise the refusal that `delete_records` would get."""
-        await self._delete_records(dict.fromkeys(partitions, 0))
+        await self._delete_records(dict.fromkeys(partitions, 0))  # no record is before offset 0
 
     async def _delete_records(self, before: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
         action = "deleting records"
@@ -370,13 +390,13 @@ class Cluster:
         async def try_fetch() -> None:
             coordinator = await self.find_coordinator(group, action)
             response = await self.nodes.send_request(OffsetFetchRequest(group, topics), action, node=coordinator)
-            if code := getattr(response, "error_code", 0):
+            if code := getattr(response, "error_code", 0):  # old versions of the response lack this field
                 raise response_error(code)
             for topic, results in response.topics:
                 for partition, offset, text, code in results:
                     if code:
                         raise response_error(code, f"{topic}-{partition}")
-                    if offset >= 0:
+                    if offset >= 0:  # -1: nothing is committed
                         commits[TopicPartition(topic, partition)] = offset, text or ""
 
         await self.with_backoff(action, try_fetch)
@@ -398,14 +418,18 @@ class Cluster:
         await self.with_backoff(action, try_commit)
 
     async def group_names(self) -> list[str]:
-        """Return the names of the visible consumer groups; see `AccessProbe.lists_all_groups`."""
+        """Return the names of the visible consumer groups; see `AccessProbe.lists_all_groups`.
+
+        Each node lists only the groups that it coordinates, so all nodes are asked.
+        """
         action = "listing consumer groups"
-        await self._fetch_metadata([])
+        await self._fetch_metadata([])  # refreshes the list of nodes
 
         async def list_on_node(node: int) -> set[str]:
             response = await self.nodes.send_request(ListGroupsRequest(), action, node=node)
             if response.error_code:
                 raise response_error(response.error_code)
+            # A group that only stores offsets has an empty protocol type.
             return {name for name, protocol_type in response.groups if protocol_type in ("consumer", "")}
 
         async def try_list() -> list[str]:
@@ -436,11 +460,11 @@ class Cluster:
 
         Raises a `KafkaError` or a `BrokerError`. `with_backoff` retries while there is no coordinator.
         """
-        response = await self.nodes.send_request(FindCoordinatorRequest(group, 0), action)
+        response = await self.nodes.send_request(FindCoordinatorRequest(group, 0), action)  # key type 0: a group
         if response.error_code:
             raise response_error(response.error_code, group)
         if response.coordinator_id not in self.nodes.numbers:
-            await self._fetch_metadata([])
+            await self._fetch_metadata([])  # a new node, whose address is needed
         number: int = response.coordinator_id
         return number
 
@@ -461,7 +485,7 @@ class Cluster:
         if code:
             error = response_error(code, server_message)
             raise translate_error(error, action) from error
-        return {entry[0]: entry[1] for entry in entries}
+        return {entry[0]: entry[1] for entry in entries}  # each entry starts with a name and a value
 
     async def with_backoff(self, action: str, attempt: Callable[[], Awaitable[T]]) -> T:
         """Call `attempt`, and retry while leaders or coordinators are moving, for at most `request_timeout`."""
@@ -482,11 +506,13 @@ class Cluster:
 
 
 def _parse_leaders(partitions: Sequence[Any]) -> Leaders:
+    """Return the leader of each partition, by the partition's number, from the partitions of a Metadata response."""
     leader_by_number = {number: leader for _, number, leader, *_ in partitions}
     return tuple(leader_by_number.get(number, -1) for number in range(max(leader_by_number, default=-1) + 1))
 
 
 def _parse_member(raw: Any) -> MemberDescription:
+    """Return a member of a DescribeGroups response, with its assignment decoded."""
     member_id, client_id, host, _, assigned, *_ = raw
     assignment = MemberAssignment.decode(assigned).assignment if assigned else []
     partitions = tuple(TopicPartition(topic, number) for topic, numbers in assignment for number in numbers)

@@ -1,6 +1,8 @@
 """Finds the dead letters whose original is followed by a later record of the same key.
 
-Requeueing such a dead letter into a compacted topic would undo the later record.
+A compacted topic keeps only the latest record of each key. Suppose that the record "price=5" has failed, and "price=7"
+with the same key followed. A requeue would append "price=5" again, and so undo the later record. `KafkaDeadLetters`
+uses this module to leave such dead letters where they are.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from streamfw_kafka.protocol.records import message_id_of
 from .cluster import Cluster
 
 MAX_SEARCHED_OFFSETS: Final = 100_000
-"""The number of offsets at the end of a partition that are read."""
+"""The number of offsets at the end of a partition that are read. An older original counts as outdated."""
 
 
 class OriginalRecord(NamedTuple):
@@ -38,6 +40,7 @@ async def find_maybe_outdated(
     """Return the originals that are not known to be the latest record of their key. Raises `BrokerError`."""
     ends = {tp.partition: end for tp, end in (await cluster.topic_ends(topic)).items()}
     outdated: set[OriginalRecord] = set()
+    # The originals to check, by (partition, key), and the offset from which each partition must be read.
     searched: defaultdict[tuple[int, bytes], list[OriginalRecord]] = defaultdict(list)
     starts: dict[int, int] = {}
     for original in originals:
@@ -46,7 +49,7 @@ async def find_maybe_outdated(
             searched[original.partition, original.key].append(original)
             starts[original.partition] = min(original.offset, starts.get(original.partition, end))
         else:
-            outdated.add(original)
+            outdated.add(original)  # too old or unknown, so it cannot be checked
     if not starts:
         return outdated
     spans = {TopicPartition(topic, number): (start, ends[number]) for number, start in starts.items()}
@@ -54,6 +57,7 @@ async def find_maybe_outdated(
         while records := await reader.next_records():
             for record in records:
                 for original in searched.get((record.partition, record.key), ()):
+                    # A later record with the same id is a copy of the same message, and does not outdate it.
                     if record.offset > original.offset and message_id_of(record) != original.message_id:
                         outdated.add(original)
     return outdated

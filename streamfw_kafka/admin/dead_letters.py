@@ -1,15 +1,23 @@
-"""Listing, requeueing and purging the dead letters in a topic.
+"""Lists, requeues and purges the dead letters in a topic.
 
-Records can only be deleted from the beginning of a topic. So to remove some dead letters, the others are published
-again at the end, with the same id, key, headers and body and the original time in a header. When that is confirmed,
-everything before them is deleted. This is done in pieces. An interruption leaves duplicates, but loses nothing. New
-dead letters arrive behind all of this.
+**Removing.** Kafka can only delete records from the beginning of a partition. So to remove some dead letters, the
+*chosen* ones, the others are published again at the end. Such a copy has the same id, key, headers and body, and its
+original time in a header. When the copies are confirmed, the records that were read are deleted. This is done in
+pieces. An interruption leaves duplicates, but loses nothing. New dead letters arrive after the part that is being
+rewritten.
 
-A requeued dead letter must only reach the group that failed. So it goes to that group's retry topic, or to its original
-topic with the header `ONLY_FOR`. A group that obeys this header, and skips the dead letters of other groups, is called
-selective. A dead letter stays if another group reads that topic and is not known to be selective. It also stays if it
-might replace a later record of its key. Access rules can hide groups and the topic's policy, and an unknown policy
-counts as compaction.
+**Requeueing.** Several groups may read the original topic, but a requeued dead letter must only reach the group that
+failed. So it takes one of two routes:
+- It goes to that group's retry topic, if the group reads one.
+- Otherwise it goes to its original topic, with the header `ONLY_FOR`, which names the group. A group that obeys this
+  header, and skips the dead letters of other groups, is called *selective*. Its commits say so with `SELECTIVE_WORD`.
+
+A dead letter stays if another group reads the original topic and is not known to be selective. It also stays if it
+might replace a later record of its key in a compacted topic. Access rules can hide groups and the topic's cleanup
+policy, and an unknown policy counts as compaction.
+
+A *shared group* reads a topic without a consumer group. It is known here by its *mirror*, a copy of its progress that
+is committed under the group's name plus `MIRROR_SUFFIX`.
 """
 
 from __future__ import annotations
@@ -137,6 +145,8 @@ class KafkaDeadLetters(DeadLetters):
         is_chosen = self._record_filter(message_ids)
         survey = await self._survey_topic(is_chosen)
         ends = survey.ends(survey.counts)
+        # If dead letters that must stay lie before a chosen one, they are copied to the end first. Otherwise one
+        # deletion is enough.
         if survey.has_unchosen_between:
             await self._remove_chosen(ends, is_chosen, lambda records: [])
         elif ends:
@@ -169,7 +179,10 @@ class KafkaDeadLetters(DeadLetters):
         return survey
 
     async def _require_deletion(self, partitions: Iterable[TopicPartition]) -> None:
-        """Raise a refusal before any dead letter is published. Otherwise each try would add copies."""
+        """Raise `BrokerRefused` if the server would not delete records of these partitions.
+
+        This is checked before any dead letter is published again. Otherwise each failed try would add copies.
+        """
         try:
             await self._cluster.check_deletion(partitions)
         except BrokerRefused as error:
@@ -189,8 +202,10 @@ class KafkaDeadLetters(DeadLetters):
     async def _remove_chosen(
         self, ends: _Offsets, is_chosen: RecordFilter, to_requeue: Callable[[Sequence[Any]], builtins.list[Outgoing]]
     ) -> None:
-        """Delete all records before `ends`, after publishing the unchosen ones again and what `to_requeue` makes of the
-        chosen.
+        """Delete all records before `ends`, piece by piece.
+
+        Before a piece is deleted, its unchosen records are published again, and so are the messages that `to_requeue`
+        makes of its chosen records.
         """
         stored = (await self._stored_spans()).items()
         spans = {tp: (start, ends[tp]) for tp, (start, _) in stored if tp in ends}
@@ -245,6 +260,7 @@ class KafkaDeadLetters(DeadLetters):
             for record in records:
                 origin = _origin_of(record)
                 assert origin is not None
+                # The route leads to a retry topic if its topic is not the original one, `origin[0]`.
                 message = _requeued_message(record, routes[origin], keep_position=routes[origin].topic != origin[0])
                 identity = (message.message_id, *origin, *map(str, _original_position(record)))
                 if identity not in requeued:  # otherwise it is a copy that an interruption has left
@@ -269,8 +285,10 @@ class KafkaDeadLetters(DeadLetters):
     async def _plan_routes(
         self, survey: _TopicSurvey
     ) -> tuple[dict[Origin, _RequeueRoute], dict[Origin, tuple[int, str]]]:
-        """Return two mappings by origin: the route that reaches only its group, and how many dead letters stay
-        and why.
+        """Return two mappings by origin.
+
+        The first has the route that reaches only the origin's group. The second has (number, reason) for the dead
+        letters that stay.
         """
         routes: dict[Origin, _RequeueRoute] = {}
         staying: dict[Origin, tuple[int, str]] = {}
@@ -298,8 +316,9 @@ class KafkaDeadLetters(DeadLetters):
         return await self._route_to_origin(topic, group, originals, self._describe_workaround(topic, is_shared))
 
     async def _retry_topic_in_use(self, topic: str, group: str) -> str | None:
+        """Return the name of the group's retry topic if the group reads it, or else None."""
         for retry_topic in await visible_retry_topic(self._cluster, f"{topic}.{group}.retry"):
-            if await self._is_selective(group, retry_topic) is not None:
+            if await self._is_selective(group, retry_topic) is not None:  # None: the group does not read this topic
                 return retry_topic
         return None
 
@@ -311,19 +330,20 @@ class KafkaDeadLetters(DeadLetters):
 
         `workaround` tells a user what to do instead, and goes into the messages.
         """
-        await partitions_of(self._cluster, topic)
+        await partitions_of(self._cluster, topic)  # raises if the topic no longer exists
         readers, sees_all = await self._readers(topic)
         other_groups = [name for name in readers if name != group]
         if other_groups:
             await self._require_sole_receiver(topic, group, readers, workaround)
 
-        is_compacted = await self._is_compacted(topic)
+        is_compacted = await self._is_compacted(topic)  # True, False, or None if unknown
         if is_compacted and (other_groups or not sees_all):
             raise BrokerRefused(
                 f"{topic!r} is compacted, so a letter would replace the latest record of its key for "
                 f"{_format_names(other_groups) or 'groups that access rules may hide from this user'}: {workaround}"
             )
-        # In a compacted topic the dead letter replaces its original, so a later group must not skip it.
+        # The label is the header `ONLY_FOR`. In a compacted topic the dead letter replaces its original, so it gets no
+        # label: a later group must not skip it.
         is_labelled = not is_compacted and bool(readers or not sees_all)
         route = _RequeueRoute(topic, only_for(topic, group) if is_labelled else None)
         if not sees_all:
@@ -331,7 +351,7 @@ class KafkaDeadLetters(DeadLetters):
                 f"access rules may hide other groups of {topic!r} from this user. Those that use another client handle "
                 f"requeued letters again. To have that checked, {GROUP_RIGHTS_HINT}; or {workaround}"
             )
-        if is_compacted is not False:
+        if is_compacted is not False:  # compacted, or unknown
             await self._keep_outdated(route, originals, workaround, is_sure=bool(is_compacted))
         return route
 
@@ -376,11 +396,13 @@ class KafkaDeadLetters(DeadLetters):
         for name in await self._cluster.group_names():
             if not is_unrestricted and await is_hidden(self._cluster, name):
                 sees_all = False
+            # A shared group is always selective.
             elif name.endswith(MIRROR_SUFFIX):
                 if mirrors_in_use(await read_mirrors(self._cluster, name.removesuffix(MIRROR_SUFFIX), topic)):
                     readers[name.removesuffix(MIRROR_SUFFIX)] = True
             elif (selective := await self._is_selective(name, topic)) is not None:
-                readers[name] = selective  # a mirror comes later in the list
+                # The names are sorted, so a mirror of the same name comes later and overrides this.
+                readers[name] = selective
         return readers, sees_all
 
     async def _is_compacted(self, topic: str) -> bool | None:
@@ -406,7 +428,8 @@ class KafkaDeadLetters(DeadLetters):
         partitions = [TopicPartition(topic, number) for number in await self._cluster.partitions(topic)]
         if not partitions:
             return None
-        for _ in range(10):  # a new member commits within a moment
+        # Wait up to a second until each assigned partition has a commit. A new member commits within a moment.
+        for _ in range(10):
             texts = {tp: text for tp, (_, text) in (await self._cluster.committed_with_text(group, partitions)).items()}
             members = (await self._cluster.describe_group(group)).members
             assigned = [tp for member in members for tp in member.partitions if tp.topic == topic]
@@ -435,8 +458,11 @@ class _RequeueRoute(msgspec.Struct):
 
 
 class _TopicSurvey:
-    """Statistics of a topic's dead letters: the number of chosen ones per origin, where they end, and whether others
-    lie between them.
+    """The result of reading a whole topic of dead letters.
+
+    - `counts`: the number of chosen dead letters per origin.
+    - `originals`: for each origin, how many of them came from each original record.
+    - `has_unchosen_between`: whether a dead letter that must stay lies before a chosen one in its partition.
     """
 
     def __init__(self) -> None:
@@ -468,6 +494,7 @@ class _TopicSurvey:
 
 
 def _offsets_behind(records: Iterable[Any]) -> _Offsets:
+    """Return the offset after the last of these records, by partition."""
     ends: _Offsets = {}
     for record in records:
         ends[TopicPartition(record.topic, record.partition)] = record.offset + 1
@@ -490,6 +517,7 @@ def _dead_since(record: Any) -> int:
     """Return when a dead letter was first published here, in milliseconds since 1970."""
     value = visible_headers(record.headers).raw(DEAD_SINCE)
     timestamp: int = record.timestamp
+    # Fewer than 19 digits always fit into 64 bits.
     return int(value) if value is not None and value.isdigit() and len(value) < 19 else timestamp
 
 
@@ -498,7 +526,7 @@ def _republished_copy(record: Any) -> Outgoing:
     dead_letter = message_of(record)
     since = (DEAD_SINCE, str(_dead_since(record)).encode())
     return Outgoing(
-        stored=True,
+        stored=True,  # the broker has accepted this body before, so its size is not checked
         name=dead_letter.name,
         body=dead_letter.body,
         message_id=dead_letter.message_id,
@@ -508,7 +536,7 @@ def _republished_copy(record: Any) -> Outgoing:
 
 
 def _requeued_message(record: Any, route: _RequeueRoute, keep_position: bool) -> Outgoing:
-    """Return the original message.
+    """Return the message that a dead letter was made from, addressed to the topic of `route`.
 
     With `keep_position`, it keeps the headers with its original partition and offset, for a retry topic.
     """
@@ -548,6 +576,9 @@ def _original_of(record: Any) -> OriginalRecord | None:
 
 
 def _origin_of(record: Any) -> Origin | None:
+    """Return the topic and the group in a dead letter's headers, or None for a message that was published here
+    directly.
+    """
     headers = visible_headers(record.headers)
     origin = headers.raw(ORIGIN)
     group = headers.raw(ORIGIN_GROUP)

@@ -5,9 +5,12 @@ facts with each commit, in the text that Kafka keeps beside a committed offset (
 
     open=3 read=5100 due=1764500400 since=1764496800
 
-Here 3 messages before offset 5100 are not settled. The oldest of them is at the committed offset, and has been the
-oldest *since* the given time (seconds since 1970). In a retry topic, *due* is when the first waiting message may run.
+Here 3 messages before offset 5100 are not settled. The oldest of them is at the committed offset. *since* is the time
+at which it became the oldest (seconds since 1970). In a retry topic, *due* is when the first waiting message may run.
 Groups of other programs store other texts or none. Their facts are unknown.
+
+The same text has a map of the finished messages after the committed offset (`finished_in`: one digit per offset, 0 if
+finished), and the attempts and retry delays of the unfinished ones (`AttemptNotes`).
 """
 
 from __future__ import annotations
@@ -27,7 +30,10 @@ from .access import GROUP_RIGHTS_HINT
 from .cluster import Cluster, GroupDescription, Leaders
 
 SELECTIVE_WORD: Final = "only=1"
-"""A word beside each commit: the member skips the requeued dead letters of other groups."""
+"""A word in the text of each commit.
+
+It says that the member skips the dead letters that are requeued for other groups.
+"""
 HIDDEN_GROUPS_WARNING: Final = (
     f"access rules may hide groups from this user, so a topic may have further readers; {GROUP_RIGHTS_HINT}"
 )
@@ -38,8 +44,8 @@ class PartitionStatus(msgspec.Struct, frozen=True):
 
     - `committed`: the committed offset (None: none yet).
     - `mark`: all messages below this offset are settled. `read_to`: the next offset to read.
-    - `open`: the number of unsettled messages. `blocking`: the oldest of them, `since` when it has been that (seconds
-      since 1970). None: nothing is open.
+    - `open`: the number of unsettled messages. `blocking`: the offset of the oldest of them. `since`: when it became
+      the oldest (seconds since 1970). None: nothing is open.
     - `end`: the end of the partition as last reported (None: unknown). `lag`: the distance from `mark` to there.
     """
 
@@ -72,8 +78,8 @@ class GroupPartition(msgspec.Struct, frozen=True):
     - `open`, `read_to`, `blocking`, `since`: as in `PartitionStatus`, at the time of the last commit. None: unknown.
     - `retry`: whether it belongs to the group's retry topic. `due`: when the first waiting message may run (seconds
       since 1970), at the time of the last commit.
-    - `finished`: the messages behind `committed` that were finished or discarded, and so will not come again.
-    - `pausing`: the messages behind `committed` whose retry is not due yet.
+    - `finished`: the number of messages after `committed` that were finished or discarded, and so will not come again.
+    - `pausing`: the number of messages after `committed` whose retry is not due yet.
     - `untried`: the first unfinished offset that has had no retry delay. `waits_since`: the earliest end of a delay
       that is over (seconds since 1970). None: unknown, or there is none.
     """
@@ -118,6 +124,7 @@ class CommitFacts(msgspec.Struct, frozen=True):
 def parse_commit_facts(text: str) -> CommitFacts | None:
     """Return the facts in the text beside a committed offset, or None if streamfw did not write it."""
     pairs = dict(word.split("=", 1) for word in text.split() if "=" in word)
+    # Fewer than 19 digits always fit into 64 bits.
     numbers = {name: int(value) for name, value in pairs.items() if value.isdecimal() and len(value) < 19}
     if "open" not in numbers:
         return None
@@ -136,12 +143,15 @@ async def read_status(cluster: Cluster, names: Sequence[str] | None) -> list[Gro
             group = await cluster.describe_group(name)
             commits = await cluster.committed_with_text(name)
         except BrokerRefused as error:
+            # When all groups are listed, a group that the user may not describe is left out. Any other refusal is
+            # raised.
             if names is not None or not error.of_rights:
                 raise
             cluster.access.warn_once(HIDDEN_GROUPS_WARNING)
             continue
         described.append(group)
         committed.append(commits)
+    # For each group, the member that owns each partition.
     owners = [{tp: member.member_id for member in group.members for tp in member.partitions} for group in described]
     ends = await _existing_ends(cluster, {tp for by_partition in (*committed, *owners) for tp in by_partition})
     return [
@@ -165,7 +175,7 @@ async def sees_all_groups(cluster: Cluster) -> bool:
 async def is_hidden(cluster: Cluster, group: str) -> bool:
     """Return whether this user may not describe a group. Raises a `BrokerError`."""
     try:
-        await cluster.committed_offsets(group, ())
+        await cluster.committed_offsets(group, ())  # asks for no partitions, only to see whether the server refuses
     except BrokerRefused as error:
         if not error.of_rights:
             raise
@@ -176,7 +186,7 @@ async def is_hidden(cluster: Cluster, group: str) -> bool:
 def lag_detail(groups: Sequence[GroupStatus]) -> Detail:
     """Return the partitions of these groups as a table, the largest lag first."""
     hosts = {
-        member.member_id: f"{member.client_id} at {member.host.lstrip('/')}"
+        member.member_id: f"{member.client_id} at {member.host.lstrip('/')}"  # Kafka reports a host as "/address"
         for group in groups
         for member in group.members
     }
@@ -248,7 +258,7 @@ def _partition_status(
     if facts is None:
         return status
     status = msgspec.structs.replace(status, open=facts.open, read_to=facts.read_to)
-    if facts.due is not None:  # retry topics may have any name
+    if facts.due is not None:  # only a retry topic has `due`, and it may have any name
         status = msgspec.structs.replace(status, retry=True)
     if facts.open:
         status = msgspec.structs.replace(status, blocking=offset, since=facts.since, due=facts.due)
@@ -277,6 +287,6 @@ def _first_untried(committed: int, text: str, delayed: Container[int]) -> int:
     """Return the first offset that is not finished and has had no retry delay."""
     digits = finished_in(text, committed)
     offset = committed
-    while offset in delayed or digits.startswith("0", offset - committed):
+    while offset in delayed or digits.startswith("0", offset - committed):  # 0: this offset is finished
         offset += 1
     return offset

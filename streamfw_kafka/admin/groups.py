@@ -1,5 +1,11 @@
-"""Changes to consumer groups that do not run: moving their offsets, or removing them. The server refuses such changes
-while a group has members."""
+"""Changes to consumer groups that do not run: moving their offsets, or removing them.
+
+The server refuses such changes while a group has members. A group's *retry topic*, ``<topic>.<group>.retry``, belongs
+to that group alone, so its records are deleted with the group.
+
+A *shared group* reads a topic without a consumer group, and keeps its progress in a store. Kafka has only a copy of
+that progress, the *mirror*. Such a group cannot be changed here.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +64,7 @@ async def resolve_position(
     if isinstance(to, Mapping):
         return {tp: to[tp.partition] for tp in partitions if tp.partition in to}
     ends = await cluster.latest_offsets(partitions)
-    if not isinstance(to, datetime):
+    if not isinstance(to, datetime):  # "latest"
         return ends
     at_time = await cluster.at(partitions, to.timestamp())
     return {tp: end if (offset := at_time.get(tp)) is None else offset for tp, end in ends.items()}
@@ -83,11 +89,14 @@ async def seek_group(cluster: Cluster, group: str, topic: str, to: Position, new
     offsets = await resolve_position(cluster, to, partitions)
     before = await cluster.committed_offsets(group, partitions)
     try:
+        # The empty text drops the stored attempts and finished messages.
         await cluster.commit(group, {tp: (offset, "") for tp, offset in offsets.items()})
     except BrokerError as error:
         if isinstance(error.__cause__, UnknownMemberIdError):  # a member has joined meanwhile
             raise _has_members_error(group, "members have joined it") from error
         raise
+    # Remove the mirror of a forgotten shared group. The group's next member would otherwise continue from it, and undo
+    # the seek.
     await retire_mirrors(cluster, group, mirrors.keys() & offsets.keys())
     return [MovedOffset(tp.topic, tp.partition, before.get(tp), offset) for tp, offset in sorted(offsets.items())]
 
@@ -116,6 +125,7 @@ async def visible_retry_topic(cluster: Cluster, name: str) -> list[str]:
 async def _check_offsets(
     cluster: Cluster, topic: str, to: Mapping[int, int], partitions: Sequence[TopicPartition]
 ) -> None:
+    """Raise `BrokerRefused` if `to` names a partition or an offset that the topic does not have."""
     if unknown := sorted(set(to) - {tp.partition for tp in partitions}):
         raise BrokerRefused(f"Kafka: topic {topic!r} has {len(partitions)} partitions, from 0 on, and no {unknown}")
     named = [tp for tp in partitions if tp.partition in to]
@@ -145,8 +155,7 @@ async def _check_no_members(cluster: Cluster, group: str, may_create: bool) -> N
 def _has_members_error(group: str, reason: str) -> BrokerRefused:
     return BrokerRefused(
         f"Kafka: the offsets of group {group!r} cannot be moved from outside: {reason}; stop them first, or let them "
-        "move "
-        "by themselves (App.seek)"
+        "move by themselves (App.seek)"
     )
 
 
@@ -179,7 +188,7 @@ class _OffsetDelete(RequestStruct):  # type: ignore[misc, unused-ignore]
 
 
 class _OffsetDeleteRequest(Request[_OffsetDelete]):  # type: ignore[misc, unused-ignore]
-    """aiokafka does not have this request."""
+    """The OffsetDelete request, which aiokafka does not have."""
 
     API_KEY: ClassVar[int] = 47
 
@@ -216,7 +225,8 @@ async def withdraw(cluster: Cluster, name: str, group: str) -> int:
         return 0
     ends = await cluster.latest_offsets(committed)
     retry_ends = {tp: end for tp, end in ends.items() if tp.topic == retry_topic}
-    await cluster.check_deletion(retry_ends)  # without its offsets, a returning group would repeat all retries
+    # Check first. If the retries stayed while the offsets were gone, a returning group would repeat them all.
+    await cluster.check_deletion(retry_ends)
     await _delete_offsets(cluster, group, committed)
     if not await cluster.committed_offsets(group) and await cluster.access.is_unrestricted():
         await _delete_group(cluster, group)
@@ -238,7 +248,7 @@ async def forget_group(cluster: Cluster, group: str) -> int:
     }
     ends = await cluster.latest_offsets(existing)
     retry_ends = {tp: end for tp, end in ends.items() if tp.topic.endswith(f".{group}.retry")}
-    await cluster.check_deletion(retry_ends)
+    await cluster.check_deletion(retry_ends)  # before anything is removed, as in `withdraw`
     await _delete_group(cluster, group, must_be_empty=True)
     await cluster.delete_records(retry_ends)
     return sum(max(0, ends[tp] - offset) for tp, offset in existing.items())
@@ -280,7 +290,8 @@ async def _delete_group(cluster: Cluster, group: str, must_be_empty: bool = Fals
             if code:
                 raise response_error(code, group)
 
-    await _ignore_missing_group(cluster.with_backoff(action, try_delete), NonEmptyGroup)  # members read other topics
+    # A group whose members read other topics stays.
+    await _ignore_missing_group(cluster.with_backoff(action, try_delete), NonEmptyGroup)
 
 
 async def _ignore_missing_group(request: Awaitable[None], *also_ignored: type[BrokerResponseError]) -> None:

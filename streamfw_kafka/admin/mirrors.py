@@ -1,14 +1,20 @@
-"""Mirrors: the copy of a shared group's position that Kafka stores, so that the group is known without its store. A
-shared group (`Shared`) is no consumer group, and keeps its progress in a journal in that store.
+"""Mirrors: the copy of a shared group's position that Kafka stores.
+
+A *shared group* (`Shared`) lets several processes read one partition. It is no consumer group, and keeps its progress
+in a *journal*, an append-only list of rows in a store. The mirror makes the group known without that store, for example
+to ``status``, or to a consumer group that takes its place.
 
 A mirror is committed for the group ``<group>.streamfw-shared``, which has no members. (The group's own name may have
-members for other topics, and Kafka then refuses commits from outside.) The text beside each offset looks like this:
+members for other topics, and Kafka then refuses commits from outside.) The committed offset is the first unfinished
+one. The text beside it looks like this:
 
     shared=81:-77 at=1764500370000000 readers=2 until=1764500400 took=100 done=5090:eJxjYGBg+A8AAQQBAA==
 
-``shared`` is the topic's id. ``at`` is the time of the journal's last row, because row numbers of two stores cannot be
-compared. The ``readers`` count until the given time. ``took`` is the commit of the consumer group of the same name that
-the journal includes. `finished_word` writes ``done``.
+- ``shared``: the topic's id.
+- ``at``: the time of the journal's last row. It is a time, because the row numbers of two stores cannot be compared.
+- ``readers``, ``until``: the number of running subscribers, and the time until which that number is valid.
+- ``took``: the committed offset of the consumer group of the same name that the journal already includes.
+- ``done``: the map of the later offsets that are finished, which `finished_word` writes.
 """
 
 from __future__ import annotations
@@ -29,14 +35,15 @@ from .cluster import Cluster
 
 MIRROR_SUFFIX: Final = ".streamfw-shared"
 FORGOTTEN_AT: Final = 10**17
-"""The time of a forgotten group, which is ahead of every journal."""
+"""The `Mirror.at` of a group that was removed ("forgotten"). It is later than the time of every journal."""
 _NUMBER_FIELDS: Final = ("at", "readers", "until", "took")
 
 
 class Mirror(msgspec.Struct, frozen=True):
     """One partition of a shared group.
 
-    `progress` counts in offsets. The other fields are words of the commit's text.
+    `progress` has the first unfinished offset, and the finished ones after it. The other fields are the words of the
+    commit's text, which the module's docstring explains.
     """
 
     progress: Progress
@@ -65,8 +72,8 @@ def progress_of_commit(offset: int, text: str) -> Progress:
 async def read_mirrors(cluster: Cluster, group: str, topic: str | None = None) -> dict[TopicPartition, Mirror]:
     """Return the positions of a shared group, in one topic or in all.
 
-    If the user may not query them, there are none, because the same user cannot have written any. Commands may run as
-    another user, so they call `read_mirrors_or_warn`.
+    If the user may not query them, the result is empty. That is right for a subscriber, because its user cannot have
+    written any either. Commands may run as another user, so they call `read_mirrors_or_warn`.
     """
     return await _visible_mirrors(cluster, group, topic) or {}
 
@@ -92,7 +99,7 @@ async def _visible_mirrors(cluster: Cluster, group: str, topic: str | None) -> d
         return None
     mirrors = {}
     for tp, (offset, text) in commits.items():
-        words = dict(word.partition("=")[::2] for word in text.split())
+        words = dict(word.partition("=")[::2] for word in text.split())  # name=value
         with suppress(KeyError, ValueError):  # written by another tool
             if topic in (None, tp.topic):
                 mirrors[tp] = Mirror(
@@ -112,6 +119,8 @@ async def write_mirrors(cluster: Cluster, group: str, mirrors: Mapping[TopicPart
 
 
 async def retire_mirrors(cluster: Cluster, group: str, partitions: Iterable[TopicPartition]) -> None:
-    """Remove positions. The offset -1 means none, and needs no right to delete."""
+    """Remove the mirrors of these partitions by committing the offset -1, which means "none". Unlike a deletion, that
+    needs no further right.
+    """
     if commits := dict.fromkeys(partitions, (-1, "")):
         await cluster.commit(group + MIRROR_SUFFIX, commits)

@@ -1,9 +1,18 @@
 """Computes the depth of each topic for its groups (`Administration.queues`), and reads its unread records
 (`Administration.peek`).
 
-A queue is a topic as one group sees it, together with that group's retry topic. The counts come from the group's
-commits and the facts beside them (`group_status`). A shared group is known by its `mirrors`. A span is a range of
-offsets in one partition.
+Kafka itself only knows a group's lag, the distance from its committed offset to the end. A `QueueStatus` splits that
+into messages that are waiting, delayed and being handled, and gives the age of the oldest. The counts come from the
+group's commits and from the facts that members store beside them (`group_status`). The ages come from reading the first
+unread records.
+
+Terms:
+- A *queue* is a topic as one group sees it, together with that group's retry topic.
+- A *span* is a range of offsets in one partition.
+- A *shared group* reads a topic without a consumer group. It is known by its `mirrors`, a copy of its progress that is
+  committed under the group's name plus `MIRROR_SUFFIX`.
+
+Access rules may hide topics and groups, and a topic may be deleted during the query. A count that is unknown is None.
 """
 
 from __future__ import annotations
@@ -61,7 +70,8 @@ class _QueueKey(NamedTuple):
 class _QueueBacklog(msgspec.Struct):
     """What is left of a topic for a group.
 
-    `untried` is `unread` without the retries at its start. Only a shared group has `mirrors`.
+    `untried` is `unread` without the retried messages at its start, and is used for the age of the oldest message. Only
+    a shared group has `mirrors`.
     """
 
     unread: Sequence[_UnreadSpan]
@@ -77,12 +87,15 @@ class _QueueBacklog(msgspec.Struct):
         count = sum(span.end - span.start for span in self.unread)
         for partition in self.partitions:
             if partition.member is None:
-                count -= partition.pausing
+                count -= partition.pausing  # `pausing`: retries that are not due yet
                 if self.mirrors is None:  # otherwise `_as_shared` subtracts them
                     count -= partition.finished
         return max(0, count)
 
     def count_in_work(self) -> int:
+        """Return the number of messages that members have fetched and not settled, without those that wait for
+        a retry.
+        """
         owned = [partition for partition in self.partitions if partition.member is not None]
         return max(0, sum((partition.open or 0) - partition.pausing for partition in owned))
 
@@ -115,15 +128,19 @@ class _QueueBacklog(msgspec.Struct):
 async def read_queues(cluster: Cluster) -> Sequence[QueueStatus]:
     """Return the depth of every topic for every group that has read it, and of topics without a group. A topic
     that is deleted meanwhile is left out. Raises `BrokerError`."""
+    # Read the commits of all groups, and sort them by topic and group.
     groups = await read_status(cluster, None)
     group_partitions = _partitions_by_key(groups)
     consumers = _count_consumers(groups)
     shared = await _resolve_mirrors(cluster, group_partitions, consumers)
     queues = await _build_backlogs(cluster, group_partitions, shared)
 
+    # Read records, for the ages and for the states in the retry topics. `unreadable` collects the topics that the user
+    # may not read.
     unreadable: set[str] = set()
     ages = await _first_record_ages(cluster, (span for queue in queues.values() for span in queue.untried), unreadable)
     retry_depths = await _retry_depths(cluster, group_partitions, unreadable)
+    # Ask for the topics once more. A hidden topic is missing from the result, and a deleted one has None.
     visible = (
         await cluster.fetch_leaders({key.topic for key in [*queues, *group_partitions]}, strict=False) if queues else {}
     )
@@ -154,14 +171,15 @@ def _partitions_by_key(groups: Sequence[GroupStatus]) -> dict[_QueueKey, list[Gr
 async def _resolve_mirrors(
     cluster: Cluster, group_partitions: dict[_QueueKey, list[GroupPartition]], with_members: Collection[tuple[str, str]]
 ) -> dict[_QueueKey, list[Mirror]]:
-    """Replace each mirror in `group_partitions` by its shared group, and return the mirrors of these groups.
+    """In `group_partitions`, move each entry of a mirror to the name of its shared group. Return the mirrors of these
+    groups.
 
     A mirror is dropped instead if it is out of use, or if a consumer group of that name has members.
     """
     mirrors_by_key = {}
-    for mirror in [key for key in group_partitions if key.group.endswith(MIRROR_SUFFIX)]:
-        partitions = group_partitions.pop(mirror)
-        key = _QueueKey(mirror.topic, mirror.group.removesuffix(MIRROR_SUFFIX))
+    for mirror_key in [key for key in group_partitions if key.group.endswith(MIRROR_SUFFIX)]:
+        partitions = group_partitions.pop(mirror_key)
+        key = _QueueKey(mirror_key.topic, mirror_key.group.removesuffix(MIRROR_SUFFIX))
         if key not in with_members and mirrors_in_use(mirrors := await read_mirrors(cluster, key.group, key.topic)):
             group_partitions[key] = partitions
             mirrors_by_key[key] = list(mirrors.values())
@@ -188,7 +206,10 @@ async def _build_backlogs(
 async def mark_hidden_queues(
     cluster: Cluster, queues: Sequence[QueueStatus], subscriptions: Sequence[Subscription]
 ) -> Sequence[QueueStatus]:
-    """Give unknown counts to the queues of these subscriptions that access rules hide. They would look empty."""
+    """Return `queues`, with unknown counts for those queues of the `subscriptions` that access rules hide.
+
+    Such queues would otherwise look empty.
+    """
     if not subscriptions or await cluster.access.is_unrestricted():
         return queues
     unknown: set[tuple[str, str]] = set()
@@ -200,8 +221,10 @@ async def mark_hidden_queues(
             name for name in (*consumed_topics, subscription.dead_letter) if name is not None and is_legal_name(name)
         ]
         hidden = await cluster.hidden_topics(names)
+        # A dead letter topic is listed without a group.
         unknown.update((name, "") for name in hidden if name == subscription.dead_letter)
         is_listed = (subscription.name, subscription.group) in listed
+        # The counts are unknown if one of the topics is hidden, or if the group is.
         if hidden.intersection(consumed_topics) or (
             subscription.group and not is_listed and await is_hidden(cluster, subscription.group)
         ):
@@ -214,15 +237,17 @@ def _as_shared(status: QueueStatus, mirrors: Sequence[Mirror]) -> QueueStatus:
     """Correct the status of a shared group. Only its store knows which unfinished messages are claimed or delayed."""
     return msgspec.structs.replace(
         status,
+        # The digit 0 marks a finished message.
         waiting=max(0, (status.waiting or 0) - sum(mirror.progress.digits.count("0") for mirror in mirrors)),
         in_work=None,
         consumers=max(mirror.running_readers for mirror in mirrors),
+        # The seconds since the last sign of a reader.
         unread=max(0.0, time.time() - max(mirror.until for mirror in mirrors)),
     )
 
 
 def _is_retry_topic(keys: Collection[_QueueKey], key: _QueueKey) -> bool:
-    """Return whether this is the retry topic of another entry. Its messages are counted there."""
+    """Return whether `key` is the retry topic of another entry in `keys`. Its messages are counted with that entry."""
     topic, group = key
     suffix = f".{group}.retry"
     return topic.endswith(suffix) and (topic.removesuffix(suffix), group) in keys
@@ -244,7 +269,7 @@ def _unread_spans(partitions: Iterable[GroupPartition], untried: bool = False) -
 
 
 def _count_consumers(groups: Sequence[GroupStatus]) -> dict[tuple[str, str], int]:
-    """Return how many members read each topic."""
+    """Return the number of members that read each topic, by (topic, group)."""
     member_ids: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
     for group in groups:
         for partition in group.partitions:
@@ -254,6 +279,10 @@ def _count_consumers(groups: Sequence[GroupStatus]) -> dict[tuple[str, str], int
 
 
 async def _backlogs_without_group(cluster: Cluster, names: Sequence[str]) -> dict[_QueueKey, _QueueBacklog]:
+    """Return a backlog with everything that each of these topics stores.
+
+    A topic is left out if a partition has no leader (-1).
+    """
     leaders = await cluster.fetch_leaders(names, strict=False) if names else {}
     partitions = [
         TopicPartition(name, number)
@@ -290,7 +319,8 @@ async def _first_record_ages(
 async def _retry_depths(
     cluster: Cluster, group_partitions: Mapping[_QueueKey, Sequence[GroupPartition]], unreadable: set[str]
 ) -> dict[tuple[str, str], RetryDepth]:
-    """Return what their retry topics add to the entries, by topic and group."""
+    """Return the counts of each group's retry topic, by (original topic, group)."""
+    # For each partition of a retry topic with a lag: its queue's key, its state, and the span of records to read.
     windows: list[tuple[tuple[str, str], RetryPartition, _UnreadSpan]] = []
     for topic, group in group_partitions:
         lagging = [status for status in group_partitions.get(_QueueKey(topic, group).retry_key, ()) if status.lag]
@@ -299,6 +329,7 @@ async def _retry_depths(
         commits = await cluster.committed_with_text(group)
         for status in lagging:
             tp = TopicPartition(status.topic, status.partition)
+            # Each commit is (offset, text).
             if tp in commits and status.end is not None and commits[tp][0] < status.end:
                 partition = RetryPartition(*commits[tp], status.end, is_owned=status.member is not None)
                 windows.append(((topic, group), partition, _UnreadSpan(tp, partition.committed, partition.window_end)))
@@ -307,7 +338,7 @@ async def _retry_depths(
     for key, partition, window in windows:
         if window in times:
             depths[key].add(partition, times[window])
-        elif window.tp.topic in unreadable:
+        elif window.tp.topic in unreadable:  # without the records, count all as delayed
             depths[key].delayed += partition.end - partition.committed
     return depths
 
@@ -322,15 +353,16 @@ async def _read_spans(
 ) -> dict[_UnreadSpan, T]:
     """Return the value that `collect` reads for each span.
 
-    A reader has one position per partition, so groups at different offsets of a partition need a round each. Deleted
-    topics are left out, because `collect` would wait for them until a timeout. So are topics that the user may not
-    read, which are added to `unreadable`.
+    A reader has one position per partition, so spans of the same partition are read in separate rounds. Two kinds of
+    topic are left out. One is a deleted topic, because `collect` would wait for it until a timeout. The other is a
+    topic that the user may not read, which is added to `unreadable`.
     """
     results: dict[_UnreadSpan, T] = {}
     remaining = set(unread)
     while remaining:
-        this_round = {span.tp: span for span in remaining}
+        this_round = {span.tp: span for span in remaining}  # one span of each partition
         deleted: set[_UnreadSpan] = set()
+        # Run `collect` as a task, and check for deleted topics while it takes long.
         task = cluster.tasks.call("reading the status", collect(cluster, this_round, results))
         try:
             while not task.done() and not deleted:
@@ -338,13 +370,14 @@ async def _read_spans(
                 if not task.done():
                     deleted = await _deleted_spans(cluster, remaining - results.keys())
         finally:
-            await ended((task,))
+            await ended((task,))  # cancels the task if it still runs
         if deleted:
             remaining -= deleted | results.keys()
             continue
         try:
             task.result()
         except BrokerRefused as error:
+            # The arguments of this error name the topic that was refused.
             topics = error.__cause__.args if isinstance(error.__cause__, TopicAuthorizationFailedError) else ()
             refused = {span for span in remaining if span.tp.topic in topics}
             if not refused:
@@ -382,7 +415,10 @@ async def _collect_times(
 
 
 async def _deleted_spans(cluster: Cluster, unread: Collection[_UnreadSpan]) -> set[_UnreadSpan]:
-    """Return the spans whose topic is deleted. A topic that is created again shows by its earlier end."""
+    """Return the spans whose topic is deleted.
+
+    A topic that was created again is recognised by an end before the span's end.
+    """
     with suppress(BrokerUnavailable):  # the reader reports an outage that lasts
         ends = await cluster.latest_offsets({span.tp for span in unread}, strict=False)
         return {span for span in unread if ends.get(span.tp, 0) < span.end}
@@ -397,6 +433,8 @@ async def read_waiting(cluster: Cluster, topic: str, group: str, limit: int) -> 
         is_shared = mirrors_in_use(await read_mirrors_or_warn(cluster, group, topic))
         (status,) = await read_status(cluster, [group + MIRROR_SUFFIX if is_shared else group])
         unread = _unread_spans(partition for partition in status.partitions if partition.topic == topic)
+        # Messages after the committed offset may be finished already. The commit's text has the digit 0 for each of
+        # them.
         for tp, (offset, text) in ({} if is_shared else await cluster.committed_with_text(group)).items():
             finished[tp] = {
                 position for position, digit in enumerate(finished_in(text, offset), offset) if digit == "0"

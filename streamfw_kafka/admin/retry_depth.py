@@ -1,7 +1,8 @@
-"""Counts the messages in a group's retry topic by their state.
+"""Counts the messages in a group's retry topic by their state: waiting, delayed, or being handled.
 
-Offsets cannot tell these states apart. A requeued dead letter and a retry whose delay is over lie between retries that
-are not due, and only a header has the due time. So the first records of each partition are read.
+The retry topic holds copies of failed messages until their delay is over. Offsets cannot tell the states apart. A
+requeued dead letter and a retry whose delay is over lie between retries that are not due, and only a header has the due
+time. So the first records of each partition are read.
 """
 
 from __future__ import annotations
@@ -22,7 +23,10 @@ _WINDOW_OFFSETS: Final = 1000  # offsets of each partition that are read; later 
 
 
 class RecordTimes(msgspec.Struct, frozen=True):
-    """The offset of a record, and when it may run (seconds since 1970; 0: at once) and was written."""
+    """The offset of a record, the time at which it may run (0: at once), and the time at which it was written.
+
+    Times are in seconds since 1970.
+    """
 
     offset: int
     due_at: float
@@ -60,6 +64,8 @@ class RetryDepth(msgspec.Struct):
     def add(self, partition: RetryPartition, window: Iterable[RecordTimes]) -> None:
         """Count the unfinished messages of a partition. `window` has its records before `window_end`."""
         start = partition.committed
+        # The commit's text has one digit per offset from `start` on (0: finished), the retry delays, and how far the
+        # owner has read.
         finished = finished_in(partition.text, start)[: partition.end - start]
         notes = AttemptNotes(partition.text, start, "")
         facts = parse_commit_facts(partition.text)
@@ -78,5 +84,5 @@ class RetryDepth(msgspec.Struct):
             else:
                 self.waiting += 1
                 self.oldest = max(self.oldest, now - max(record.due_at, record.written_at))
-        # Behind the window, every unfinished offset counts as delayed.
+        # The records after the window were not read. Every unfinished one counts as delayed.
         self.delayed += partition.end - partition.window_end - finished[_WINDOW_OFFSETS:].count("0")

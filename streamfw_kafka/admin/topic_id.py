@@ -1,5 +1,8 @@
-"""The id of a topic, which changes when it is created again. Metadata has it from version 10 on (Kafka 2.8, KIP-516),
-and aiokafka stops at version 5."""
+"""Fetches the id of a topic, which changes when the topic is deleted and created again.
+
+Only the id shows that stored offsets belong to an earlier topic of the same name. The Metadata response has the id from
+version 10 on (Kafka 2.8, KIP-516). aiokafka stops at version 5, so this module defines version 10 itself.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ from streamfw_kafka.protocol.requests import Request, RequestStruct
 from .cluster import Cluster
 
 _STRING = CompactString("utf-8")
-_ID_FIELDS = (("high", Int64), ("low", Int64))
+_ID_FIELDS = (("high", Int64), ("low", Int64))  # a UUID, as two 64-bit numbers
 _TAGS = ("tags", TaggedFields)
 
 
@@ -41,7 +44,7 @@ class _MetadataResponse(Response):  # type: ignore[misc]
         ("brokers", CompactArray(("node_id", Int32), ("host", _STRING), ("port", Int32), ("rack", _STRING), _TAGS)),
         ("cluster_id", _STRING),
         ("controller_id", Int32),
-        ("topics", UnsignedVarInt32),
+        ("topics", UnsignedVarInt32),  # only the array's length; the fields of its first element follow
         ("error_code", Int16),
         ("name", _STRING),
         *_ID_FIELDS,
@@ -69,6 +72,7 @@ class _TopicIdRequest(Request[_MetadataRequestStruct]):  # type: ignore[misc]
         self._topic = topic
 
     def build(self, request_struct_class: type[_MetadataRequestStruct]) -> _MetadataRequestStruct:
+        # One topic, asked for by its name with the id 0. The three flags are off, and there are no tagged fields.
         return request_struct_class([(0, 0, self._topic, {})], False, False, False, {})
 
 
@@ -76,16 +80,16 @@ NO_ID = "0:0"
 
 
 async def fetch_topic_id(cluster: Cluster, topic: str) -> str:
-    """Return the id, or `NO_ID` on an older server. Raises `BrokerError`."""
+    """Return the id as "high:low", or `NO_ID` on an older server. Raises `BrokerError`."""
     return await cluster.with_backoff("asking for a topic's id", lambda: _request_topic_id(cluster.nodes, topic))
 
 
 async def fetch_full_id(cluster: Cluster, topic: str) -> str:
-    """Return a text that identifies the cluster and the topic, or an empty string if the server does not give the ids
-    now.
+    """Return "cluster/topic", two hexadecimal numbers that identify the cluster and the topic. Return an empty string
+    if the server does not give the ids now.
 
-    A mirrored cluster can have its original's cluster id, as from a copied configuration. So the brokers' addresses
-    count too.
+    A mirrored cluster can have its original's cluster id, as from a copied configuration. So the brokers' addresses are
+    a part of the cluster's number too.
     """
     try:
         response = await cluster.nodes.send_request(_TopicIdRequest(topic), f"asking for the id of topic {topic!r}")
@@ -101,7 +105,8 @@ async def fetch_full_id(cluster: Cluster, topic: str) -> str:
 def is_recreated(before: str, now: str) -> bool:
     """Return whether two results of `fetch_full_id` show a recreated topic.
 
-    A copy in another cluster is no new topic.
+    That is so if the cluster is the same and the topic's id differs. A copy of the topic in another cluster does not
+    count.
     """
     return before != now and before.partition("/")[0] == now.partition("/")[0]
 

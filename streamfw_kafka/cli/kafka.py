@@ -1,4 +1,9 @@
-"""``streamfw kafka``: shows consumer groups, and moves or forgets groups that do not run."""
+"""``streamfw kafka``: shows consumer groups, and moves or forgets groups that do not run.
+
+Each command picks its broker from ``--broker`` or ``--app`` with ``_KAFKA.broker``. ``_KAFKA.on(broker, function)``
+connects, awaits the function with the connection, and returns its result. `reporting` turns errors into a message and
+an exit code.
+"""
 
 from __future__ import annotations
 
@@ -55,6 +60,7 @@ def status(broker: BrokerUrl = None, app: AppOption = None, group: Groups = None
     streamfw.
     """
     statuses, suggestions = _KAFKA.on(_KAFKA.broker(broker, app), lambda connection: _read_groups(connection, group))
+    # Kafka's state for a group that does not exist.
     existing = [group_status for group_status in statuses if group_status.state != "Dead"]
     if json:
         say_json(existing)
@@ -73,9 +79,11 @@ def status(broker: BrokerUrl = None, app: AppOption = None, group: Groups = None
 async def _read_groups(
     connection: KafkaConnection, groups: Sequence[str] | None
 ) -> tuple[list[GroupStatus], dict[str, str]]:
-    """Return the status of these groups, and similar names for unknown ones."""
+    """Return the status of these groups (None: all), and a hint with similar names for each requested group that does
+    not exist.
+    """
     statuses = await connection.status(groups)
-    if groups is None:  # groups may disappear meanwhile
+    if groups is None:  # a listed group that is gone meanwhile is no error
         return statuses, {}
     return statuses, {
         status.group: await connection.near_group(status.group) for status in statuses if status.state == "Dead"
@@ -110,7 +118,7 @@ def _print_group(group: GroupStatus) -> None:
         blocked_for = "" if partition.since is None else age(max(0.0, time.time() - partition.since))
         member = clients.get(partition.member or "", "")
         cells = (partition.topic, str(partition.partition), *map(number, numbers), blocked_for, member, waiting_text)
-        output.add_row(*map(cell, cells[: len(columns)]))
+        output.add_row(*map(cell, cells[: len(columns)]))  # without the last cell if there is no column "waiting"
     console().print(output)
 
 
@@ -160,6 +168,7 @@ def seek(
 
 
 def _parse_position(texts: Sequence[str]) -> Position:
+    """Return the position that the values of ``--to`` name. Raises `CommandError`."""
     if all("=" in text for text in texts):
         return _parse_offsets([pair for text in texts for pair in text.split(",")])
     if len(texts) > 1:
@@ -170,14 +179,14 @@ def _parse_position(texts: Sequence[str]) -> Position:
     if text == "latest":
         return "latest"
     try:
-        time = datetime.fromisoformat(text)
+        moment = datetime.fromisoformat(text)
     except ValueError:
         raise CommandError(f"--to {text}: earliest, latest, a time in ISO 8601 or PARTITION=OFFSET is needed") from None
-    if time.tzinfo is None:
+    if moment.tzinfo is None:
         raise CommandError(
             f"--to {text}: a time needs its zone (+01:00, or Z): without it means another on each machine"
         )
-    return time
+    return moment
 
 
 def _parse_offsets(pairs: Sequence[str]) -> dict[int, int]:

@@ -1,9 +1,12 @@
 """Adapts commits to a server that allows less than Kafka does, after it has refused one.
 
 Azure Event Hubs stores 1,024 bytes beside an offset, and allows four commits per second and partition ("Apache Kafka
-troubleshooting guide for Event Hubs", Limits). That guide does not name the error for too many commits. So each error
-counts that a server may give for a quota. A server that only delays its responses needs nothing here, because the next
-commit waits for them.
+troubleshooting guide for Event Hubs", Limits). That guide does not name the error for too many commits. So every error
+that a server may give for a quota is taken as such a refusal. A server that only delays its responses needs nothing
+here, because the next commit waits for them.
+
+There are two limits. After "metadata too large", the text beside each offset gets shorter. After a refusal for a quota,
+commits are further apart for ten minutes.
 """
 
 from __future__ import annotations
@@ -27,9 +30,10 @@ from streamfw_kafka.protocol.finished_offsets import TEXT_LENGTH_LIMITS
 
 log = logging.getLogger("streamfw.kafka")
 
-COMMIT_GAPS = (0.0, 0.3, 1.0)  # seconds between two commits, after each refusal
+COMMIT_GAPS = (0.0, 0.3, 1.0)  # the least seconds between two commits, after 0, 1 and 2 refusals
 _SLOW_SECONDS: Final = 600.0  # time until commits are frequent again, because the refusal may have had another reason
-_EARLY_TIMEOUT_SECONDS: Final = 2.0  # a timeout that comes later is a real one
+# A timeout that the server reports sooner than this may stand for a quota. A later one is a real timeout.
+_EARLY_TIMEOUT_SECONDS: Final = 2.0
 
 
 class CommitLimits:
@@ -54,16 +58,18 @@ class CommitLimits:
             self._refusals = 0
 
     def adapt(self, error: BaseException, text_length: int) -> bool:
-        """Lower a limit after the refusal of a commit whose texts had at most this `text_length`.
+        """Lower a limit after the server has refused a commit. `text_length` is the `max_text_length` with which that
+        commit was made.
 
         Return whether another try is useful.
         """
         if isinstance(error, OffsetMetadataTooLargeError | InvalidCommitOffsetSizeError) and text_length:
-            if text_length == self.max_text_length:
+            if text_length == self.max_text_length:  # otherwise a concurrent commit has shortened the texts already
                 self._shorten_texts()
             return True
         now = time.monotonic()
         is_early = isinstance(error, RequestTimedOutError) and now < self._sent_at + _EARLY_TIMEOUT_SECONDS
+        # Give up if the error cannot stand for a quota, or if the gap is the largest already.
         if (
             not (is_early or isinstance(error, PolicyViolationError | UnknownError))
             or self._refusals == len(COMMIT_GAPS) - 1

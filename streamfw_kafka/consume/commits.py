@@ -1,7 +1,13 @@
 """`Committer`: commits the offsets of a group member, at intervals and before its partitions move.
 
-Each offset is committed with a text that holds facts for `status` and for the partition's next owner: open messages,
-attempts, and finished later messages. `Membership` owns the committer, and its module explains when a commit is valid.
+Messages are settled in any order, but Kafka stores one offset per partition. The committed offset is the partition's
+*position*: its lowest *open* offset, which is fetched and not yet settled.
+
+Each offset is committed with a text (Kafka's "metadata") that holds *facts* for `status` and for the partition's next
+owner: the open messages, the attempts, and the finished later messages. So a partition may need a commit even if its
+position has not moved.
+
+`Membership` owns the committer, and its module explains when a commit is valid.
 """
 
 from __future__ import annotations
@@ -45,7 +51,11 @@ _REBALANCE_ERRORS = (IllegalGenerationError, RebalanceInProgressError, UnknownMe
 
 
 class _CommittingMember(Protocol):
-    """All that a committer uses of its `Membership`."""
+    """The part of `Membership` that a committer uses.
+
+    `is_manual`: the subscriber names its partitions itself, and is not assigned any by the group. `is_assigned`: the
+    member may read now. `owns_partitions`: the group's generation is still the one in which the member got them.
+    """
 
     consumer: GroupConsumer
     partitions: dict[TopicPartition, OwnedPartition]
@@ -66,7 +76,14 @@ class _CommittingMember(Protocol):
 
 
 class Committer:
-    """Commits the positions and facts of a member's partitions."""
+    """Commits the positions and facts of a member's partitions.
+
+    A background task runs `commit_periodically`. `Membership` and the source also commit directly: before a rebalance,
+    in `flush`, and before leaving.
+
+    The task is either busy or idle. A busy task commits at intervals, or earlier after `commit_after` settled messages.
+    An idle task checks only once a second, and the first settled message wakes it: `_wake_threshold` is then 1.
+    """
 
     def __init__(self, member: _CommittingMember, subscription: Subscription, settings: Settings) -> None:
         self._member = member
@@ -78,7 +95,8 @@ class Committer:
         self._wakeup = Signal()  # wakes the committing task early
         self.progress = asyncio.Event()  # set by each settlement and commit
         self._commit_in_flight: asyncio.Task[bool] | None = None  # a rebalance waits for it
-        # Writes retries with long delays again, at the end of the retry topic.
+        # The task of `LongDelayRewriter`, which copies waiting retries to the end of the retry topic and settles their
+        # old offsets.
         self.rewrite_task: asyncio.Task[None] | None = None
         self.accepted_count = 0  # commits that the server has accepted
         self.refused_count = 0  # commits that were refused or not answered
@@ -98,23 +116,29 @@ class Committer:
 
     def commit_soon(self) -> None:
         """Wake the committing task, so that it commits at once."""
-        self.settled_count += self._settings.commit_after
+        self.settled_count += self._settings.commit_after  # pretend that enough messages are settled
         self._wakeup.set()
 
     async def commit_periodically(self) -> None:
-        """Commit regularly until cancelled: every `commit_every` seconds, or after `commit_after` settled messages. New
-        partitions are committed at once, because after a crash ``latest`` would otherwise mean a later offset."""
+        """Commit regularly until cancelled: every `commit_every` seconds, or after `commit_after` settled messages.
+
+        New partitions are committed at once. Otherwise ``start="latest"`` would mean a later offset after a crash, and
+        messages would be skipped.
+        """
         settings = self._settings
         delay = 0.0
         interval = min(settings.commit_every, settings.max_poll_interval / 3)
         while True:
             await self._wakeup.wait_for(delay)
             delay = interval * random.uniform(0.8, 1.2)  # so that not all members commit at the same time
-            # The first message after an idle time: wait as usual.
+            # The first message after an idle time has woken the task. Become busy, and wait one interval before
+            # committing.
             if self._wake_threshold == 1 and 0 < self.settled_count < settings.commit_after:
                 self._wake_threshold = settings.commit_after
                 continue
-            self._member.consumer.mark_polled()  # also while the member has no valid assignment
+            # Keeps aiokafka from leaving the group for `max_poll_interval`, also while the member has no valid
+            # assignment.
+            self._member.consumer.mark_polled()
             if not self._member.is_assigned:
                 continue
             if not self._member.owns_partitions:  # a heartbeat was answered with an error
@@ -130,7 +154,8 @@ class Committer:
                 self._commit_in_flight = None
             if not commit.cancelled():
                 commit.result()
-            # Messages were settled during the commit, while this task was not waiting for the signal.
+            # Choose the next wait. If enough messages were settled during the commit, go on at once. If anything has
+            # happened, stay busy. Otherwise become idle.
             if self.settled_count >= settings.commit_after:
                 delay = 0.0
             elif self.settled_count or self.accepted_count != accepted_before or self.trouble is not None:
@@ -151,7 +176,8 @@ class Committer:
         if not offsets:
             self.trouble = None
             return True
-        # The current objects, because a partition may get a new one during the request.
+        # Remember what this commit contains, because the state may change during the request. Even a partition's object
+        # may be replaced.
         partitions = {tp: self._member.partitions[tp] for tp in offsets}
         finished_counts = {tp: partition.finished_count for tp, partition in partitions.items()}
         changes = {tp: partition.attempts.changes for tp, partition in partitions.items()}
@@ -165,6 +191,7 @@ class Committer:
             seconds = min(deadline - time.monotonic(), self._settings.commit_timeout)
             await self._member.consumer.commit_once(offsets, seconds, facts)
         except (KafkaError, TimeoutError) as error:
+            # True if the server has a lower limit, which the next try respects.
             if self.limits.adapt(error, max_text_length):
                 return await self.commit(deadline - time.monotonic())
             self._record_refusal(error)
@@ -183,7 +210,7 @@ class Committer:
             partition.committed_at = now
             partition.committed_finished_count = finished_counts[tp]
             partition.attempts.committed_changes = changes[tp]
-            partition.attempts.is_armed = True
+            partition.attempts.is_armed = True  # a crash would now be noticed, so messages may be delivered
             partition.committed_leader_epoch = epochs[tp]
         self.progress.set()
         return True
@@ -221,6 +248,7 @@ class Committer:
                 self._member.consumer.next_offset(tp) if self._member.is_assigned else None
             )
             partition.update_blocking(now)
+            # A transaction may have committed that offset, and a lower commit would undo it.
             if position < partition.offset_in_doubt:
                 continue
             if position > partition.committed:
@@ -261,11 +289,15 @@ class Committer:
                     await asyncio.wait([self._commit_in_flight], timeout=seconds_left)
                 if await self.commit(deadline - loop.time()):
                     return
-            # Not a wait for `opened`, which `stop` sets even without an assignment.
+            # Poll. A wait for `Membership.assigned_event` would not do, because `stop` sets it even without an
+            # assignment.
             await asyncio.sleep(min(0.05, seconds_left))
 
     def mark_clean_release(self) -> None:
-        """Make the next commit show the next owners that this member has not crashed."""
+        """Make the next commit show the next owners that this member has not crashed.
+
+        While a member has a partition, its commits contain its name. This method removes the name.
+        """
         for partition in self._member.partitions.values():
             partition.attempts.set_claimed(False)
 
@@ -281,8 +313,10 @@ class Committer:
             await self.commit(seconds)
 
     async def wait_for_rewrite(self, seconds: float) -> None:
-        """Wait until retries with long delays are written again, because the next owner of the partition would get them
-        twice.
+        """Wait at most `seconds` for `rewrite_task`.
+
+        If the old offsets of the copied retries were not committed, the next owner of the partition would get these
+        retries twice.
         """
         if self.rewrite_task is not None:
             await asyncio.wait([self.rewrite_task], timeout=seconds)

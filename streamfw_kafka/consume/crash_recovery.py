@@ -1,16 +1,23 @@
-"""Finds the message that kills its process, and dead-letters it without harm to the others.
+"""Finds the message that kills its process (a poison message), and dead-letters it without harm to the others.
 
-A commit before each handler would cost far more than most handlers. So normally a source only commits that it owns a
-partition (see `protocol.attempts`), and the first crash counts for no message. After a crash:
+To blame a crash on a message, the next owner of its partition must know which messages were running. A commit before
+each handler would cost far more than most handlers. So normally a source only commits that it owns a partition (see
+`protocol.attempts`), and the first crash counts for no message. After a crash:
 
 - The next owner is *careful*. It delivers only messages that can start at once, and first *announces* them: it names
   their offsets in a commit. This lasts until the partition's old messages are finished, or for `MAX_CAREFUL_COMMITS`
   commits. A poison message further on causes another uncounted crash, nearer to the committed offset each time.
-- A crash now counts for the announced messages. They become suspects, and the rules of `streamfw.brokerkit.suspects`
-  apply to them.
+- A crash now counts for the announced messages. A message with two crashes is a *suspect*. Suspects run in ever smaller
+  groups, and finally *solo*: alone, while all other handlers of the process wait. `streamfw.brokerkit.suspects` has
+  these rules.
+- A message that has crashed its process while it ran solo, and has no attempts left, is *condemned*. It becomes a dead
+  letter without another run.
 
 No commit announces a message that cannot run, because its retry delay is not over or another subscriber runs a suspect
 solo.
+
+The *pump* is the subscriber's loop, which runs the handlers. A *lane* is the messages of one key or partition, which
+run one after another.
 """
 
 from __future__ import annotations
@@ -38,9 +45,15 @@ ANNOUNCE_TIMEOUT_SECONDS: Final = 30.0  # how long messages wait for the commit 
 
 
 class CrashRecovery:
-    """Decides which messages of one membership may be delivered. `is_stopped` returns whether its source has stopped.
+    """Decides which messages of one membership may be delivered.
 
-    `is_starved`: workers are idle, and none of the queued messages can start.
+    Before each fetch, `KafkaSource` asks `must_wait` and `is_careful`. In careful mode, it passes its queue of read
+    messages to `take`. An `Isolator` runs the suspects, and calls back `rests`, `note_begin` and `note_end` to have the
+    evidence committed.
+
+    - `is_stopped`: returns whether the source has stopped.
+    - `capacity`: how many messages the workers can take at once.
+    - `is_starved`: workers are idle, and none of the queued messages can start. The source then reads further ahead.
     """
 
     def __init__(self, subscription: Subscription, membership: Membership, is_stopped: Callable[[], bool]) -> None:
@@ -55,7 +68,7 @@ class CrashRecovery:
         self._isolator = Isolator(subscription, self, log)
 
     async def close(self) -> None:
-        """Let the other subscribers continue."""
+        """End a solo run, so that the other subscribers of the process continue."""
         await self._isolator.close()
 
     # -- modes
@@ -65,7 +78,8 @@ class CrashRecovery:
         if self._isolator.active or self._is_other_solo():
             return True
         membership = self._membership
-        # A list, because a generator would cost a call per partition.
+        # A partition `is_armed` once a commit names its owner, so that a crash would be noticed. A list, because a
+        # generator would cost a call per partition.
         return membership.committer.stores_facts and not all(
             [partition.attempts.is_armed for partition in membership.partitions.values()]  # noqa: C419
         )
@@ -86,12 +100,13 @@ class CrashRecovery:
         for partition in self._membership.partitions.values():
             for offset, note in list(partition.attempts.by_offset.items()):
                 if note.state is not AttemptState.WAITING and (partition, offset) not in running:
+                    # The same attempt, in another state.
                     partition.attempts.record_attempt(offset, note.used + 1, AttemptState.WAITING)
 
     def is_careful(self) -> bool:
         """Return whether messages have to go through `take`.
 
-        Also ends the careful mode of partitions that are through.
+        Also end the careful mode of each partition whose messages from before the crash are finished.
         """
         partitions = self._membership.partitions
         careful = [
@@ -106,6 +121,7 @@ class CrashRecovery:
         for partition in careful:
             notes = partition.attempts
             position = partition.watermark.position
+            # The old messages end where the partition ended at the first fetch after the crash.
             if notes.careful_until is None:
                 notes.careful_until = self._membership.consumer.last_fetch(partition.tp)[1]
             is_past_old_messages = notes.careful_until is not None and position >= notes.careful_until
@@ -114,8 +130,9 @@ class CrashRecovery:
                 or self._careful_commits >= max(MAX_CAREFUL_COMMITS, CAREFUL_COMMITS_PER_PARTITION * len(partitions))
             ):
                 notes.is_careful = False
-                notes.changes += 1
-            notes.forget([offset for offset in notes.suspects if offset < position])  # deleted from the log
+                notes.changes += 1  # asks for a commit
+            # Such suspects were deleted from the log.
+            notes.forget([offset for offset in notes.suspects if offset < position])
         return True
 
     async def wait_for_progress(self) -> bool:
@@ -133,13 +150,18 @@ class CrashRecovery:
     # -- careful deliveries
 
     async def take(self, queue: deque[KafkaDelivery], limit: int) -> list[KafkaDelivery]:
-        """Remove and return the next deliveries, after a commit has announced them. Returns none after a short wait."""
+        """Remove and return the next deliveries of `queue`, after a commit has announced them.
+
+        Return an empty list if none can start now, usually after a short wait.
+        """
         self._in_flight = [delivery for delivery in self._in_flight if _is_open(delivery)]
         self.is_starved = False
+        # A message whose retry is not due needs no announcement, because it only waits in the pump.
         if delayed := self._delayed_deliveries(queue, limit):
             _remove_from_queue(queue, delayed)
             self._in_flight += delayed
             return delayed
+        # Choose as many messages as there are free workers. A delayed message in flight occupies no worker.
         delayed_count = sum(
             delivery.owned_partition.attempts.by_offset[delivery.offset].due > 0 for delivery in self._in_flight
         )
@@ -151,8 +173,9 @@ class CrashRecovery:
             idle = self.capacity - len(self._pump.at_work())
             if not (chosen := self._choose_startable(queue, min(limit, idle))):
                 self.is_starved = idle > 0
-                self._careful_commits += self.is_starved
+                self._careful_commits += self.is_starved  # a starved round counts too, so that careful mode ends
                 return []
+        # All chosen messages have the same crash count, so the first one decides: condemned, suspect, or ordinary.
         first = chosen[0]
         if is_condemned(_crash_count(first), first.attempt, self._subscription.attempts):
             _remove_from_queue(queue, [first])
@@ -160,6 +183,7 @@ class CrashRecovery:
             return []
         if is_suspect(_crash_count(first)):
             may_start = await self._isolate(chosen)
+        # 0 if the subscription shares its workers with others, and it is not its turn.
         elif workers := self._pump.reserve_workers(self._membership.committer.progress.set):
             del chosen[workers * (self._subscription.batch or 1) :]
             may_start = await self._announce(chosen, AttemptState.RUNNING)
@@ -194,8 +218,10 @@ class CrashRecovery:
         return delayed
 
     def _choose_startable(self, queue: deque[KafkaDelivery], max_count: int) -> list[KafkaDelivery]:
-        """Return the first deliveries that can start together: of free lanes, and equally suspicious."""
-        while queue and not queue[0].owned_partition.is_live:
+        """Return the first deliveries that can start together: their lanes are free, and they have the same crash
+        count.
+        """
+        while queue and not queue[0].owned_partition.is_live:  # the partition has moved to another member
             queue.popleft()
         size = self._subscription.batch or 1
         retries_free_key = not self._subscription.retries_hold_key
@@ -218,7 +244,7 @@ class CrashRecovery:
                 crash_count != _crash_count(chosen[0]) or delivery.owned_partition.attempts.delay_left(delivery.offset)
             ):
                 break
-            max_count = min(max_count, together(crash_count, self.capacity))
+            max_count = min(max_count, together(crash_count, self.capacity))  # the group gets smaller with each crash
             lanes[delivery.lane] += 1
             chosen.append(delivery)
         return chosen
@@ -260,6 +286,7 @@ class CrashRecovery:
 
     async def _isolate(self, suspects: list[KafkaDelivery]) -> bool:
         """Stop all other handlers, and announce the suspects. Return False if they must not start now."""
+        # Commits fail, so do not stop other handlers for an announcement that cannot succeed.
         if self._membership.committer.trouble is not None:
             await self.wait_for_progress()
             return False
@@ -278,8 +305,8 @@ class CrashRecovery:
         for delivery in suspects:
             if survived:
                 delivery.owned_partition.attempts.record_survival(delivery.offset)
-            delivery.owned_partition.attempts.changes += 1
-        # The next crash is not theirs.
+            delivery.owned_partition.attempts.changes += 1  # asks for a commit
+        # Wait for the commit, so that the next crash does not count for these messages.
         await self._wait_until_committed({delivery.owned_partition for delivery in suspects})
         self._membership.committer.progress.set()
 
@@ -296,11 +323,15 @@ class CrashRecovery:
 
 
 def _crash_count(delivery: KafkaDelivery) -> int:
+    """Return the number of crashes during the message's handler, in the encoding of `streamfw.brokerkit.suspects`.
+
+    That number also says whether the message ran solo.
+    """
     return delivery.owned_partition.attempts.recovered(delivery.offset)
 
 
 def _is_open(delivery: KafkaDelivery) -> bool:
-    """Return whether a delivery that has a note is still unsettled."""
+    """Return whether a delivery with an `AttemptNote` is still unsettled. A settlement removes the note."""
     return delivery.owned_partition.is_live and delivery.offset in delivery.owned_partition.attempts.by_offset
 
 
@@ -310,7 +341,7 @@ def _record_attempts(deliveries: Sequence[KafkaDelivery], state: AttemptState) -
 
 
 def _remove_from_queue(queue: deque[KafkaDelivery], chosen: list[KafkaDelivery]) -> None:
-    """Remove deliveries that are given in the order of the queue."""
+    """Remove `chosen` from `queue`, and keep the order of the rest. `chosen` must be in the order of the queue."""
     skipped = []
     for delivery in chosen:
         delivery.owned_partition.attempts.suspects.discard(delivery.offset)

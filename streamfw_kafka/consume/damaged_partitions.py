@@ -2,9 +2,10 @@
 
 aiokafka checks a batch when it reads it, and raises an error from ``getmany``. That call also loses the records that it
 had already taken, from this partition and others. If the source simply tried again, nothing would ever arrive. So a
-damaged partition is read alone, a few records at a time, up to the damage. There it stops and is retried after growing
-delays, because the damage may have been on the way, or another leader may have a good copy. The other partitions are
-still read. Damaged records are never skipped automatically: a person decides that, with a seek.
+damaged partition is read alone. Each error makes the requests smaller, until a request for one record fails, which is
+the damaged one. There the partition stops, and is retried after growing delays, because the damage may have been on the
+way, or another leader may have a good copy. The other partitions are still read. Damaged records are never skipped
+automatically: a person decides that, with a seek.
 """
 
 from __future__ import annotations
@@ -67,10 +68,11 @@ class DamagedPartitions:
             damage = _Damage(partition, self._max_records, reason)
             self._damages[partition.tp] = damage
         damage.reason = reason
+        # The damage may be anywhere among the requested records, so narrow it down.
         if damage.limit > 1:
             damage.limit = max(1, damage.limit // _LIMIT_DIVISOR)
             return
-        offset = partition.watermark.end
+        offset = partition.watermark.end  # the next offset to read
         if damage.at != offset:
             damage.at = offset
             damage.backoff = 0.0
@@ -92,8 +94,12 @@ class DamagedPartitions:
     def next_due(
         self, partitions: Mapping[TopicPartition, OwnedPartition], now: float
     ) -> tuple[TopicPartition, int] | None:
-        """Return a damaged partition that is due, and how many records to request. Forgets partitions that moved or
-        were seeked."""
+        """Return a damaged partition that is due for another try, and how many records to request. Return None if none
+        is due.
+
+        `partitions` are those that the member owns now. A partition that has moved or was seeked has another object
+        there, and is forgotten.
+        """
         for tp, damage in list(self._damages.items()):
             if partitions.get(tp) is not damage.partition:
                 del self._damages[tp]
@@ -105,7 +111,8 @@ class DamagedPartitions:
     def record_success(self, tp: TopicPartition) -> None:
         """Record that records of this partition could be read.
 
-        Forget it once it is past the damage or at full speed.
+        The size of its requests doubles. The partition no longer counts as damaged once it is past the damage, or its
+        requests have the normal size.
         """
         damage = self._damages.get(tp)
         if damage is None:

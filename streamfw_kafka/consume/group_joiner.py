@@ -1,8 +1,16 @@
-"""Joining a consumer group: checks the topics, creates the consumer, and decides where new partitions start.
+"""Joins a consumer group: checks the topics, creates the consumer, and decides where new partitions start.
 
-A source has one `GroupJoiner` for its whole life, and gets a new `Membership` from it after each failure. If a shared
-group (`Shared`) of the same name has read the topic before, the consumer group continues from its mirror
-(`admin/mirrors.py`).
+A source has one `GroupJoiner` for its whole life, and gets a new `Membership` from it after each failure. The joiner
+keeps what must outlast a membership.
+
+A partition without a committed offset starts as `Topic.start` says. For ``"latest"``, that is the partition's end when
+this process first prepared to join, so that nothing published since is skipped. Some partitions start at their
+beginning all the same: those that were added later, those of the retry topic, and those of a topic that is new to a
+pattern or was created again.
+
+A *shared group* (`Shared`) reads a topic without a consumer group, and commits a copy of its progress, the *mirror*
+(`admin/mirrors.py`). If a shared group of the same name has read the topic before, the consumer group continues from
+that mirror.
 """
 
 from __future__ import annotations
@@ -46,6 +54,7 @@ from .unassigned_partitions import watch_unassigned
 
 log = logging.getLogger("streamfw.kafka")
 Publish = Callable[[Sequence[Outgoing]], Awaitable[Sequence[PublishError | None]]]
+# The default of each option. msgspec lists the defaults of the last fields only, so both lists are paired from the end.
 DEFAULT_SETTINGS = dict(zip(reversed(Settings.__struct_fields__), reversed(Settings.__struct_defaults__), strict=False))
 EARLIEST = "earliest"
 LATEST = "latest"
@@ -76,22 +85,27 @@ class GroupJoiner:
         self.retry_max_bytes: int | None = None
         self.retry_retention: float | None = None  # in seconds; None: unknown
         self._has_checked_dead_letter_retention = False  # the check runs only at the first join
-        # The partitions when the group was first joined, with their ends if reading starts there.
+        # The partitions that existed before the first join. With ``start="latest"`` each has its end at that time, and
+        # otherwise None.
         self._initial_partitions: dict[TopicPartition, int | None] | None = None
-        # Topics that the group had committed offsets for at that time, and new ones.
+        # The topics in which a partition without a commit starts at its beginning: those that the group had read before
+        # the first join, and new ones.
         self._topics_read_from_start: set[str] = set()
-        self._skip_reasons: dict[str, str] = {}  # why the other topics of a pattern may be old
-        self._skipped_topic_ids: dict[str, str] = {}  # of the topics whose records ``latest`` skips
+        self._skip_reasons: dict[str, str] = {}  # by topic of a pattern: why it is not known to be new, for a warning
+        # The ids of the topics whose records ``latest`` skips, to notice a recreation.
+        self._skipped_topic_ids: dict[str, str] = {}
         self._started_at = time.time()
         self._expulsion_times: list[float] = []  # when the group has removed this member; shared by its memberships
-        # Marks our commits, so that a partition's next owner can detect a crash.
+        # A random name in our commits. A partition's next owner that still finds it there knows of a crash. Without a
+        # limit of attempts, crashes need no count.
         self._holder = "" if subscription.attempts is None else os.urandom(4).hex()
 
     def partition_limits(self) -> tuple[int, int]:
-        """Return `open_limit` and `window_limit`.
+        """Return `open_limit` and `window_limit`, at which a partition is not read further.
 
-        While messages wait, the defaults grow by the subscriber's ``held``, so that it decides how many of those can be
-        skipped.
+        While messages wait in the process for a retry or a limit, each default grows by the subscriber's ``held``. So
+        that option decides how many waiting messages the source can read past. A limit that the user has set stays as
+        it is.
         """
         open_limit = self.settings.open_limit
         window_limit = self.settings.window_limit
@@ -113,7 +127,7 @@ class GroupJoiner:
         action = f"subscribing to {self.topic.name!r} in group {self.subscription.group!r}"
         was_shared = any(map(self._reads_partition, await read_mirrors(self.cluster, self.subscription.group)))
         consumer = self._create_consumer()
-        use_links(consumer._client, self.cluster.nodes)
+        use_links(consumer._client, self.cluster.nodes)  # the client connects with streamfw's own login and TLS
         membership = Membership(
             consumer,
             self.subscription,
@@ -132,7 +146,7 @@ class GroupJoiner:
             await self._subscribe(consumer, membership)
             membership.check()
         except (KafkaError, OSError, TimeoutError) as error:
-            await to_its_end(self._clean_up_failed_join(consumer))
+            await to_its_end(self._clean_up_failed_join(consumer))  # even if this task is cancelled meanwhile
             raise translate_error(error, action) from error
         except BaseException:
             await to_its_end(self._clean_up_failed_join(consumer))
@@ -145,8 +159,10 @@ class GroupJoiner:
         return membership
 
     async def create_group(self) -> str | None:
-        """Check the topics and commit the first offsets, without joining, which would pause the members. See
-        `Connection.create_group`."""
+        """Check the topics and commit the first offsets, without joining, which would pause the members.
+
+        Return None, or the reason why the group has no position yet. See `Connection.create_group`.
+        """
         await self._check_topics()
         await self._record_initial_partitions()
         group = self.subscription.group
@@ -160,6 +176,7 @@ class GroupJoiner:
         try:
             await self.cluster.commit(group, {tp: (offset, text) for tp, offset in offsets.items()})
         except BrokerError as error:
+            # These two errors mean that the group has members, and so accepts no commit from outside.
             if not isinstance(error.__cause__, UnknownMemberIdError | RebalanceInProgressError):
                 raise
             if self.topic.start != EARLIEST and await self._uncommitted_partitions():
@@ -219,6 +236,7 @@ class GroupJoiner:
         if static_member is None or topic.partitions is not None:
             return None
         # The server has the same rule for these names.
+        # Use a hash if the name is too long or has other characters.
         if name_mistake(name := f"{static_member}.{topic.name}") is None:
             return name
         return f"{static_member[:200]}.{sha256(name.encode()).hexdigest()[:32]}"
@@ -307,10 +325,12 @@ class GroupJoiner:
             self._initial_partitions = dict.fromkeys(partitions)
             return
         ends = await self.cluster.latest_offsets(partitions)
+        # The partitions with records, by topic, of the topics that the group has not read.
         unread = dict(
             by_topic((tp, tp) for tp, end in ends.items() if end and tp.topic not in self._topics_read_from_start)
         )
         self._skipped_topic_ids = {name: await fetch_full_id(self.cluster, name) for name in unread}
+        # A group that has read other topics of the pattern must not skip a topic that was created while it was stopped.
         if self.topic.pattern is not None and self._topics_read_from_start and unread:
             await self._find_new_topics(str(self.topic.pattern), unread)
         self._initial_partitions = {**ends}
@@ -349,20 +369,28 @@ class GroupJoiner:
         assigned: Collection[TopicPartition],
         commits: dict[TopicPartition, tuple[int, str]],
     ) -> None:
-        """Commit what the shared group of this name has finished. Then retire its mirror, which would undo a seek."""
+        """Commit what the shared group of this name has finished, and update `commits` in place.
+
+        Then remove the mirror. Otherwise a later member would continue from it again, and undo a seek.
+        """
         group = self.subscription.group
         mirrors = {tp: mirror for tp, mirror in (await read_mirrors(self.cluster, group)).items() if tp in assigned}
         ids = {name: await fetch_topic_id(self.cluster, name) for name in {tp.topic for tp in mirrors}}
         offsets = {}
         texts = {}
         for tp, mirror in mirrors.items():
+            # Ignore the mirror of an earlier topic of this name. With ``start="latest"``, also ignore that of a removed
+            # group.
             if mirror.topic_id == ids[tp.topic] and (mirror.at != FORGOTTEN_AT or self.topic.start != "latest"):
                 own_progress = progress_of_commit(*commits.get(tp, (0, "")))
+                # If the mirror already includes the consumer group's commit (`took`), it is complete. Otherwise both
+                # have progress.
                 progress = (
                     mirror.progress
                     if own_progress.first == mirror.took
                     else merge_progress(mirror.progress, own_progress)
                 )
+                # The commit is the first unfinished offset, and a text with the finished later ones.
                 offsets[tp], texts[tp] = commits[tp] = progress.first, finished_word(*progress)
         if offsets:
             await consumer.commit_once(offsets, self.settings.commit_timeout, texts)
@@ -378,6 +406,7 @@ class GroupJoiner:
         earliest = await self.cluster.earliest_offsets(partitions)
         if start == EARLIEST:
             return earliest
+        # A topic that was created again since its end was recorded has only new records.
         for name in self._skipped_topic_ids.keys() & {tp.topic for tp in partitions}:
             if is_recreated(self._skipped_topic_ids[name], await fetch_full_id(self.cluster, name)):
                 self._topics_read_from_start.add(name)

@@ -1,7 +1,8 @@
 """The sources that read a topic from its end, without a group and without commits: for replies and for broadcasts.
 
-Requests name the reply topic in ``reply-to``, so a handler answers with an ordinary publish, also in a transaction.
-Every process that sends requests reads all replies of the topic, and `ReplyInbox` picks its own.
+Kafka has no private reply queues. So requests name a common reply topic in ``reply-to``, and a handler answers with an
+ordinary publish, also in a transaction. Every process that sends requests reads all replies of that topic, and the
+core's `ReplyInbox` picks those that belong to the process.
 """
 
 from __future__ import annotations
@@ -49,20 +50,23 @@ class ReplySource(Source):
         name = self.reply_address
         if await cluster.leaders(name, fresh=True) is None:
             if not self._settings.create_topics:
+                # A topic that existed before may come back.
                 raise (BrokerUnavailable if self._next_offsets else BrokerRefused)(
                     f"Kafka: request() needs the topic {name!r} for its replies: create it, name another with "
                     "reply_topic=, or set create_topics=true"
                 )
             await cluster.create_topic(name, partitions=1, config=_TOPIC_CONFIG)
         ends = await cluster.topic_ends(name)
+        # At first, start at the ends. Later, keep the known offsets, and read a new partition from its beginning.
         self._next_offsets = {tp: self._next_offsets.get(tp, 0) for tp in ends} if self._next_offsets else ends
         self._partitions_checked_at = time.monotonic()
-        spans = {tp: (start, sys.maxsize) for tp, start in self._next_offsets.items()}
+        spans = {tp: (start, sys.maxsize) for tp, start in self._next_offsets.items()}  # without an end
         self._reader = await self._exit_stack.enter_async_context(reading(cluster.nodes, spans, fetch_wait=0.5))
 
     async def fetch(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
         """Wait for new records and return them. Return none once the source has stopped."""
         while not self._is_stopped:
+            # The read runs as a task of its own, so that `stop` can cancel it.
             task = supervisor_of(self).call("reading replies", self._read(limit))
             await asyncio.wait([task])
             if not task.cancelled() and (deliveries := task.result()):
@@ -117,7 +121,7 @@ class BroadcastSource(ReplySource):
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         super().__init__(cluster)
-        self.reply_address = name
+        self.reply_address = name  # `ReplySource` reads the topic with this name
 
     async def reopen(self) -> None:
         """Start reading. Raises `BrokerRefused` if the topic is missing and may not be created."""

@@ -2,7 +2,8 @@
 
 `GroupJoiner` creates a `Membership` for each consumer, and aiokafka calls it as its rebalance listener. An *epoch* is
 the time for which the member owns a partition and reads it without a jump. An offset is *open* from its fetch until it
-is settled.
+is settled. The *pump* is the subscriber's loop, which runs the handlers: `pump.hold` pauses it, and `pump.release`
+resumes it. A *generation* is Kafka's number for one assignment of the group.
 
 aiokafka rebalances eagerly. All partitions are revoked and then assigned again, most of them to the same member. In
 between, `is_assigned` is false and nothing is delivered:
@@ -65,7 +66,7 @@ log = logging.getLogger("streamfw.kafka")
 
 ERROR_CHECK_SECONDS = 0.2  # time between two checks for errors that prevent an assignment
 SETTLE_SECONDS = 0.2  # time to settle the messages of threads that a handover has waited for
-TAKE_OVER_TIMEOUT_SECONDS = 20.0  # no heartbeats are sent meanwhile, so this is well below the session timeout
+TAKE_OVER_TIMEOUT_SECONDS = 20.0  # no heartbeats are sent during a take-over, so this is well below the session timeout
 FindStartOffsets = Callable[[Collection[TopicPartition]], Awaitable[dict[TopicPartition, int]]]
 FencePartitions = Callable[[Collection[TopicPartition]], Awaitable[None]]
 InheritProgress = Callable[
@@ -84,8 +85,10 @@ class MemberPhase(Enum):
 class _TakeOverSteps(NamedTuple):
     """The steps that `GroupJoiner` adds to a take-over, in this order.
 
-    - `fence`: awaited with all partitions before their committed offsets are read.
-    - `inherit`: is given the partitions and their commits, and replaces those that a shared group has passed.
+    - `fence`: stops the transactional producers of the former owners. It is awaited with all partitions before their
+      committed offsets are read.
+    - `inherit`: is given the partitions and their commits, and advances the commits to the progress of an earlier
+      shared group (`Shared`) of the same name.
     - `start_offsets`: returns where partitions without a committed offset start.
     """
 
@@ -102,10 +105,12 @@ class _RebalanceCounts:
 
 
 class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore]  # aiokafka has no types
-    """The partitions of one consumer, and its reaction to rebalances.
+    """The partitions of one consumer, and its reaction to rebalances. Its `Committer` sends the commits, and its
+    `GroupSession` tracks whether the group may have removed the member. `phase` says whether it may read. The
+    arguments:
 
     - `start_offsets`, `inherit`, `fence`: see `_TakeOverSteps`.
-    - `is_manual`: the partitions are not assigned by the group.
+    - `is_manual`: the subscriber names its partitions itself, and the group assigns none.
     - `expulsion_times`: the times at which the group removed this member or its predecessors.
     - `holder`: the name under which commits say that this member has the partition; see `AttemptNotes`.
     - `pattern_word`: returns the word that commits store about a topic pattern; see `new_topics`.
@@ -134,14 +139,14 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         self._pattern_word = pattern_word
         self.is_manual = is_manual
 
-        # Those that the member owns, or owned before the current rebalance.
+        # The partitions that the member owns, or owned before the current rebalance.
         self.partitions: dict[TopicPartition, OwnedPartition] = {}
         self.generation = UNKNOWN  # the group's generation in which we got them
         self.rebalance_count = 0  # completed take-overs
         self.counts = _RebalanceCounts()
 
         self.phase = MemberPhase.HALTED  # see `is_assigned` and `is_rebalancing`
-        self.closed = False  # no phase, because aiokafka may still rebalance while the member leaves
+        self.closed = False  # Not a `MemberPhase`, because aiokafka may still rebalance while the member leaves.
         # Wakes a fetch that waits for the assignment, also for a failure or a stop.
         self.assigned_event = asyncio.Event()
         self.failure: BrokerError | None = None  # an error from the background, which the next fetch raises
@@ -153,6 +158,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         self._session = GroupSession(
             subscription, settings, self._on_session_in_doubt, [] if expulsion_times is None else expulsion_times
         )
+        # Patches the client, so that it notices records that the server has lost.
         FetchGuard(consumer._client, self._last_batch_at)
         consumer.on_heartbeat = self._record_heartbeat
 
@@ -181,6 +187,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         """Whether this member still owns its partitions, so that its commits are valid."""
         if self.is_manual:
             return True
+        # A rebalance gives the consumer another generation.
         return self.generation > 0 and self.consumer.generation == self.generation
 
     def fail(self, error: BaseException, action: str) -> None:
@@ -219,8 +226,12 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         self._subscription.pump.cancel_ordered(lambda _: True)
 
     async def hand_over(self, since: float) -> None:
-        """Cancel the ordered handlers. `since`: the monotonic time from which the group waits for this member."""
+        """Cancel the ordered handlers and wait for their end, so that another member can take their keys.
+
+        `since`: the monotonic time from which the group waits for this member.
+        """
         settings = self._settings
+        # The group waits for `rebalance_timeout`, and may have begun one heartbeat before this member learnt of it.
         seconds_left = since + SAFE_FRACTION * settings.rebalance_timeout - settings.heartbeat - time.monotonic()
         if not await self._subscription.pump.hand_over(seconds_left):
             text = "%r: a handler has outlasted rebalance_timeout=%g s; another process may handle its key meanwhile"
@@ -261,6 +272,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         pump = self._subscription.pump
         # With ordered or batched messages, a queued message may be older than finished ones. It would hold the
         # position back, and the finished ones would be repeated. So it may still run.
+        # `quiesce` waits until no handler runs and everything is settled.
         is_idle = await pump.quiesce(self._settings.rebalance_drain, holds_back)
         if self._subscription.ordered_by is not None:
             if not is_idle:
@@ -268,7 +280,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
                 log.warning(text, self._subscription, self._settings.rebalance_drain)
             await self.hand_over(started_at)
             await pump.quiesce(SETTLE_SECONDS)
-        elif has_limit_by_key(self._subscription) and not is_idle:
+        elif has_limit_by_key(self._subscription) and not is_idle:  # such a limit also relies on one owner per key
             await self.hand_over(started_at)
 
     def _accept_removal(self) -> None:
@@ -296,9 +308,10 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
     async def take_over(self, assigned: Collection[TopicPartition]) -> None:
         """Start with exactly these partitions, or continue with those that were kept."""
         consumer = self.consumer
+        # First the steps that wait for the server.
         if self._steps.fence is not None:
             await self._steps.fence(assigned)
-        stable = self._steps.fence is not None
+        stable = self._steps.fence is not None  # with transactions, wait for those that are still committing offsets
         committed_before = {tp: partition.committed for tp, partition in self.partitions.items()}
         committed = await consumer.committed_offsets(assigned, stable=stable) if assigned else {}
         if self._steps.inherit is not None:
@@ -306,31 +319,34 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         uncommitted = [tp for tp in assigned if tp not in committed and not self._keeps_state(tp, UNKNOWN)]
         start_offsets = await self._steps.start_offsets(uncommitted) if uncommitted else {}
         pattern_word = self._pattern_word()
+        # From here on nothing is awaited. Each partition either keeps its state, or starts a new epoch.
         previous = self.partitions
         self.partitions = {}
         for tp in sorted(assigned):
             offset, text = committed.get(tp, (UNKNOWN, ""))
             partition = previous.get(tp)
+            # No other member has committed meanwhile.
             if partition is not None and partition.is_still_owned(offset, committed_before[tp]):
                 partition.committed = max(partition.committed, offset)
-                partition.attempts.set_claimed(True)
+                partition.attempts.set_claimed(True)  # commits name this member again
                 self.counts.kept += 1
                 previous.pop(tp)
             else:
                 partition = self._new_partition(tp, start_offsets.get(tp, offset), offset, text)
             if partition.pattern_word != pattern_word:
                 partition.pattern_word = pattern_word
-                partition.attempts.changes += 1
+                partition.attempts.changes += 1  # asks for a commit
             self.partitions[tp] = partition
-            consumer.seek(tp, partition.watermark.end)
-        for partition in previous.values():
+            consumer.seek(tp, partition.watermark.end)  # the next offset to read
+        for partition in previous.values():  # those that were not kept
             self._end_epoch(partition)
         self.generation = consumer.generation
         consumer.set_assignor_generation(self.generation)
         self._resume_reading()
 
     def _resume_reading(self) -> None:
-        # Resumes the pump; a member that was fenced during a join gets no call of on_partitions_revoked.
+        # This also drops the deliveries of lost partitions. A member that was fenced during a join gets no call of
+        # `on_partitions_revoked`.
         self._resume_without_lost()
         if self.partitions:
             log.info(
@@ -344,11 +360,15 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         self.rebalance_count += 1
         self.committer.trouble = None  # reading the committed offsets has just worked
         self.phase = MemberPhase.READING
+        # The join has restarted the session, as a heartbeat does.
         self._record_heartbeat(self.consumer.assignment_requested_at)
         self.assigned_event.set()
         self.committer.commit_soon()
 
     def _keeps_state(self, tp: TopicPartition, committed: int) -> bool:
+        """Return whether the member had this partition before, and may go on with its state if the group's offset is
+        `committed`.
+        """
         partition = self.partitions.get(tp)
         return partition is not None and partition.is_still_owned(committed, partition.committed)
 
@@ -371,9 +391,11 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         self.partitions[tp].pattern_word = self._pattern_word()
 
     async def seek(self, offsets: Mapping[TopicPartition, int], rebalances: int) -> None:
-        """Read these partitions from other offsets, and commit those. This works like a rebalance: no new handlers
-        start, running ones may finish, and all partitions are seeked, because the records of a read that is under way
-        are discarded. `rebalances` is the number of rebalances when the partitions were chosen.
+        """Read these partitions from other offsets, and commit those offsets.
+
+        This works like a rebalance. No new handlers start, and running ones may finish. Then all partitions are seeked,
+        because the records of a read that is under way are discarded. `rebalances` is the `rebalance_count` at which
+        the caller chose the partitions.
 
         Raises a `BrokerError`; then nothing has moved.
         """
@@ -390,18 +412,22 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         except (KafkaError, TimeoutError) as error:
             raise translate_error(error, f"moving group {self._subscription.group!r}") from error
         finally:
-            # Otherwise a rebalance resumes reading, or the member is leaving.
+            # In any other phase, a rebalance has begun and will resume reading. A closed member is leaving.
             if self.phase is MemberPhase.HALTED and not self.closed:
                 self.phase = MemberPhase.READING
                 self.rewind()
                 pump.release(drop=_is_lost)
                 self.assigned_event.set()
+                # The seek's commit lacks this member's name, and no message is delivered until a commit has it.
                 if self._holder:
                     self.committer.commit_soon()
 
     def rewind(self) -> None:
-        """Continue from our own positions. If ``getmany`` raised for one partition, the records that it had taken from
-        others are lost, but aiokafka's positions are already behind them."""
+        """Seek each partition back to the next offset that this member has not marked as open.
+
+        If ``getmany`` raised for one partition, the records that it had taken from others are lost, but aiokafka's
+        positions are already past them.
+        """
         if not self.is_assigned:
             return  # all partitions are seeked before reading resumes
         for tp, partition in self.partitions.items():
@@ -411,11 +437,14 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
                 return
 
     def check_not_rebalanced(self, rebalances: int, phase: MemberPhase = MemberPhase.READING) -> None:
-        """Raise `BrokerUnavailable` if the partitions have moved since `rebalances` rebalances, or `phase` is over."""
+        """Raise `BrokerUnavailable` if the member has left `phase`, has lost its partitions, or its `rebalance_count`
+        is no longer `rebalances`.
+        """
         if self.phase is not phase or self.rebalance_count != rebalances or not self.owns_partitions:
             raise BrokerUnavailable(f"{self._subscription!r}: its partitions are just moving; seek again")
 
     async def _commit_seek(self, offsets: Mapping[TopicPartition, int]) -> bool:
+        """Commit the offsets of a seek, and start a new epoch at each of them."""
         try:
             await self.consumer.commit_once(offsets, self._settings.commit_timeout)
         except BaseException:
@@ -444,13 +473,13 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         for partition in self.partitions.values():
             self._end_epoch(partition)
         self.partitions = {}
-        self._resume_without_lost()
+        self._resume_without_lost()  # only to drop the queued messages
         self._subscription.pump.hold()
 
     def _resume_without_lost(self) -> None:
         """Resume the pump without the deliveries of lost partitions.
 
-        It is paused first, or it would not check its queue.
+        The pump is paused first, because only a paused pump checks its queue when it is resumed.
         """
         self._subscription.pump.hold()
         self._subscription.pump.release(drop=_is_lost)

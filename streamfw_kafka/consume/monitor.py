@@ -6,15 +6,21 @@ doubt, it queries the server over another connection, at most every `QUERY_INTER
 partitions that had no answered fetch lately, or that should have more records. If the member has no partitions, it asks
 who has them.
 
+A finding is reported in the source's health. If a new consumer can mend it and it lasts, the monitor *fails* the
+membership, and the runtime opens the source again. The findings:
 - *Stalled*: The partition has more records, a fetch is waiting, the partition is not full, and its position has not
   moved for `STALL_AFTER` seconds. After twice that time the source is opened again. If it then stalls at the same
   offset, the next attempt takes twice as long.
-- *Blocked*: The partition is full (`open_limit`, `window_limit`) behind one unsettled message. The client is not at
-  fault, and a new source would read the same message again, so this is only reported.
-- *Fenced*, *no heartbeats*, *joining* and *no partitions* are explained at their methods.
+- *Blocked*: The partition is *full*: it is not read further, because it has reached `open_limit` or `window_limit`
+  after one unsettled message. The client is not at fault, and a new source would read the same message again, so this
+  is only reported.
+- *Fenced* (removed from the group), *no heartbeats*, *joining* and *no partitions* are explained at their methods.
 
-The monitor has its own clock, which advances by at most two seconds per check. If a process was suspended or blocked
-for an hour, nothing has waited for an hour.
+A partition's `watermark` tracks its *open* offsets, which are fetched and not settled. `watermark.position` is the
+lowest of them, and `watermark.end` is the next offset to read.
+
+The monitor has its own clock, which advances by at most two seconds per check. So if the process was suspended or
+blocked for an hour, that hour does not count as a stall.
 """
 
 from __future__ import annotations
@@ -52,7 +58,7 @@ MAX_STALL_FACTOR = 32  # the longest delay before a stalled source is opened aga
 
 
 class _PartitionProgress:
-    """What the monitor knows of a partition in its current epoch. Times are of the monitor's clock."""
+    """What the monitor knows of a partition since it was last assigned or seeked. Times are of the monitor's clock."""
 
     __slots__ = (
         "blocking_offset",
@@ -71,13 +77,14 @@ class _PartitionProgress:
         self.partition = partition
         self.position = partition.watermark.end  # the next offset to read, at the last check
         self.moved_at = now  # when the position last moved, or did not have to
-        self.last_response: int | None = None  # time of the last answered fetch
+        # aiokafka's wall-clock time of the last answered fetch; only compared for change.
+        self.last_response: int | None = None
         self.end: int | None = None  # where the partition ends (None: unknown)
         self.end_learned_at = now  # when the end was last reported
-        self.lagging_since: float | None = None  # since when the partition has records behind this position
+        self.lagging_since: float | None = None  # since when the server confirms records after this position
         self.blocking_offset = -1  # the offset that the partition is full behind
-        self.full_since: float | None = None  # since when it has been that
-        self.last_warning: tuple[int, float] | None = None  # its offset and time
+        self.full_since: float | None = None  # since when it has been full behind that offset
+        self.last_warning: tuple[int, float] | None = None  # the offset and the time of the last warning
 
     def reset_stall(self, now: float) -> None:
         """Record that the position does not have to move now."""
@@ -104,7 +111,7 @@ class SourceMonitor:
         self._is_manual = joiner.topic.partitions is not None
         self._earlier_stalls: dict[
             TopicPartition, tuple[int, int]
-        ] = {}  # the offset that the source was opened again for, and the factor of the next delay
+        ] = {}  # by partition: the offset at which it last stalled, and the factor of the next delay
         self.clock = 0.0  # the monitor's own, in seconds
         self._checked_at = 0.0  # loop time
 
@@ -139,7 +146,7 @@ class SourceMonitor:
     # -- results
 
     def health(self) -> Health:
-        """Summarise the state in one line."""
+        """Summarise the state in one line. The state "away" means that the server cannot be reached."""
         membership = self._membership
         if trouble := self._cluster.nodes.connector.login_trouble:
             return Health(False, trouble, "away")
@@ -195,6 +202,7 @@ class SourceMonitor:
         progress = self._progress.get(tp)
         partition = self._membership.partitions.get(tp)
         response_time, end = self._consumer.last_fetch(tp)
+        # No fetch since the last check, so a query may know a newer end.
         if progress is not None and progress.last_response == response_time:
             end = progress.end
         return None if end is None or partition is None else max(end, partition.watermark.end)
@@ -232,11 +240,11 @@ class SourceMonitor:
         self._checked_at = now
         self._problems = []
         self._details = []
-        self._subscription.pump.crowded(None)
+        self._subscription.pump.crowded(None)  # withdraws the report of a full partition, which `_check_full` renews
         membership = self._membership
         if membership.failure is not None:
             self._consumer.interrupt()  # repeated, because a new `getmany` may have started
-            self._subscription.pump.fetch_failure()
+            self._subscription.pump.fetch_failure()  # makes the pump fetch, so that it gets the error
         if membership.failure is not None or membership.closed:
             return
         if not self._consumer.is_coordinating and not self._is_manual:
@@ -270,7 +278,10 @@ class SourceMonitor:
         self._membership.fail(BrokerUnavailable(f"{self._subscription!r}: {reason}"), "")
 
     def _check_throttle(self) -> None:
-        """Report a throttle. Partitions that stand still because of it are not stalled."""
+        """Report that the server throttles this client for a quota.
+
+        Partitions that stand still because of that are not stalled.
+        """
         if throttle_seconds := self._consumer.throttled:
             self._report("limited", describe_throttle(throttle_seconds), throttle_seconds > STALL_AFTER)
             for progress in self._progress.values():
@@ -301,6 +312,8 @@ class SourceMonitor:
         consumer = self._consumer
         now = self.clock
         session_timeout = self._settings.session_timeout
+        # Fenced: the group has removed the member, and no new join has begun. Report that soon, and fail after a
+        # session.
         if self._membership.owns_partitions:
             self._fenced_since = None
         elif self._fenced_since is None:
@@ -310,6 +323,8 @@ class SourceMonitor:
             return
         elif now - self._fenced_since > REPORT_AFTER:
             self._report("blocked", "no member of the group any more: others may have its partitions")
+        # No heartbeats: report the silence. Fail only if aiokafka has stopped sending them, because otherwise the
+        # server is at fault.
         if consumer.heartbeat_count != self._heartbeat_count or self._fenced_since is not None:
             self._heartbeat_count = consumer.heartbeat_count
             self._heartbeat_at = now
@@ -321,8 +336,11 @@ class SourceMonitor:
             self._fail(f"no heartbeat was sent for {since_heartbeat:.0f} s")
 
     def _check_no_partitions(self) -> None:
-        """Check why there are no partitions. If a group has more members than partitions, some members get none. But if
-        a partition has no owner, aiokafka has missed the assignment (#1187)."""
+        """Check why there are no partitions.
+
+        If a group has more members than partitions, some members get none. But if a partition has no owner, aiokafka
+        has missed the assignment (its issue #1187).
+        """
         if not self._unowned_count:
             self._unowned_since = None
             self._details.append(self._owners_detail or "no partitions")
@@ -346,6 +364,7 @@ class SourceMonitor:
         position = self._consumer.next_offset(tp)
         position = partition.watermark.end if position is None else position
         is_full = partition.is_full(*self._joiner.partition_limits())
+        # Standing still is no stall if the partition is full or damaged, or if the source does not fetch.
         if position != progress.position or is_full or not self._is_fetching() or self._is_damaged(partition):
             progress.position = position
             progress.reset_stall(self.clock)
@@ -360,6 +379,7 @@ class SourceMonitor:
             )
         if progress.lagging_since is not None:
             self._check_stalled(tp, progress)
+        # A message that stays open for long only informs. In the retry topic, that is normal.
         elif (
             partition.blocking_offset >= 0
             and tp.topic != self._joiner.retry_topic_name
@@ -404,6 +424,8 @@ class SourceMonitor:
         text = f"{_format_partition(tp)} is full behind offset {blocking_offset} ({partition.watermark.open} open)"
         self._report("blocked", text, elapsed > STALL_AFTER)
         pump = self._subscription.pump
+        # Tell the pump that waiting messages have stopped the reading: the oldest one waits for a retry, or no handler
+        # runs.
         if elapsed and (partition.attempts.delay_left(blocking_offset) or not pump.at_work()):
             pump.crowded(f"{text}, by open_limit or window_limit")
         if elapsed >= QUERY_INTERVAL and self._may_warn(progress):
@@ -411,7 +433,9 @@ class SourceMonitor:
             self._to_warn[tp] = ""
 
     def _may_warn(self, progress: _PartitionProgress) -> bool:
-        """Return whether a warning is due. Each blocked offset is reported once, and again after a while."""
+        """Return whether a warning is due: after `WARNING_INTERVAL` for the same offset, and after a fifth of that for
+        another one.
+        """
         if progress.last_warning is None:
             return True
         warned_offset, warned_at = progress.last_warning
@@ -426,6 +450,7 @@ class SourceMonitor:
             log.info("%r: %s is read on", self._subscription, _format_partition(tp))
 
     async def _warn_blocked(self, tp: TopicPartition) -> None:
+        """Log a warning about a full partition. The blocking record is read from the server, to name its message id."""
         partition = self._membership.partitions.get(tp)
         settings = self._settings
         if partition is None or not partition.watermark.open:
@@ -494,6 +519,10 @@ class SourceMonitor:
         return DONE
 
     async def _query_ends(self, partitions: Collection[TopicPartition]) -> None:
+        """Ask where these partitions end.
+
+        Start `lagging_since` for each that has more records and has not moved meanwhile.
+        """
         positions_before = {
             tp: progress.position for tp in partitions if (progress := self._progress.get(tp)) is not None
         }
@@ -509,6 +538,7 @@ class SourceMonitor:
                 progress.lagging_since = self.clock
 
     async def _query_owners(self) -> None:
+        """Count the subscribed partitions that no member of the group owns. Do nothing during a rebalance."""
         group = await self._cluster.describe_group(self._subscription.group)
         if group.state != "Stable":
             return

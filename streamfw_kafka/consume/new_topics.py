@@ -1,7 +1,9 @@
-"""Proves that a pattern's topic was created after the group began, so that ``start="latest"`` must not skip it.
+r"""Proves that a pattern's topic was created after the group began, so that ``start="latest"`` must not skip it. For
+example, a group reads ``orders\..+``, and ``orders.eu`` is created and written to while the group is stopped. The group
+has no position there, but must read these records.
 
-Kafka does not tell the age of a topic. So each commit has a word with the time at which its process began to read
-(milliseconds since 1970), the number of topics that match its pattern, and the pattern:
+Kafka does not tell the age of a topic. So the text beside each committed offset has a word with the time at which its
+process began to read (milliseconds since 1970), the number of topics that match its pattern, and the pattern:
 
     pattern=1764496800000:12:orders%5C..%2B
 
@@ -9,7 +11,7 @@ A topic without a position is new if one such word meets three conditions:
 
 - Its pattern matches the topic. Otherwise the pattern was widened.
 - The group still has positions in that many topics. Otherwise it may have lost the position in this one.
-- The topic's first records are later. Otherwise access rules may have hidden an old topic.
+- The topic's first records are later than the word's time. Otherwise access rules may have hidden an old topic.
 """
 
 from __future__ import annotations
@@ -44,12 +46,14 @@ class EarlierReaders:
     def __init__(self, pattern: str, commits: Mapping[TopicPartition, tuple[int, str]]) -> None:
         self._pattern = pattern
         self._topics = {tp.topic for tp in commits}
+        # Each is (time, number of topics, pattern), as texts.
         self._words = {word for _, text in commits.values() for word in _PATTERN_WORD.findall(text)}
 
     async def reason_for_doubt(self, cluster: Cluster, partitions: list[TopicPartition]) -> str | None:
         """Return why a topic may be old, or None if it is new. `partitions`: its partitions that have had records."""
         if not self._words:
             return "the group's commits name no earlier pattern, as after an upgrade, a seek or a change of the source"
+        # The three conditions of the module's docstring follow in their order.
         matching = [
             (started_at, count, stored_pattern)
             for started_at, count, stored_pattern in self._words
@@ -64,6 +68,7 @@ class EarlierReaders:
         ]
         if not times:
             return "the group has no position in a topic that it knew, as after that was deleted or forgotten"
+        # The first offset at or after the earliest start is 0 only if the whole partition is later.
         first_later_offsets = await cluster.at(partitions, min(times) / 1000)
         if any(offset != 0 for offset in first_later_offsets.values()):
             return "the first records are deleted, or dated before the group's last start"
@@ -73,6 +78,7 @@ class EarlierReaders:
         return sum(self._matches(stored_pattern, topic) for topic in self._topics)
 
     def _matches(self, stored_pattern: str, topic: str) -> bool:
+        # A long pattern is stored as a hash, which can only be compared with the current pattern's hash.
         pattern = self._pattern if stored_pattern == _encode_pattern(self._pattern) else unquote(stored_pattern)
         try:
             return re.fullmatch(pattern, topic) is not None

@@ -1,7 +1,14 @@
-"""An owned partition for one epoch, from its assignment to its loss or a seek, and the deliveries that come from it.
+"""The state of a partition that this member owns, and the deliveries that come from it.
 
-An offset is *open* from its fetch until it is settled. The *position* is the lowest open offset, and is what a commit
-stores. The text beside a commit carries the rest of the state to the next owner; see `OwnedPartition.commit_text`.
+An `OwnedPartition` lasts for one *epoch*: from the partition's assignment until it is lost or seeked.
+
+Messages are settled in any order, but Kafka stores one offset per partition. An offset is *open* from its fetch until
+it is settled. The *position* is the lowest open offset, and is what a commit stores. For example, if 10 to 14 are
+fetched and only 10, 11 and 13 are settled, the position is 12. The text beside a commit (Kafka's "metadata") carries
+the rest of the state to the next owner, such as that 13 is finished; see `OwnedPartition.commit_text`.
+
+A `Watermark` tracks the open offsets. Its `hold` opens offsets, its `resolve` settles them, and its `end` is the next
+offset to read.
 """
 
 from __future__ import annotations
@@ -42,8 +49,8 @@ class OwnedPartition:
       offset that we tried to commit, because a commit that timed out may have arrived.
     - `gaps`: how many offsets had no message (transaction markers, compacted records).
     - `cached_position`: the position when it was last computed.
-    - `blocking_offset`: the oldest open offset when it was last checked (-1: none). `blocking_since`: since when it has
-      been that (seconds since 1970).
+    - `blocking_offset`: the oldest open offset when it was last checked (-1: none). `blocking_since`: when it became
+      the oldest (seconds since 1970).
     - `commits_in_flight`: how many commits of it are under way. `is_in_transaction`: a transaction is committing it, so
       nothing else may.
     - `is_paused`: it must not be read further, whatever its limits say.
@@ -57,7 +64,8 @@ class OwnedPartition:
     - `last_batch`: the leader epoch of its last fetched batch. `committed_leader_epoch`: that epoch at the last commit.
     - `offset_in_doubt`: the offset of a transaction that may have been committed (-1: none). A lower commit would undo
       it.
-    - `topic_id`: shows whether the topic was recreated. `pattern_word`: see `new_topics`. Both may be empty.
+    - `topic_id`: shows whether the topic was recreated. `pattern_word`: the part of the commit's text by which a group
+      recognises new topics of its pattern; see `new_topics`. Both may be empty.
     - `first_record_time`: when the record at offset 0 was published, if this epoch has read it.
     """
 
@@ -106,6 +114,7 @@ class OwnedPartition:
         self.committed_text = ""
         self.committed_at = 0.0
         self.committed_finished_count = 0
+        # `text` was committed by the former owner. `holder` is this member's name in commits, for detecting crashes.
         self.finished_earlier = finished_in(text, start)
         self.attempts = AttemptNotes(text, start, holder)
         self.last_batch = LastBatch(text, start)
@@ -125,7 +134,7 @@ class OwnedPartition:
     def continue_from(self, previous: OwnedPartition, first_lost: int) -> None:
         """Keep what `previous` knew about the offsets before `first_lost`.
 
-        From there on, the partition has other records.
+        The server has lost its records from `first_lost` on, so those offsets now belong to other records.
         """
         if self.start < first_lost:
             self.finished_earlier = previous.finished_digits()[: first_lost - self.start]
@@ -141,8 +150,8 @@ class OwnedPartition:
         watermark = self.watermark
         first = records[0].offset
         count = len(records)
-        gap = first - watermark.end
-        if records[-1].offset - first == count - 1:
+        gap = first - watermark.end  # offsets without a record
+        if records[-1].offset - first == count - 1:  # no gaps between the records
             watermark.hold(first, count)
         else:
             for record in records:
@@ -173,7 +182,7 @@ class OwnedPartition:
         return True
 
     def without_foreign(self, deliveries: Sequence[KafkaDelivery], group: str) -> list[KafkaDelivery]:
-        """Return the deliveries except the requeued dead letters of other groups, which count as settled."""
+        """Return the deliveries except the dead letters that were requeued for other groups, which count as settled."""
         self.has_requeued = False
         foreign = {delivery.offset for delivery in deliveries if delivery.may_ask and not is_for(delivery, group)}
         self.watermark.resolve_all(sorted(foreign))
@@ -188,7 +197,7 @@ class OwnedPartition:
 
     @property
     def finished_count(self) -> int:
-        """The number of finished offsets behind the position."""
+        """The number of finished offsets after the position."""
         watermark = self.watermark
         count = watermark.end - watermark.position - watermark.open
         return count + self._unread_digits().count("0") if self.finished_earlier else count
@@ -199,12 +208,17 @@ class OwnedPartition:
 
     def finished_digits(self) -> str:
         """Return a digit per offset from the position on (0: finished)."""
+        # The digits of the offsets that were read, up to a limit. If that covers all of them, the former owner's digits
+        # follow.
         digits = self.watermark.pattern(MAX_MAPPED_OFFSETS)
         return digits + self._unread_digits() if len(digits) == self.watermark.window else digits
 
     def offset_to_commit(self, read_to: int | None) -> int:
-        """Return the offset that may be committed. If nothing is open, that is where reading continues, behind
-        transaction markers, so that a group that has handled everything has a lag of 0."""
+        """Return the offset that may be committed. `read_to` is the client's next offset, if that is known.
+
+        If nothing is open, the result is where reading continues. That is after any transaction markers, so a group
+        that has handled everything has a lag of 0.
+        """
         watermark = self.watermark
         if read_to is not None and not watermark.open and read_to > watermark.end:
             self.gaps += read_to - watermark.end
@@ -217,6 +231,7 @@ class OwnedPartition:
         watermark = self.watermark
         if watermark.open >= open_limit or self.is_paused:
             return True
+        # The cached position can only be too low, so the real one is computed only if the limit seems reached.
         if watermark.end - self.cached_position < window_limit:
             return False
         self.cached_position = watermark.position
@@ -234,6 +249,13 @@ class OwnedPartition:
 
         A transaction that commits `position` passes the number of open messages that it settles as `settling`. The text
         has at most `max_length` characters.
+
+        The words:
+        - ``open``, ``read``, ``since``, ``due``: the facts for `status`.
+        - `SELECTIVE_WORD`: this member skips the dead letters that are requeued for other groups.
+        - ``pattern``, ``topic``: see `pattern_word` and `topic_id`.
+        - The leader epoch of the last batch, and the attempts, which get at most half of the text.
+        - ``done``: the map of the finished later offsets, shortened to the space that is left.
         """
         if not max_length:
             return ""
@@ -259,8 +281,9 @@ class OwnedPartition:
     def is_still_owned(self, committed: int, committed_before: int) -> bool:
         """Return whether no other member has committed since we lost this partition.
 
-        `committed_before`: the value of `committed` when the group was queried, because a transaction may have
-        committed more since.
+        `committed` is the offset that the group has now. It must be one that this member has sent. `committed_before`
+        is the value of `self.committed` when the group was queried, because a transaction may have committed more
+        since.
         """
         return self.is_live and committed_before <= committed <= self.highest_sent
 
@@ -282,8 +305,8 @@ class KafkaDelivery(Delivery, gc=False):
     name: str
     body: Any
     raw_headers: Any
-    lane: Hashable | None
-    bundle: Hashable | None
+    lane: Hashable | None  # deliveries with the same lane run one after another
+    bundle: Hashable | None  # only deliveries with the same bundle share a batch
     may_ask: bool
     may_expire: bool
     offset: int
@@ -305,7 +328,7 @@ class KafkaDelivery(Delivery, gc=False):
         """See `Message.headers`. Leaves out streamfw's own headers."""
         raw = self.raw_headers
         if type(raw) is not Headers:
-            self.cached_id = self.message_id
+            self.cached_id = self.message_id  # the id is among the headers that are removed now
             raw = visible_headers(raw)
             self.raw_headers = raw
         return raw
@@ -345,7 +368,8 @@ class KafkaDelivery(Delivery, gc=False):
 
 
 def delivery_factory(ordered_by: str | None, bundled: bool) -> DeliveryFactory:
-    """Return the function that makes deliveries from records, for this ordering, and bundled by partition or not.
+    """Return the function that makes deliveries from records. `ordered_by` decides their lanes. With `bundled`, a batch
+    has the messages of one partition only.
 
     It is a single comprehension, because this cost occurs for every message. The deliveries keep no reference to the
     records: the garbage collector tracks records but not deliveries, and keeping a thousand of them cost 0.25 us each.
@@ -363,7 +387,8 @@ def delivery_factory(ordered_by: str | None, bundled: bool) -> DeliveryFactory:
                 (pairs := record.headers) or NO_HEADERS,
                 record.key if by_key else lane,
                 bundle,
-                # `may_ask`: it is a request, or a requeued dead letter.
+                # `may_ask`: the record has a header that needs a closer look. It is a requeued dead letter, which also
+                # sets the partition's `has_requeued`, or a request.
                 ((ONLY_FOR in (names := dict(pairs)) and partition.record_requeued()) or REPLY_TO in names)
                 if pairs
                 else False,

@@ -1,7 +1,7 @@
-"""Chooses the partitions for each ``getmany``, and keeps the records that do not fit into a fetch.
+"""Chooses the partitions for each call of aiokafka's ``getmany``, and keeps the records that do not fit into a fetch.
 
-- A partition is not read further while it has too many open messages, or the oldest is too far back. It is left out of
-  ``getmany``, which keeps its buffer. ``pause`` would discard the buffer.
+- A partition is *full*, and not read further, while it has too many open (unsettled) messages, or the oldest is too far
+  back. It is left out of ``getmany``, which keeps its buffer. ``pause`` would discard the buffer.
 - ``getmany`` empties the buffers in the order of their arrival. With a backlog in one partition, the others would have
   to wait for thousands of messages. So partitions that were not served in this round come first.
 - ``getmany`` limits the number of records, not of bytes. Records beyond the byte budget wait for the next fetch.
@@ -39,7 +39,7 @@ class PartitionPoller:
         self._damaged = damaged
         self._waiting_retries = waiting_retries
         self._rewriter = LongDelayRewriter(waiting_retries, joiner)
-        self._served: set[TopicPartition] = set()  # in this round
+        self._served: set[TopicPartition] = set()  # the partitions that have returned records in this round
 
     async def poll(self, membership: Membership, max_records: int, wait: bool) -> Records:
         """Return at most `max_records` records. Does not suspend after the client has returned any."""
@@ -47,10 +47,11 @@ class PartitionPoller:
         partitions = membership.partitions
         open_limit, window_limit = self._joiner.partition_limits()
         if self._joiner.retry_topic_name is not None:
-            self._rewriter.check(membership)
+            self._rewriter.check(membership)  # may pause the partitions of the retry topic, or relieve them
         ready = [tp for tp, partition in partitions.items() if not partition.is_full(open_limit, window_limit)]
 
         records: Records = {}
+        # A damaged partition is read alone, so that its error loses no records of the others.
         if self._damaged:
             if damaged_due := self._damaged.next_due(partitions, time.monotonic()):
                 tp, damaged_limit = damaged_due
@@ -61,6 +62,7 @@ class PartitionPoller:
         if records:
             return records
 
+        # Give the unserved partitions a turn, without waiting. If they have nothing, a new round begins.
         unserved = [tp for tp in ready if tp not in self._served]
         if 0 < len(unserved) < len(ready):
             records = await consumer.getmany(*unserved, timeout_ms=0, max_records=max_records)
@@ -82,12 +84,13 @@ class PartitionPoller:
             consumer.adjust_fetch_wait(records != {})
         else:
             timeout_ms = int(POLL_SECONDS * 1000) if wait else 0
+            # `NO_PARTITION` only waits. Without any argument, ``getmany`` would read the full partitions too.
             records = await consumer.getmany(*ready or (NO_PARTITION,), timeout_ms=timeout_ms, max_records=max_records)
         return records
 
 
 class ReadAhead:
-    """The deliveries that are open in their partitions, and that no fetch has returned yet."""
+    """The deliveries that were read from the client and marked as open, but that no fetch has returned yet."""
 
     def __init__(self) -> None:
         self.queue: deque[KafkaDelivery] = deque()
@@ -102,7 +105,10 @@ class ReadAhead:
         return next((delivery for delivery in self.queue if delivery.owned_partition.is_live), None)
 
     def take(self, limit: int, max_bytes: int) -> list[KafkaDelivery]:
-        """Remove and return the next deliveries. Those of lost partitions are dropped."""
+        """Remove and return the next deliveries, at least one even beyond `max_bytes`.
+
+        Those of lost partitions are dropped.
+        """
         deliveries: list[KafkaDelivery] = []
         while self.queue and len(deliveries) < limit:
             max_bytes -= len(self.queue[0].body)
@@ -121,16 +127,17 @@ class ReadAhead:
         # If the budget holds four full polls of average bodies, only every eighth body is measured.
         seems_ample = max_bytes > 4 * self._average_bytes * MAX_RECORDS_PER_POLL > 0
         sizes = [len(delivery.body) for delivery in ((*deliveries[::8], deliveries[-1]) if seems_ample else deliveries)]
+        # The average rises at once, and falls by at most a tenth per poll.
         self._average_bytes = max(self._average_bytes * 0.9, sum(sizes) / len(sizes), 1.0)
         if seems_ample:
             if max_bytes > 4 * self._average_bytes * MAX_RECORDS_PER_POLL:
                 return deliveries
-            sizes = [len(delivery.body) for delivery in deliveries]
+            sizes = [len(delivery.body) for delivery in deliveries]  # the sample shows larger bodies, so measure all
         if sum(sizes) <= max_bytes:
             return deliveries
         fitting = 0
         while fitting < len(sizes) and (max_bytes := max_bytes - sizes[fitting]) >= 0:
             fitting += 1
-        fitting = max(fitting, 1)
+        fitting = max(fitting, 1)  # a body beyond the budget must still be delivered
         self.queue.extend(deliveries[fitting:])
         return deliveries[:fitting]

@@ -1,6 +1,8 @@
-"""Notices a topic that was created again and has already grown to the group's position.
+"""Notices a topic that was deleted and created again, and has already grown to the group's position.
 
-aiokafka fetches by a topic's name, so only a query of its id shows this. Commits keep the id for the next owner.
+If the new topic is shorter than the position, a fetch fails with "offset out of range". If it is longer, the consumer
+would silently skip its first records, because aiokafka fetches by a topic's name. Only the topic's id shows the change.
+So a background task of each member queries the ids, and commits keep them for the next owner.
 """
 
 from __future__ import annotations
@@ -45,10 +47,14 @@ async def restart_recreated(membership: Membership, cluster: Cluster, from_begin
 
 
 async def _has_skipped_nothing(cluster: Cluster, partition: OwnedPartition) -> bool:
-    """Return True if the former partition was empty, so that reading has begun with the first record of the new one."""
+    """Return whether this member has skipped no record of the new topic.
+
+    That is so if it is still at offset 0, or if the record that it read at offset 0 is the new topic's first record.
+    """
     if partition.first_record_time is None:
         return partition.watermark.end == 0
     if not (await cluster.latest_offsets([partition.tp]))[partition.tp]:
         return False
+    # The same time means the same record.
     record = await record_at(cluster.nodes, partition.tp, 0)
     return record is not None and record.timestamp == partition.first_record_time

@@ -1,4 +1,8 @@
-"""How long a subscriber's retry topic and dead letter topic keep their records."""
+"""Checks how long a subscriber's retry topic and dead letter topic keep their records.
+
+Kafka deletes records after a topic's retention, even a retry that is still waiting or a dead letter that nobody has
+seen.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,8 @@ _RETENTION_BYTES = "retention.bytes"
 async def check_retention(cluster: Cluster, subscription: Subscription, topic: str, contents: str) -> float | None:
     """Return for how many seconds a topic keeps records, or None if that is unknown.
 
-    Warns if records may be deleted sooner. `contents` names the records.
+    Warns if compaction or a size limit may delete records sooner. `contents` names the records in log lines, such as
+    "retries".
     """
     try:
         config = await cluster.topic_configs(topic, [_CLEANUP_POLICY, _RETENTION_MS, _RETENTION_BYTES])

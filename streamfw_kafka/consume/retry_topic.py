@@ -13,7 +13,8 @@ second. With very many waiting messages, a retry may therefore be late, but neve
 The server deletes records after the topic's retention, whether or not they wait. So a message is also written again
 when half of the retention has passed.
 
-The headers for attempt and time count only in this topic. Elsewhere, any publisher could forge them.
+The headers with the attempt and the time are trusted only in the retry topic. Elsewhere, any publisher could forge
+them.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ __all__ = [
 log = logging.getLogger("streamfw.kafka")
 
 ATTEMPT: Final = RETRY_ATTEMPT
-PUBLISHED: Final = "streamfw-published"
+PUBLISHED: Final = "streamfw-published"  # the header with the time of the original record
 ADDED_HEADER_BYTES: Final = 400
 """The size of the headers that a copy has in addition, in bytes, at most. The text of its error is not included."""
 MAX_REWRITES_PER_SECOND: Final = 500
@@ -70,7 +71,7 @@ def retry_copy(delivery: KafkaDelivery, topic: str, retry: Retry) -> Outgoing:
     """Return the message for the retry topic: the same id, key, body and headers, with the next attempt and its
     time."""
     due_ms = round((time.time() + (retry.after or 0.0)) * 1000)
-    return _copy_for_retry_topic(delivery, topic, delivery.attempt + retry.counted, due_ms)
+    return _copy_for_retry_topic(delivery, topic, delivery.attempt + retry.counted, due_ms)  # an uncounted retry adds 0
 
 
 def _copy_for_retry_topic(delivery: KafkaDelivery, topic: str, attempt: int, due_ms: int) -> Outgoing:
@@ -89,7 +90,7 @@ def _copy_for_retry_topic(delivery: KafkaDelivery, topic: str, attempt: int, due
         message_id=delivery.message_id,
         key=delivery.key,
         headers=delivery.headers.merged(retry_headers),
-        stored=True,
+        stored=True,  # the broker has accepted this body before, so its size is not checked
     )
 
 
@@ -98,8 +99,11 @@ def _encoded_error(delivery: Delivery) -> bytes:
 
 
 def restore_copy(delivery: KafkaDelivery, name: str) -> int:
-    """Turn a delivery of the retry topic into one of the topic `name`, with its attempt. Return when it may run
-    (milliseconds since 1970)."""
+    """Turn a delivery of the retry topic into one of the topic `name`, in place.
+
+    The retry headers are removed, and become its attempt, last error, time and original position. Return when it may
+    run (milliseconds since 1970).
+    """
     headers = delivery.headers
     position = ((header, number_in(headers, header, -1)) for header in (ORIGIN_PARTITION, ORIGIN_OFFSET))
     delivery.name = name
@@ -118,7 +122,8 @@ class RetryWriter:
         self._joiner = joiner
         self._subscription = joiner.subscription
         self._settings = joiner.settings
-        # Already published by a settlement that is being repeated.
+        # The (partition, offset) of each retry whose copy is confirmed. If `write` fails and is repeated, these are not
+        # published twice.
         self._published: set[tuple[OwnedPartition, int]] = set()
         self._has_warned = False
 
@@ -150,6 +155,7 @@ class RetryWriter:
         self._warn_of_retention(topic, max(outcome.after or 0.0 for _, outcome in retries))
         results = await self._joiner.publish([retry_copy(delivery, topic, outcome) for delivery, outcome in retries])
         failure: PublishError | None = None
+        # No results: all were accepted.
         for (delivery, _), error in zip(retries, results or [None] * len(retries), strict=True):
             if error is None:
                 self._published.add((delivery.owned_partition, delivery.offset))
@@ -187,11 +193,17 @@ class RetryWriter:
 
 
 class WaitingRetries:
-    """Deliveries of the retry topic that wait for their time. `name` is the topic that they were first published to,
-    and `body_bytes` the total size of their bodies."""
+    """The deliveries of the retry topic that wait in memory for their time, in a heap by due time.
+
+    `name` is the topic that they were first published to, and `body_bytes` the total size of their bodies. Each
+    partition has the due times of its own deliveries in a second heap, `due_times`, from which its commits report the
+    earliest.
+    """
 
     def __init__(self, name: str) -> None:
         self._name = name
+        # The fields of an entry: [0] the due time, [1] a serial number that breaks ties, [2] the delivery, [3] when it
+        # was written.
         self._heap: list[_HeapEntry] = []
         self._serial = 0
         self.body_bytes = 0
@@ -204,7 +216,7 @@ class WaitingRetries:
         """Keep the deliveries that have to wait, and return the others."""
         due_now: list[KafkaDelivery] = []
         for delivery in deliveries:
-            written_ms = delivery.published
+            written_ms = delivery.published  # before `restore_copy` replaces it by the original's time
             due_ms = restore_copy(delivery, self._name)
             if due_ms <= now * 1000:
                 due_now.append(delivery)
@@ -244,8 +256,8 @@ class WaitingRetries:
         return self._remove(candidates[: min(max_count, (len(candidates) + 1) // 2)])
 
     def pop_written_before(self, before: float, max_count: int) -> list[tuple[KafkaDelivery, int]]:
-        """Remove the deliveries whose records were written before this time (seconds since 1970), as `pop_long_delays`
-        does.
+        """Remove at most `max_count` deliveries whose records were written before `before` (seconds since 1970), and
+        return them with their due times.
         """
         if self._oldest_written_ms >= before * 1000:
             return []
@@ -259,7 +271,10 @@ class WaitingRetries:
         return [(delivery, due_ms) for due_ms, _, delivery, _ in taken]
 
     def restore(self, delivery: KafkaDelivery, due_ms: int) -> None:
-        """Let a delivery wait again, if its partition is still ours. Its record then counts as old."""
+        """Let a delivery wait again after a failed rewrite, if its partition is still ours.
+
+        Its record then counts as old, so the next search for old records tries again.
+        """
         if delivery.owned_partition.is_live:
             self._push(delivery, due_ms, 0)
 
@@ -308,6 +323,7 @@ class LongDelayRewriter:
             self._rebalance_count = membership.rebalance_count
             waiting.forget_lost()
         is_over_budget = waiting.body_bytes >= self._joiner.subscription.max_bytes
+        # First reason for a rewrite: a partition is full, and more records wait behind it.
         for tp, partition in membership.partitions.items():
             if tp.topic != self._joiner.retry_topic_name:
                 continue
@@ -318,11 +334,14 @@ class LongDelayRewriter:
                 and time.monotonic() >= self._cooldown_until
                 and membership.consumer.has_buffered(tp)
             ):
+                # If the distance from the oldest offset is the limit, only moving the lowest offsets helps. Otherwise
+                # move the longest delays.
                 is_window_full = partition.watermark.window >= settings.window_limit
                 self._start_rewrite(
                     membership,
                     waiting.pop_long_delays(partition, 2 * MAX_REWRITES_PER_SECOND, lowest_offsets=is_window_full),
                 )
+        # Second reason: records are older than half the retention. This is checked once a second.
         if waiting and membership.committer.rewrite_task is None and time.monotonic() >= self._next_age_check_at:
             self._next_age_check_at = time.monotonic() + 1.0
             retention = self._joiner.retry_retention
@@ -353,7 +372,7 @@ class LongDelayRewriter:
             membership.committer.rewrite_task = None
         for (delivery, due_ms), result in zip(taken, results, strict=True):
             if result is None:
-                delivery.owned_partition.watermark.resolve(delivery.offset)
+                delivery.owned_partition.watermark.resolve(delivery.offset)  # settles the old offset
             else:
                 self._waiting.restore(delivery, due_ms)
         if failures := [result for result in results if result is not None]:

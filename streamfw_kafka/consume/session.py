@@ -1,7 +1,7 @@
 """Tracks how long a member can be sure that its group has not removed it.
 
 The group removes a member after `session_timeout` without a heartbeat, and gives its partitions to others. `Membership`
-stops its handlers before that can happen.
+stops its handlers before that can happen, so that two processes do not handle one key at once.
 """
 
 from __future__ import annotations
@@ -15,7 +15,9 @@ from streamfw.broker import Subscription
 from streamfw.errors import BrokerRefused
 from streamfw_kafka.settings import Settings
 
-SAFE_FRACTION = 0.9  # of the session timeout or the rebalance timeout; the rest is for cancelling handlers and joining
+# Only this part of the session timeout or the rebalance timeout is used. The rest is for cancelling handlers and
+# joining.
+SAFE_FRACTION = 0.9
 DUPLICATE_AFTER_REMOVALS = 3  # a static member that was removed so often in a row shares its name with another process
 
 
@@ -45,6 +47,8 @@ class GroupSession:
         if seconds_left <= 0:
             self._on_doubt()
             return False
+        # Only these subscribers cancel running handlers, and so need a timer. For all of them, the pump (the
+        # subscriber's loop) calls `_check` before it starts a handler.
         if self._subscription.ordered_by is not None or has_limit_by_key(self._subscription):
             self._timer = asyncio.get_running_loop().call_later(seconds_left, self._on_doubt)
         self._safe_until = time.monotonic() + seconds_left
@@ -59,7 +63,7 @@ class GroupSession:
     def _check(self) -> None:
         """Call `on_doubt` if the safe time is over. The pump calls this before a handler starts.
 
-        After the process was suspended, that is earlier than any timer or heartbeat.
+        After the process was suspended, this check comes earlier than any timer or heartbeat.
         """
         if time.monotonic() >= self._safe_until:
             self._on_doubt()
@@ -73,6 +77,8 @@ class GroupSession:
         """
         settings = self._settings
         now = time.monotonic()
+        # Keep the removals within one session timeout. The list is changed in place, because later memberships share
+        # it.
         self._removals[:] = [
             removed_at for removed_at in self._removals if now - removed_at < settings.session_timeout
         ] + [now]

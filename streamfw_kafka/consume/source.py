@@ -1,14 +1,12 @@
 """Source for a Kafka topic: delivers records, accepts settlements in any order, and commits one offset per partition.
 
-A fetch calls aiokafka's ``getmany``, one call at a time, and marks the offsets of its records as *open*. A settlement
-resolves them. The lowest open offset of a partition is its position, which a timer commits (see `membership`).
+The subscriber's loop, the *pump*, calls `fetch` for messages and `settle` with their outcomes. A fetch calls aiokafka's
+``getmany``, one call at a time, and marks the offsets of its records as *open*. A settlement resolves them. The lowest
+open offset of a partition is its position, which a timer commits (see `membership`).
 
 All steps that decide what is committed are synchronous: the return of ``getmany``, the check that the member still has
 its assignment, and marking the offsets as open. So each record is either marked as open, or will be read again after a
 seek.
-
-`polling` chooses the partitions and the amount for each read. After a crash, `CrashRecovery` decides which messages may
-start.
 
 A consumer fetches only from leaders. There is no ``client.rack``.
 """
@@ -68,7 +66,18 @@ class _SourceStage(Enum):
 
 
 class KafkaSource(Source):
-    """The source of one subscription, as a member of its consumer group. See `streamfw.broker.Source`."""
+    """The source of one subscription, as a member of its consumer group. See `streamfw.broker.Source`.
+
+    Its collaborators:
+    - `GroupJoiner` joins the group, and returns the `Membership` (`group`), which has the partitions and commits them.
+    - `PartitionPoller` chooses the partitions and the amount for each read. `ReadAhead` keeps what does not fit into a
+      fetch.
+    - `RetryWriter` copies retries to the retry topic. `WaitingRetries` keeps the copies that were read before they are
+      due.
+    - `CrashRecovery` decides which messages may start after a crash. That is its *careful* mode.
+    - `DamagedPartitions` isolates partitions with unreadable records.
+    - `SourceMonitor` notices a consumer that has stopped without an error.
+    """
 
     group: Membership  # set by `reopen`, and replaced each time the source joins its group again
 
@@ -78,6 +87,7 @@ class KafkaSource(Source):
         self._subscription = subscription
         settings = joiner.settings
         bundled = subscription.batch is not None and not joiner.topic.mixed_batches
+        # A transaction commits a partition's offset, so the messages of a partition must run in order.
         self._make_deliveries = delivery_factory(
             "partition" if subscription.transactional else subscription.ordered_by, bundled
         )
@@ -104,14 +114,15 @@ class KafkaSource(Source):
         An earlier membership commits and leaves.
         """
         self._require_open()
+        # `group` is unset at the first opening.
         if hasattr(self, "group") and self.group.owns_partitions and self.group.is_assigned:
             self._subscription.pump.hold()
-            await self.group.hand_over(time.monotonic())
+            await self.group.hand_over(time.monotonic())  # cancels ordered handlers, and waits for their end
             await self.group.committer.commit()  # so that settled messages do not come again
         await self._leave()
         self.group = await self._joiner.join()
         self._recovery = CrashRecovery(self._subscription, self.group, self._is_stopped)
-        self.group.consumer.convert_records = self._to_deliveries
+        self.group.consumer.convert_records = self._to_deliveries  # from now on, ``getmany`` returns deliveries
         try:
             self._require_open()  # it may have been closed during the join
         except BrokerClosed:
@@ -139,6 +150,8 @@ class KafkaSource(Source):
             while self._stage is _SourceStage.RUNNING:
                 self.group.check()
                 self._is_blocked_by_recovery = recovery.must_wait()
+                # Four cases: a rebalance is under way, crash recovery blocks all deliveries, it is careful, or all is
+                # normal.
                 if not self.group.is_assigned:
                     await self.group.wait_for_assignment()
                 elif self._is_blocked_by_recovery:
@@ -148,7 +161,9 @@ class KafkaSource(Source):
                     if deliveries := await self._fetch_after_crash(limit, max_bytes):
                         return self._postpone_delayed(deliveries)
                 elif deliveries := self._take_buffered(limit, max_bytes) or await self._read(limit, max_bytes):
-                    if not (recovery.must_wait() or recovery.is_careful()):  # a read may outlast a rebalance
+                    # A rebalance during the read may have brought a partition whose owner crashed. The deliveries then
+                    # go back to the queue.
+                    if not (recovery.must_wait() or recovery.is_careful()):
                         return self._postpone_delayed(deliveries)
                     self._read_ahead.queue.extendleft(reversed(deliveries))
         finally:
@@ -175,7 +190,7 @@ class KafkaSource(Source):
         if not queue or (needs_more and self._read_ahead.estimated_bytes() < max_bytes):
             count = MAX_RECORDS_PER_POLL if recovery.is_starved else max(CAREFUL_POLL_RECORDS, recovery.capacity)
             queue.extend(await self._read(count, sys.maxsize, wait=not queue))
-        self._is_blocked_by_recovery = bool(queue)
+        self._is_blocked_by_recovery = bool(queue)  # the monitor must not take this wait for a stall
         return await recovery.take(queue, limit) if queue and not recovery.must_wait() else []
 
     def _take_buffered(self, limit: int, max_bytes: int) -> list[KafkaDelivery]:
@@ -187,7 +202,7 @@ class KafkaSource(Source):
     async def _read(self, limit: int, max_bytes: int, wait: bool = True) -> list[KafkaDelivery]:
         """Poll once, and return the new deliveries that fit into `max_bytes`.
 
-        Return none after an error that can be mended.
+        Return an empty list after an error that can be mended.
         """
         membership = self.group
         try:
@@ -196,8 +211,8 @@ class KafkaSource(Source):
             await self._handle_out_of_range(error)
             return []
         except UnicodeDecodeError:  # a header name that is not UTF-8
-            tolerate_undecodable_headers()
-            membership.rewind()
+            tolerate_undecodable_headers()  # makes aiokafka decode them leniently from now on
+            membership.rewind()  # the failed call has lost records, so read them again
             return []
         except Exception as error:
             if self._recover_from_read_error(membership, error):
@@ -221,7 +236,8 @@ class KafkaSource(Source):
         membership.rewind()  # without a suspension, because the next commit would use the client's position
         if self._is_stopped():
             return True
-        membership.check()  # the reason of the interruption says more
+        # If the read was interrupted for a failure in the background, raise that failure, which says more.
+        membership.check()
         for partition in failed:
             self._damaged.record_error(partition, error, time.monotonic())
         return bool(failed)
@@ -233,9 +249,11 @@ class KafkaSource(Source):
             partition = membership.partitions[tp]
             partition.mark_open(batch)
             if batch[0].offset == 0:
-                partition.first_record_time = batch[0].published
+                partition.first_record_time = batch[0].published  # for the detection of a recreated topic
             if self._damaged:
                 self._damaged.record_success(tp)
+            # Leave out what a former owner has finished, dead letters that were requeued for other groups, and the dead
+            # letters and retries that a pattern does not ask for. All these count as settled.
             if partition.finished_earlier:
                 batch = partition.without_finished(batch)
             if partition.has_requeued:
@@ -276,6 +294,7 @@ class KafkaSource(Source):
 
     async def _handle_out_of_range(self, error: KafkaError) -> None:
         """Decide where to continue if the next offset does not exist, and log it."""
+        # aiokafka's first argument has the affected partitions.
         if not self.group.is_assigned or not error.args or not isinstance(error.args[0], dict | Collection):
             await asyncio.sleep(0.05)  # before the first seek, or while the partition moves
             return
@@ -283,7 +302,10 @@ class KafkaSource(Source):
             await self._move_into_range(tp)
 
     async def _restart_at_lost(self, partition: OwnedPartition, first_lost: int) -> None:
-        """Continue at the first lost offset, or at an unfinished message before it; see `FetchGuard`."""
+        """Restart a partition after the server has lost records that were already read; see `FetchGuard`.
+
+        Reading continues at the first lost offset, or at an unfinished message before it.
+        """
         while partition.is_in_transaction or partition.commits_in_flight:  # noqa: ASYNC110 - a late commit would undo ours; rarely, and for a moment
             await asyncio.sleep(0.01)
         if not (partition.is_live and self.group.is_assigned):
@@ -335,6 +357,8 @@ class KafkaSource(Source):
         Return an error for each delivery that was already settled or whose partition is lost.
         """
         self._require_open()
+        # Group the offsets by partition. This runs for every message, so the list is looked up only when the partition
+        # changes.
         has_other_than_ack = False
         last_partition = None
         offsets: dict[OwnedPartition, list[int]] = {}
@@ -347,12 +371,13 @@ class KafkaSource(Source):
                 add_offset = offsets.setdefault(last_partition, []).append
             add_offset(delivery.offset)
         if has_other_than_ack:
-            await self._retry_writer.write(settlements)
+            await self._retry_writer.write(settlements)  # also refuses outcomes that Kafka lacks
         errors: list[SettleError] = []
         for partition, settled in offsets.items():
             if partition.attempts.by_offset:
                 partition.attempts.forget(settled)
-                self.group.committer.progress.set()
+                self.group.committer.progress.set()  # crash recovery may wait for this
+            # `resolve_all` returns the offsets that were not open. Of a lost partition, no offset can be resolved.
             if unresolved := partition.watermark.resolve_all(settled) if partition.is_live else settled:
                 by_offset = {
                     candidate.offset: candidate  # type: ignore[attr-defined]
@@ -484,7 +509,8 @@ class KafkaSource(Source):
     async def due_messages(self) -> Collection[Hashable]:
         """Return tokens for messages that are due but not delivered; see `Source.due_messages`.
 
-        After a crash, messages may rightly wait for those that are being handled in careful mode.
+        After a crash, messages may rightly wait for those that are being handled in careful mode, or that wait for a
+        retry. No tokens are returned then.
         """
         pump = self._subscription.pump
         if not self.group.is_assigned or (self._is_blocked_by_recovery and (pump.at_work() or pump.held[0])):

@@ -1,7 +1,10 @@
 """Reads the waiting retries of a consumer group from the server, for administration.
 
-A retry with a short delay waits in its own partition, and the group's commit names it. One with a long delay is a copy
-in the group's retry topic.
+A retry with a short delay waits in its own partition, and the text beside the group's committed offset has its attempt
+and due time. One with a long delay is a copy in the group's retry topic.
+
+This module finds the offsets of both kinds (as *spans*, ranges of offsets), and then reads their records. It rebuilds
+each partition's state from its commit, with the same `OwnedPartition` that a member uses.
 """
 
 from __future__ import annotations
@@ -64,6 +67,7 @@ async def _partitions_as_committed(cluster: Cluster, group: str, topics: tuple[s
     partitions = {}
     for tp, (offset, text) in commits.items():
         if tp.topic in topics:
+            # The partition starts at its committed offset. Its epoch number, 0, does not matter here.
             partitions[tp] = OwnedPartition(tp, offset, offset, 0, text)
     return partitions
 
@@ -113,6 +117,7 @@ def _as_retry_if_waiting(
     ):
         return []
     delay = partition.attempts.delay_left(delivery.offset)
+    # Only a retry that waits in its own partition holds back the later messages of its key (`lane`).
     holds_key = bool(delay) and delivery.lane is not None and subscription.retries_hold_key
     message = RetryingMessage(
         name=delivery.name,

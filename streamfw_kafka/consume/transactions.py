@@ -1,28 +1,29 @@
 """Exactly once from Kafka to Kafka: commits what a handler publishes together with the offset of its message.
 
-Theory of operation
-    Each partition has a transactional producer. Its id is made from group, topic and partition. The new owner of a
-    partition starts its producer *before* it reads the committed offset. The server then ends the old owner's
-    transaction and refuses its later requests (KIP-98). So a transaction is bound to the owner, independent of the
-    group's generation.
+`TransactionalProducers` keeps the producers of one source. `KafkaTransaction` is the transaction of one *unit of work*:
+one message, or one batch of one partition. To *fence* a producer is to make the server refuse its further requests.
 
-    A unit of work is one message or one batch of one partition. Transactional subscriptions are ordered by partition,
-    so the units of a partition follow each other. An offset is committed when nothing before it is open. Dead letters
-    and drops are committed outside of transactions.
+Each partition has a transactional producer, whose id is made from group, topic and partition. The new owner of a
+partition starts its producer *before* it reads the committed offset. The server then ends the old owner's transaction
+and fences its producer (KIP-98). So a transaction is bound to the owner, independent of the group's generation.
 
-    After a failure the producer is replaced. Starting a new one fences all older ones, even that of a rightful owner if
-    this process is the one that was removed from the group. So the first step is to read the committed offset. If it is
-    not the one that we left, another process owns the partition now. The same check shows what became of a commit
-    without a response.
+Transactional subscriptions are ordered by partition, so the units of a partition follow each other. An offset is
+committed when no message before it is unsettled. Dead letters and drops are committed outside of transactions.
 
-The server responds to a commit before the group's offset is visible. So committed offsets are always requested as
-stable ones. Otherwise, after a rebalance at that moment, we would read the old offset and handle the unit again.
+After a failure the producer is replaced. Starting a new one fences all older ones, even the producer of a rightful
+owner if this process was removed from the group. So the first step with the new producer is to read the committed
+offset. If it is not the one that we left, another process owns the partition now. The same check shows what became of a
+commit without a response.
 
-If a transaction and an ordinary commit set the same offset, the server keeps the one that arrived last, and the offsets
-of a transaction arrive before it ends. So nothing else is committed for a partition while its transaction is
-committing.
-
-aiokafka may send the offsets before the records (#1004). So all records are acknowledged before the offsets are added.
+Three races need care:
+- The server responds to a commit before the group's offset is visible. So committed offsets are always requested as
+  *stable* ones, which waits for pending transactions. Otherwise, after a rebalance at that moment, we would read the
+  old offset and handle the unit again.
+- If a transaction and an ordinary commit set the same offset, the server keeps the one that arrived last, and the
+  offsets of a transaction arrive before it ends. So nothing else is committed for a partition while its transaction is
+  committing.
+- aiokafka may send the offsets before the records (its issue #1004). So all records are acknowledged before the offsets
+  are added.
 """
 
 from __future__ import annotations
@@ -70,7 +71,8 @@ from .undoing_producer import CURRENT_CALLS, UndoingProducer
 log = logging.getLogger("streamfw.kafka")
 
 START_TIMEOUT_SECONDS = 15.0  # to start a producer; the server may have to end an older transaction first
-EARLIER_MESSAGES_TIMEOUT_SECONDS = 60.0  # such as for dead letters that are being published
+# To wait for earlier unsettled messages, such as dead letters that are being published.
+EARLIER_MESSAGES_TIMEOUT_SECONDS = 60.0
 RECORD_OVERHEAD_BYTES = 64 * 1024  # for key and headers
 STOP_TIMEOUT_SECONDS = 2.0
 _TRANSACTION_COORDINATOR = 1  # a coordinator type of FindCoordinator
@@ -88,8 +90,11 @@ class GroupSource(Protocol):
 
 
 def transactional_id_of(prefix: str, tp: TopicPartition) -> str:
-    """Return the transactional id of a partition's producer. Topic names cannot contain "/", so ids are unique. (With
-    "-", group "a" with topic "b-c" and group "a-b" with topic "c" had the same id, and fenced each other.)"""
+    """Return the transactional id of a partition's producer.
+
+    Topic names cannot contain "/", so ids are unique. With "-" as the separator, group "a" with topic "b-c" and group
+    "a-b" with topic "c" would have the same id, and fence each other.
+    """
     return f"{prefix}/{tp.topic}/{tp.partition}"
 
 
@@ -120,6 +125,7 @@ class TransactionalProducers:
         """Start a new producer for a partition, which fences all earlier ones and ends their transaction."""
         settings = self._settings
         action = f"starting the transactions of {tp.topic}-{tp.partition}"
+        # A process of an earlier release may have owned the partition, under an id of this form.
         legacy_id = f"{self._prefix}-{tp.topic}-{tp.partition}"
         try:
             async with asyncio.timeout(START_TIMEOUT_SECONDS):
@@ -144,11 +150,12 @@ class TransactionalProducers:
         except BaseException:
             self._stop_in_background(producer)
             raise
-        self.discard(tp)  # discard a producer that was being started; it is fenced now
+        self.discard(tp)  # another producer may have been started meanwhile, and is fenced now
         self._producers[tp] = producer
         return producer
 
     def _partition_of(self, key: bytes | None, partitions: Sequence[int], available: Sequence[int]) -> int:
+        """Choose the partition of a record, with the same hash as for a publish outside of transactions."""
         if key is None:
             return random.choice(available or partitions)
         hash_key, mask = KEY_HASHES[self._settings.partitioner]
@@ -167,20 +174,20 @@ class TransactionalProducers:
             error = response_error(response.error_code)
             if not error.retriable and response.error_code != _CONCURRENT_TRANSACTIONS:
                 log.debug("%s: %r could not be fenced: %s", action, legacy_id, error)
-                return  # we must not use that id, so none of our processes did
+                return  # we may not use that id, so none of our processes can have used it
             await asyncio.sleep(0.02)
 
     async def producer_for(self, source: GroupSource, partition: OwnedPartition) -> UndoingProducer:
         """Return the producer of a partition. After a failure, start a new one if the partition is still ours."""
         producer = self._producers.get(partition.tp)
-        if producer is None or producer._sender.sender_task.done():
+        if producer is None or producer._sender.sender_task.done():  # aiokafka's sender task ends after a fatal error
             self.discard(partition.tp)
             producer = await self._start_producer(partition.tp)
             committed_before = partition.committed
             if not partition.is_still_owned(await self.committed_offset(source, partition), committed_before):
                 self.discard(partition.tp)
                 raise BrokerUnavailable(f"{partition!r}: somebody else has committed; it is not ours any more")
-            partition.offset_in_doubt = UNKNOWN
+            partition.offset_in_doubt = UNKNOWN  # any earlier transaction has ended by now
         return producer
 
     async def committed_offset(self, source: GroupSource, partition: OwnedPartition) -> int:
@@ -209,7 +216,8 @@ class TransactionalProducers:
     # -- publishing
 
     async def publish(self, producer: AIOKafkaProducer, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
-        """Return an error or None per message, within `publish_timeout`, when all are acknowledged.
+        """Send the messages, and wait at most `publish_timeout` until all are acknowledged. Return an error or None per
+        message.
 
         The messages become visible with the commit.
         """
@@ -234,6 +242,7 @@ class TransactionalProducers:
                 await self.cluster.with_backoff("publishing", lambda: self.cluster.ensure_topic(topic, message.kept))
                 future: asyncio.Future[Any] = await producer.send(topic, value, key=key, headers=headers)
         except IllegalOperation:  # the commit has begun
+            # `too_late` returns the errors for a publish after the end of its transaction.
             return cast(PublishError, too_late([message])[0])
         except MessageSizeTooLargeError as error:
             text = f"the record is too large: {error}"
@@ -260,6 +269,7 @@ class TransactionalProducers:
         return None
 
     def _publish_error(self, producer: AIOKafkaProducer, message: Outgoing, error: Exception) -> PublishError:
+        """Return `Unavailable` for a failed send. For a timeout, its text names a known reason, such as a quota."""
         action = f"publishing to {message.name!r}"
         text = str(translate_error(error, action))
         if isinstance(error, TimeoutError):
@@ -298,17 +308,24 @@ def _fail_transaction(producer: AIOKafkaProducer) -> None:
     manager = producer._txn_manager
     if manager is None or manager._transaction_waiter is None:
         return
+    # `fatal_error` fails the future that a commit or an abort waits for. If that is done already, it makes a new one.
     earlier = manager._transaction_waiter
     manager.fatal_error(KafkaError("its producer was stopped"))
     for waiter in (earlier, manager._transaction_waiter):
         if not waiter.cancelled():
-            waiter.exception()  # or asyncio would report it
+            waiter.exception()  # retrieve the error, or asyncio would log it
 
 
 class KafkaTransaction(UnitOfWork):
-    """The transaction of a message or a batch. `connection` is the producer of its partition."""
+    """The transaction of a message or a batch. `connection` is the producer of its partition.
 
-    publishes = True
+    The runtime enters it, runs the handler, and calls `finish` with the outcome. Leaving it without `finish` aborts.
+
+    A handler may catch the error of a failed publish and go on. So each kind of failure is recorded in an attribute,
+    and `finish` and `__aexit__` act on them.
+    """
+
+    publishes = True  # the handler's publishes are a part of this transaction
     _is_of_database = False
     connection: UndoingProducer
 
@@ -320,12 +337,12 @@ class KafkaTransaction(UnitOfWork):
         self._deliveries = deliveries
         self._partition = deliveries[0].owned_partition
         self._is_open = False
-        # Whether the server refused a record.
+        # Whether a send has failed in aiokafka or on the server. The producer must then be replaced.
         self._has_refused_record = False
         self._has_unanswered_record = False  # a publish has timed out, so the transaction must not commit
         self._outage: str | None = None  # why a publish did not reach the server
         self._undo_failure: str | None = None  # why a failed call could not be undone
-        self.watch = StatementWatch()
+        self.watch = StatementWatch()  # the core tracks its savepoints here
 
     def belongs_to(self, connection: object) -> bool:
         """Return whether this is the broker connection whose publishes join the transaction."""
@@ -337,6 +354,7 @@ class KafkaTransaction(UnitOfWork):
         try:
             self.connection = await self._transactions.producer_for(self._source, self._partition)
             await self.connection.begin_transaction()
+        # aiokafka asserts on a wrong state of its transaction.
         except (KafkaError, IllegalOperation, AssertionError) as error:
             raise self._break_off(error, "beginning a transaction") from error
         except BrokerUnavailable as error:
@@ -391,9 +409,11 @@ class KafkaTransaction(UnitOfWork):
         return results
 
     async def execute(self, sql: str, values: Sequence[object]) -> None:
-        """Take a savepoint for a middleware's call, or undo that call; see `UndoingProducer`.
+        """Take a savepoint for a middleware's call of ``call_next``, or undo that call's publishes; see
+        `UndoingProducer`.
 
-        The core sends these two commands as SQL, and Kafka emulates them.
+        Middleware may repeat a failed call, whose publishes must then not be committed. The core sends
+        ``savepoint NAME`` and ``rollback to savepoint NAME`` as SQL, and Kafka emulates these two commands.
         """
         command, _, call = sql.rpartition(" ")
         if command == "savepoint":
@@ -405,6 +425,7 @@ class KafkaTransaction(UnitOfWork):
             await super().execute(sql, values)
 
     def _end_call(self) -> None:
+        """Leave the innermost call that ``savepoint`` has entered."""
         CURRENT_CALLS.set(CURRENT_CALLS.get()[:-1])
 
     async def _undo(self, call: str) -> None:
@@ -441,6 +462,7 @@ class KafkaTransaction(UnitOfWork):
         partition = self._partition
         position = self._deliveries[-1].offset + 1
         await self._wait_for_earlier(position)
+        # Keep ordinary commits of this partition away, and wait for those that are under way.
         partition.is_in_transaction = True
         try:
             while partition.commits_in_flight:  # noqa: ASYNC110 - rarely, for a moment, and nobody else wants to know
@@ -450,7 +472,9 @@ class KafkaTransaction(UnitOfWork):
             partition.is_in_transaction = False
 
     async def _commit(self, partition: OwnedPartition, position: int) -> None:
+        """Commit the transaction with `position` as the group's offset, and settle its deliveries."""
         self._check_still_owned()
+        # From now on the server may have this offset, so no lower one may be committed.
         partition.offset_in_doubt = position
         try:
             # A refused text would break the transaction, so it stays within the smaller of the known limits.
@@ -492,7 +516,8 @@ class KafkaTransaction(UnitOfWork):
     async def _was_committed(self, error: BaseException, position: int) -> bool:
         """Return whether a commit without a response took effect.
 
-        Starting a new producer ends the transaction either way, and then the committed offset shows which.
+        Starting a new producer makes the server complete or abort the transaction. The committed offset then shows
+        which it has done.
         """
         self._transactions.discard(self._partition.tp)
         if isinstance(error, IllegalOperation | AssertionError):
@@ -501,6 +526,7 @@ class KafkaTransaction(UnitOfWork):
         await self._transactions._start_producer(self._partition.tp)
         committed_before = self._partition.committed
         committed = await self._transactions.committed_offset(self._source, self._partition)
+        # Another process owns the partition.
         if committed != position and not self._partition.is_still_owned(committed, committed_before):
             self._transactions.discard(self._partition.tp)
         return committed == position

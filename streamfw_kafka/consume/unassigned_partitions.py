@@ -1,12 +1,13 @@
 """Starts a rebalance if partitions have no owner.
 
-Usually the group's leader notices new partitions. But a static member that restarts gets its former partitions back
-without a rebalance, even if it now reads other topics. And a leader that restarts learns that it is a follower, because
-aiokafka lacks version 9 of JoinGroup (KIP-814). Then no member watches the topics.
+Usually the group's leader notices new partitions. But a *static member* (``group.instance.id``) that restarts gets its
+former partitions back without a rebalance, even if it now reads other topics. And a leader that restarts is told that
+it is a follower, because aiokafka lacks version 9 of JoinGroup (KIP-814). Then no member watches the topics.
 
 So each member compares the partitions of its topics with those that the group has assigned, after its start and after
-each change. To rebalance, it joins again. The server rebalances for a follower only if its request differs from the
-last one. It does, because the sticky assignor sends the partitions and generation that the last request has led to.
+each change. To cause a rebalance, it joins again. The server rebalances for a follower only if its request to join
+differs from the last one. It does differ, because the sticky assignor sends the partitions and the generation that the
+last request has led to.
 """
 
 from __future__ import annotations
@@ -38,8 +39,8 @@ async def watch_unassigned(membership: Membership, subscription: Subscription, c
     # A member that is not static lets its leader act first, which saves a rebalance.
     interval = leader_delay if settings.static_member is None else min(_CHECK_INTERVAL_SECONDS, settings.metadata_age)
     subscribed: set[TopicPartition] = set()
-    known_assigned: set[TopicPartition] = set()
-    backoff = 0.0
+    known_assigned: set[TopicPartition] = set()  # the subscribed partitions when they last all had an owner
+    backoff = 0.0  # 0 until this member has caused a rebalance
     rejoin_at = 0.0
     while True:
         await asyncio.sleep(interval)
@@ -48,6 +49,7 @@ async def watch_unassigned(membership: Membership, subscription: Subscription, c
         if subscribed <= known_assigned:
             membership.unassigned = None
             continue
+        # Wait until the partitions have stayed the same for one interval, and no rebalance is under way.
         if subscribed != subscribed_before or not membership.is_assigned:
             continue
         generation = consumer.generation
@@ -66,6 +68,7 @@ async def watch_unassigned(membership: Membership, subscription: Subscription, c
             membership.unassigned = None
             continue
         names = ", ".join(f"{tp.topic}-{tp.partition}" for tp in sorted(subscribed - owned)[:10])
+        # A rebalance has not helped, so health reports the problem.
         if backoff:
             question = "may the user of every member describe that topic?"
             membership.unassigned = f"no member reads {names} even after a rebalance; {question}"

@@ -1,7 +1,8 @@
-"""Undoes the publishes of a call that middleware repeats.
+"""Undoes the publishes of a failed call of a handler, so that middleware can repeat the call in the same transaction.
 
-Kafka has no savepoints. So the transaction is aborted, and a new one gets the records that were sent outside that call.
-The producer itself remembers them, because a handler may use it directly.
+A *call* is one ``call_next`` of a middleware. A database would roll back to a savepoint, but Kafka has none. So the
+transaction is aborted, and a new one gets the records that were sent outside that call. The producer itself remembers
+these records, because a handler may use it directly.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from aiokafka import AIOKafkaProducer
 from aiokafka.errors import IllegalOperation
 
 CURRENT_CALLS: ContextVar[tuple[str, ...]] = ContextVar("streamfw_kafka_calls", default=())
-"""Names the calls of ``call_next`` in which the current code runs."""
+"""The names of the calls of ``call_next`` in which the current code runs, the outermost first. A task inherits them."""
 
 
 class _RecordedSend(NamedTuple):
@@ -33,7 +34,7 @@ class UndoingProducer(AIOKafkaProducer):  # type: ignore[misc, unused-ignore]  #
         super().__init__(**options)
         self._sends: list[_RecordedSend] = []
         self._undone_calls: set[str] = set()
-        self._send_lock = asyncio.Lock()
+        self._send_lock = asyncio.Lock()  # keeps sends out while `undo` replaces the transaction
 
     async def send(self, *arguments: Any, **options: Any) -> asyncio.Future[object]:
         """Send a record and remember it. Raises `IllegalOperation` in a task of a call that was undone."""
@@ -56,15 +57,16 @@ class UndoingProducer(AIOKafkaProducer):  # type: ignore[misc, unused-ignore]  #
         async with self._send_lock:
             self._undone_calls.add(call)
             kept = [send for send in self._sends if call not in send.calls]
-            if len(kept) == len(self._sends):
+            if len(kept) == len(self._sends):  # the call has sent nothing
                 return
             self._sends = kept
             await self.abort_transaction()
             await self.begin_transaction()
+            # Send them again in order, and then wait for all acknowledgements.
             await asyncio.gather(*[await send.repeat() for send in kept])
 
     def forget_sends(self) -> None:
-        """Free the records."""
+        """Forget the recorded sends, which frees their records."""
         self._sends.clear()
         self._undone_calls.clear()
 

@@ -3,6 +3,9 @@ has a class for each version of a request and chooses none, so `Request` chooses
 
 Only versions with the same fields are offered. Kafka 2.4 and 4 both have one of each. Delete this module when 0.12 is
 no longer supported.
+
+A *struct* is aiokafka's class for one version of a request. ``admin.CreateTopicsRequest`` and the like are lists of
+them by version, so the slice ``[1:4]`` selects the versions 1 to 3.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ _PRODUCE_API_KEY: Final = 0
 
 
 class Request:
-    """A request without a version. ``Request[Struct, ..]`` has these versions, the oldest first."""
+    """A request without a version. ``Request[Struct, ..]`` is a subclass with these versions, the oldest first."""
 
     structs: ClassVar[Sequence[Any]] = ()
 
@@ -36,7 +39,10 @@ class Request:
         return struct(*self._fields)
 
     def prepare(self, versions: Mapping[int, tuple[int, int]]) -> Any:
-        """Return the request in the newest version that a node has. Raises what aiokafka 0.13 does."""
+        """Return the request in the newest version that a node has. Raises what aiokafka 0.13 does.
+
+        `versions` has the node's oldest and newest version for each API key.
+        """
         name = type(self).__name__
         key = self.structs[0].API_KEY
         if key not in versions:
@@ -56,7 +62,7 @@ def _request_class(
     def build(self: Request, struct: Any) -> Any:
         return struct(*before, *self._fields, *after)
 
-    name = structs[0].__name__.partition("_")[0]
+    name = structs[0].__name__.partition("_")[0]  # without a suffix such as "_v1"
     return type(name, (Request.__class_getitem__(structs),), {"build": build})
 
 
@@ -85,7 +91,7 @@ class MetadataRequest(Request[metadata.MetadataRequest[4:6]]):  # type: ignore[m
 class ProduceRequest(Request[produce.ProduceRequest[3:8]]):  # type: ignore[misc]  # the base is computed
     def __init__(self, transactional_id: str | None, required_acks: int, timeout: int, topics: object) -> None:
         super().__init__(transactional_id, required_acks, timeout)
-        self._topics = topics  # `link` splits them
+        self._topics = topics  # `link.py` splits a large request by this attribute
 
     def build(self, struct: Any) -> Any:
         return struct(*self._fields, self._topics)

@@ -1,4 +1,8 @@
-"""The assignor that divides the partitions of a group among its members. The group's leader runs it."""
+"""The assignor that divides the partitions of a group among its members. The group's leader runs it.
+
+A retry topic is mostly idle. If its partitions counted like all others, one member could get the busy partitions and
+another only idle ones.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from aiokafka.coordinator.protocol import ConsumerProtocolMemberAssignment, Cons
 
 
 class RetryAwareAssignor(StickyPartitionAssignor):  # type: ignore[misc, unused-ignore]
-    """Balances retry topics apart from the others. Otherwise a member may get only partitions that are mostly idle."""
+    """A sticky assignor that balances the partitions of retry topics separately from the others."""
 
     retry_name: str | None = None  # the subscriber's retry topic; `fresh_assignor` sets it on a subclass
 
@@ -25,6 +29,8 @@ class RetryAwareAssignor(StickyPartitionAssignor):  # type: ignore[misc, unused-
         retry_topics = {topic for topic in topics if topic == cls.retry_name or topic.endswith(".retry")}
         partitions_by_member: dict[str, list[Any]] = {member_id: [] for member_id in members}
         for topic_set in filter(None, (topics - retry_topics, retry_topics)):
+            # Show the sticky assignor only the topics of this set, both in the members' subscriptions and in the
+            # cluster.
             readers = {
                 member_id: ConsumerProtocolMemberMetadata(member.version, subscribed, member.user_data)
                 for member_id, member in members.items()

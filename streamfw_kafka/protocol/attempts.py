@@ -1,6 +1,10 @@
 """The attempts of a partition's unfinished messages, stored in the text beside its committed offset.
 
-A `AttemptNote` is the history of one message. `AttemptNotes` has those of a partition, and writes them as these words:
+Kafka keeps no state per message. Without these notes, a restart or a rebalance would reset the attempts and retry
+delays, and a message that crashes its process could never be found.
+
+An `AttemptNote` is the history of one message. `AttemptNotes` has the notes of a partition, and writes them as these
+words:
 
     v=2 at=5090 held=9f2c41d0 care=1 tried=eJyLjjbQMdQx0DGIjQUAEDgCtg== pause=17982836167:eJyLNjMwMIwFAAVFAYA=
 
@@ -10,14 +14,18 @@ A `AttemptNote` is the history of one message. `AttemptNotes` has those of a par
 - ``held``: names the source that may be handling messages. It is removed when the partition is given up in good order.
   So a new owner that finds it knows of a crash.
 - ``care``: the messages from before a crash are not all finished yet; see `consume/crash_recovery.py`.
-- ``tried``: rows of JSON, compressed and in Base64. Each has the distance to the previous offset, the used attempts,
-  the crashes during its handler, and its `AttemptState`.
+- ``tried``: rows of JSON, compressed and in Base64. Each row is one message: the distance to the previous offset, the
+  used attempts, the crashes during its handler, and its `AttemptState`.
 - ``pause``: the time of the last failure, and for each row how much later its retry is due (0: no delay). The unit is a
-  tick, a tenth of a second. It is a word of its own, because earlier readers of version 2 refuse longer rows.
+  *tick*, a tenth of a second. It is a word of its own, because earlier readers of version 2 refuse longer rows.
 - ``errors``: the last errors of the first rows, if they fit.
 
+A message that has seen several crashes runs *solo*: while no other handler runs in its process, so that a further crash
+can be blamed on it.
+
 Times are those of the owner's wall clock. A next owner whose clock is behind waits no longer than the whole delay. If
-the text is too short for exact times, they are rounded up, so that many are equal. Then notes are left out.
+the text is too short for exact times, they are rounded up, so that many are equal and compress well. If it is still too
+short, notes are left out.
 
 There is no I/O here.
 """
@@ -48,7 +56,8 @@ _MAX_NOTES: Final = 10_000
 _MAX_NOTES_LENGTH: Final = 1280  # characters
 _TICKS_PER_SECOND: Final = 10
 _MAX_DELAY_SECONDS: Final = 1e12
-_DELAY_PRECISIONS: Final = (62, 7, 4)  # bits of a delay: exact, and up to 1/64 or 1/8 longer
+# The significant bits of a delay that are tried in turn: exact, and up to 1/64 or 1/8 longer.
+_DELAY_PRECISIONS: Final = (62, 7, 4)
 
 T = TypeVar("T")
 
@@ -73,15 +82,20 @@ class AttemptNote(NamedTuple):
     def after_crash(self) -> AttemptNote:
         """Return the note as it is after the death of its process."""
         if self.state is AttemptState.ALONE:
-            # The first crash named no message. Now it is known whose attempt that was.
+            # The crash counts as an attempt. When the message is first found guilty, so does the very first crash, for
+            # which no commit had named a message.
             return AttemptNote(self.used + (2 if self.crashes < GUILTY_CRASH_COUNT else 1), GUILTY_CRASH_COUNT)
         if self.state is AttemptState.RUNNING:
+            # An ordinary count never reaches "guilty".
             return AttemptNote(self.used + 1, min(self.crashes + 1, GUILTY_CRASH_COUNT - 1))
         return self
 
     @property
     def recovered(self) -> int:
-        """The evidence for `streamfw.brokerkit.suspects`. Messages are named only after a crash, which counts too."""
+        """The crash count in the encoding of `streamfw.brokerkit.suspects`: a plain number, `SURVIVED` or `ALONE`.
+
+        Commits name running messages only after a first crash. So a plain number is one more than `crashes`.
+        """
         if self.crashes >= GUILTY_CRASH_COUNT - 1:
             return ALONE if self.crashes >= GUILTY_CRASH_COUNT else SURVIVED
         return self.crashes + 1 if self.crashes else 0
@@ -109,8 +123,9 @@ class AttemptNotes:
         words = dict(word.partition("=")[::2] for word in text.split())
         if words.get("v") != str(FORMAT_VERSION) or words.get("at") != str(offset):
             words = {}
-        crashed = words.get("held", holder) != holder
+        crashed = words.get("held", holder) != holder  # another source's name is still there
         notes, self._failed_at = _parse_notes(words, offset)  # the time of the last failure is in ticks since 1970
+        # Nothing runs yet under the new owner, so every note starts in the state WAITING.
         self.by_offset = {
             noted_offset: note.after_crash()
             if crashed
@@ -124,7 +139,7 @@ class AttemptNotes:
         self.is_careful = self.is_claimed and (crashed or "care" in words)
         self.careful_until: int | None = None
         self.suspects = {noted_offset for noted_offset, note in self.by_offset.items() if note.crashes and holder}
-        self.changes = int(self.is_claimed)
+        self.changes = int(self.is_claimed)  # the first commit must store the holder's name
         self.committed_changes = 0
 
     def set_claimed(self, is_claimed: bool) -> None:
@@ -207,9 +222,10 @@ class AttemptNotes:
         notes = [
             (noted_offset, note)
             for noted_offset, note in self.by_offset.items()
-            if noted_offset >= position and any(note)
+            if noted_offset >= position and any(note)  # a note with only defaults says nothing
         ]
-        notes.sort(key=lambda item: (-item[1].state, -item[1].crashes, item[0]))  # the last ones may not fit
+        # By importance, because the last ones may not fit.
+        notes.sort(key=lambda item: (-item[1].state, -item[1].crashes, item[0]))
         del notes[_MAX_NOTES:]
         while notes:
             by_offset = sorted(notes)
@@ -225,6 +241,7 @@ class AttemptNotes:
 
 
 def _to_rows(notes: Iterable[tuple[int, AttemptNote]], previous: int) -> list[tuple[int, int, int, AttemptState]]:
+    """Return the rows of the word ``tried``. `previous` is the offset from which the first distance counts."""
     rows = []
     for offset, note in notes:
         rows.append((offset - previous, note.used, note.crashes, note.state))
@@ -233,10 +250,14 @@ def _to_rows(notes: Iterable[tuple[int, AttemptNote]], previous: int) -> list[tu
 
 
 def _rounded_delay(due: int, failed_at: int, bits: int) -> int:
-    """Return the ticks until `due`. The time itself is rounded, so that the next owners do not add to it."""
+    """Return the ticks from `failed_at` until `due`, rounded up to `bits` significant bits.
+
+    The due time is rounded, and not the delay. So a next owner that rounds it again does not add to it.
+    """
     if due <= failed_at:
         return 0
     step = 1 << max(0, (due - failed_at).bit_length() - bits)
+    # ``-(-a // b)`` divides and rounds up.
     return -(-due // step) * step - failed_at
 
 
@@ -263,12 +284,13 @@ def _unpack(text: str, decoder: msgspec.json.Decoder[list[T]]) -> list[T]:
 def _parse_notes(words: dict[str, str], offset: int) -> tuple[dict[int, AttemptNote], int]:
     """Return the stored notes, and the time of the last failure, which is never in the future."""
     rows = _unpack(words.get("tried", ""), _ROWS_DECODER)
-    stamp, _, packed = words.get("pause", "").partition(":")
+    failed_at_text, _, packed = words.get("pause", "").partition(":")
     delays = _unpack(packed, _DELAYS_DECODER)
-    if len(delays) != len(rows) or not (stamp.isdecimal() and len(stamp) < 19):
-        stamp = "0"
+    # Ignore the delays if the word is missing or does not fit the rows.
+    if len(delays) != len(rows) or not (failed_at_text.isdecimal() and len(failed_at_text) < 19):
+        failed_at_text = "0"
         delays = [0] * len(rows)
-    failed_at = min(int(stamp), int(time.time() * _TICKS_PER_SECOND))
+    failed_at = min(int(failed_at_text), int(time.time() * _TICKS_PER_SECOND))
     errors = iter(_unpack(words.get("errors", ""), _ERRORS_DECODER))
     notes = {}
     for (distance, used, crashes, state), delay in zip(rows, delays, strict=True):

@@ -1,7 +1,7 @@
 """Patches the consumers and producers of aiokafka, so that they connect through our `Link` objects.
 
-A link is a connection to one node, with our login, quota and timeout handling. aiokafka's client has no hook for making
-a connection, so `use_links` replaces some of its methods.
+A *link* is a connection to one node (a Kafka server), with our login, quota and timeout handling. aiokafka's client has
+no hook for making a connection, so `use_links` replaces its methods that connect and that request metadata.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from .requests import MetadataRequest, adapt
 
 log = logging.getLogger("streamfw.kafka")
 
-# After a failed login or a wrong cluster, because aiokafka would try ten times per second.
+# The wait after a failed login or a wrong cluster. Without it, aiokafka would try ten times per second.
 _BACKOFF_SECONDS: Final = 0.5
 
 
@@ -42,8 +42,8 @@ def use_links(client: AIOKafkaClient, nodes: Nodes) -> None:
 
     Its start then raises a `BrokerError` with the reason, where aiokafka says "unable to bootstrap".
     """
-    adapt(client)
-    separate_formats(client)
+    adapt(client)  # for aiokafka 0.12
+    separate_formats(client)  # for fetches with mixed message formats
     limit_logging(client)
     network = _ClientNetwork(client, nodes)
     client.bootstrap = network.bootstrap
@@ -58,11 +58,16 @@ class _ClientNetwork:
         self._client = client
         self._nodes = nodes
         self._cluster_id: str | None = None
+        # Logs the problem without repeating it at each try.
         self._other_cluster = Trouble(log, "Kafka: finding the cluster")
-        # By node, so that an unresponsive node delays no other.
+        # A lock for each node, so that an unresponsive node delays no other.
         self._connecting: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def bootstrap(self) -> None:
+        """Fetch the first metadata, and start aiokafka's task that refreshes it.
+
+        Replaces the client's ``bootstrap``.
+        """
         client = self._client
         self._accept(client.cluster, await self._nodes.discover())
         if client._sync_task is None:
@@ -71,8 +76,9 @@ class _ClientNetwork:
     async def update_metadata(self, cluster: ClusterMetadata, topics: Collection[str] | None) -> bool:
         """Request the metadata of these topics, or for all if there are none. Return whether that has worked.
 
-        aiokafka's method never returns to the URL's servers (KIP-899). It also lets the server create the topics, so a
-        deleted topic would come back as soon as its consumers look for its leaders.
+        This replaces aiokafka's method, which never goes back to the URL's servers when all known nodes are gone
+        (KIP-899). It also lets the server create the topics, so a deleted topic would come back as soon as its
+        consumers look for its leaders.
         """
         request = MetadataRequest(list(topics) if topics else None, allow_auto_topic_creation=False)
         try:
@@ -100,18 +106,23 @@ class _ClientNetwork:
         cluster.update_metadata(metadata)
 
     def _is_other_cluster(self, metadata: Any) -> bool:
-        """Return whether the URL now leads to another cluster, such as a mirror. This client's positions mean nothing
-        there, so it stays behind until its source replaces it.
+        """Return whether the URL now leads to another cluster, such as a mirrored one.
 
-        A client cannot stay behind if the other cluster has a known address, because its links lead there anyway. Its
-        source then notices that the topics were recreated.
+        This client's positions mean nothing there. So the caller ignores that cluster's metadata, until the source
+        replaces the client.
+
+        Return False if the other cluster has a known address, because the client's links lead there anyway. Its source
+        then notices that the topics were recreated.
         """
         known = {(node.host, node.port) for node in self._client.cluster.brokers()}
         named = {(host, port) for _, host, port, *_ in metadata.brokers}
         return metadata.cluster_id != self._cluster_id and known.isdisjoint(named)
 
     async def link_to(self, node_id: int, *, group: int = ConnectionGroup.DEFAULT) -> Link | None:
-        """Return a link to a node, or None if none can be made."""
+        """Return a link to a node, or None if none can be made.
+
+        `group` is aiokafka's kind of connection, and no consumer group. The coordinator gets a connection of its own.
+        """
         if link := self._connected_link(node_id, group):
             return link
         try:

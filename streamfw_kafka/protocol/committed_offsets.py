@@ -4,7 +4,8 @@ The server answers the commit of a transaction before it has written the transac
 the transaction's offsets visible. On a quiet node, six of ten requests that followed a commit at once still got the old
 offset. A new owner of the partition would start there and handle committed messages again. With ``require_stable`` the
 server responds "not yet" until the transaction has ended. aiokafka has no version of the request with that field, so
-version 7 (Kafka 2.5) is defined here. Its response also has the leader epoch that clients such as Java's commit.
+version 7 (Kafka 2.5) is defined here. Its response also has the leader epoch, which other clients such as the Java one
+store with a commit.
 """
 
 from __future__ import annotations
@@ -94,7 +95,8 @@ class StableOffsetFetchRequest(Request[_OffsetFetchStruct]):  # type: ignore[mis
 
     def build(self, request_struct_class: type[_OffsetFetchStruct]) -> _OffsetFetchStruct:
         topics: list[tuple[str, list[int], dict[int, bytes]]] = [
-            (name, partitions, {}) for name, partitions in self._topics
+            (name, partitions, {})
+            for name, partitions in self._topics  # ``{}``: no tagged fields
         ]
         return request_struct_class(self._group, topics, self._stable, {})
 
@@ -111,7 +113,8 @@ def parse_offsets(response: Any, *, skip_unknown_topics: bool) -> dict[TopicPart
             continue
         if code:
             raise response_error(code, f"{tp.topic}-{tp.partition}")
-        if offset >= 0:
+        if offset >= 0:  # -1: nothing is committed
+            # streamfw keeps the leader epoch in the text, so an epoch that another client has committed is added there.
             commits[tp] = offset, with_epoch(text or "", offset, epoch)
     return commits
 

@@ -9,6 +9,9 @@ ones, in the text that Kafka stores beside a committed offset ("metadata"):
 5090 is the committed offset. The rest is a map with one bit per offset from there on (0: finished), compressed and in
 Base64. By default the server stores at most 4,096 bytes of text (``offset.metadata.max.bytes``). Finished messages that
 do not fit into the map are handled again.
+
+In memory, the map is a text of *digits*. For example, "1001" with the committed offset 5090 says that 5091 and 5092 are
+finished.
 """
 
 from __future__ import annotations
@@ -40,12 +43,12 @@ def finished_word(offset: int, digits: str) -> str:
 
 def offsets_within(max_length: int) -> int:
     """Return the number of offsets whose word always fits into `max_length` characters."""
-    # Base64 holds 6 offsets per character; 50 are for the committed offset, zlib and padding.
+    # Each character of Base64 holds 6 offsets. 50 characters are reserved for the committed offset, zlib and padding.
     return max(0, (max_length - 50) * 6)
 
 
 def _pack(digits: str) -> str:
-    number = int(f"1{digits}", 2)  # the leading 1 keeps the zeros behind it
+    number = int(f"1{digits}", 2)  # without the leading 1, the number would lose its leading zeros
     return b64encode(zlib.compress(number.to_bytes(len(digits) // 8 + 1))).decode()
 
 
@@ -56,6 +59,7 @@ def finished_in(text: str, offset: int) -> str:
         start, _, packed = word.removeprefix("done=").partition(":")
         if word.startswith("done=") and start == str(offset):
             try:
+                # The slice drops the leading 1 of `_pack`.
                 return f"{int.from_bytes(inflated(packed, MAX_MAPPED_OFFSETS // 8 + 1)):b}"[1 : MAX_MAPPED_OFFSETS + 1]
             except ValueError:  # not written by us
                 return ""
@@ -63,7 +67,10 @@ def finished_in(text: str, offset: int) -> str:
 
 
 def inflated(packed: str, max_bytes: int) -> bytes:
-    """Undo compression and Base64. Raises `ValueError`, also beyond `max_bytes` bytes: zlib expands a thousandfold."""
+    """Undo Base64 and compression. Raises `ValueError`, also if the result has more than `max_bytes` bytes.
+
+    The limit protects memory, because any client can write the text, and zlib expands up to a thousandfold.
+    """
     stream = zlib.decompressobj()
     try:
         data = stream.decompress(b64decode(packed, validate=True), max_bytes + 1)

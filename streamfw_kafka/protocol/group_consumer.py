@@ -1,8 +1,13 @@
-"""The consumer of aiokafka with what a source needs beyond its public interface.
+"""`GroupConsumer`: aiokafka's consumer, with what a Kafka source needs beyond the public interface. That is control
+over commits, insight into heartbeats and positions, and a close that cannot hang.
 
 Each use of a private part has the reason why the public method will not do. `private_parts.py` lists their names.
 `test_kafka_client.py` checks the facts about aiokafka's source code that these reasons rest on, so a new version of
 aiokafka fails there and not in production.
+
+The consumer has two private parts that this module patches and reads. `_coordinator` keeps the group membership, and
+sends its requests through `_send_req`. `_fetcher` reads records ahead into buffers, from which ``getmany`` takes them.
+A number such as #1187 is an issue of aiokafka.
 """
 
 from __future__ import annotations
@@ -32,8 +37,11 @@ from .requests import LeaveGroupRequest, OffsetFetchRequest, protocols_of
 log = logging.getLogger("streamfw.kafka")
 
 NO_PARTITION = TopicPartition("\0nothing", 0)
-"""A partition that does not exist. ``getmany(NOTHING)`` waits, leaves all buffers alone, and counts as a poll.
-(``getmany()`` without partitions means all partitions, and ``pause`` would discard their buffers.)"""
+"""A partition that does not exist.
+
+``getmany(NO_PARTITION)`` waits, leaves all buffers alone, and counts as a poll. (``getmany()`` without partitions means
+all partitions, and ``pause`` would discard their buffers.)
+"""
 
 _JOIN_GROUP_API_KEY = 11
 _SYNC_GROUP_API_KEY = 14
@@ -42,8 +50,10 @@ _BACKOFF_SECONDS = 0.1  # between two requests while the coordinator loads or mo
 IDLE_FETCH_WAIT_MS = 500  # how long the server may wait for records after a second without any
 
 NO_GENERATION = -1
-"""The generation of a consumer that is not a member. A group without members would accept a commit under it, so none is
-sent."""
+"""The generation of a consumer that is not a member.
+
+A group without members would accept a commit with this generation, so a member that was removed sends none.
+"""
 
 
 def fresh_assignor(retry_name: str | None = None) -> type[StickyPartitionAssignor]:
@@ -95,7 +105,8 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
         """
         coordinator = self._coordinator
         sticky = self._sticky_assignor
-        # The sticky one learns of every assignment, so that it claims the right partitions when it is chosen again.
+        # Each gets the sticky assignor's `on_assignment`. So the sticky one learns of every assignment, and claims the
+        # right partitions when it is chosen again.
         others: dict[str, type[RangePartitionAssignor | RoundRobinPartitionAssignor]] = {
             assignor.name: type(assignor.__name__, (assignor,), {"on_assignment": sticky.on_assignment})
             for assignor in (RoundRobinPartitionAssignor, RangePartitionAssignor)
@@ -127,8 +138,9 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
     def _drop_former_topics(self) -> None:
         """Release the partitions of topics that this member does not read any more.
 
-        A static member gets its former partitions after a restart, and aiokafka's group task ends at one that it has
-        not subscribed to.
+        A static member gets its former partitions after a restart, and aiokafka's group task ends if it is assigned a
+        topic that it has not subscribed to. So such topics are removed from the SyncGroup response, and the member
+        joins again.
         """
         coordinator = self._coordinator
         send = coordinator._send_req
@@ -137,6 +149,7 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
             response = await send(request)
             if request.API_KEY == _SYNC_GROUP_API_KEY and not response.error_code and response.member_assignment:
                 assigned = ConsumerProtocolMemberAssignment.decode(response.member_assignment)
+                # Each entry is (topic, partitions).
                 subscribed = [entry for entry in assigned.assignment if entry[0] in self._subscription.topics]
                 if len(subscribed) < len(assigned.assignment):
                     kept = ConsumerProtocolMemberAssignment(assigned.version, subscribed, assigned.user_data)
@@ -192,17 +205,23 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
         return task is not None and not task.done()
 
     def raise_errors(self) -> None:
-        """Raise an error of the group as a `KafkaError`: another assignor, a missing right, an unsupported session
-        timeout. aiokafka keeps such an error for the next ``getmany`` and stops until then. Without partitions, the
-        source never calls ``getmany``."""
+        """Raise a pending error of the group as a `KafkaError`, such as another assignor, a missing right or an
+        unsupported session timeout.
+
+        aiokafka keeps such an error for the next ``getmany``, and stops until then. But a source without partitions
+        never calls ``getmany``.
+        """
         coordinator = self._coordinator
         if coordinator is not None and not coordinator._coordination_task.cancelled():
             coordinator.check_errors()
 
     def mark_polled(self) -> None:
-        """Count as polled. aiokafka leaves the group if ``getmany`` is not called for ``max_poll_interval``, and joins
-        again only after the next call (#1187). The source does not call it while all partitions are full, or during a
-        long rebalance."""
+        """Tell aiokafka that the consumer was just polled.
+
+        aiokafka leaves the group if ``getmany`` is not called for ``max_poll_interval``, and joins again only after the
+        next call (#1187). The source does not call ``getmany`` while all partitions are full, or during a long
+        rebalance.
+        """
         self._subscription._last_fetch_ended = time.monotonic()
 
     def adjust_fetch_wait(self, expects_records: bool) -> None:
@@ -247,7 +266,7 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
         """
         known_texts = texts or {}
         request = {tp: OffsetAndMetadata(offset, known_texts.get(tp, "")) for tp, offset in offsets.items()}
-        # asyncio.wait_for creates a task on Python 3.11, and a rebalance could start before the task does.
+        # Not asyncio.wait_for, which creates a task on Python 3.11. A rebalance could start before that task does.
         async with asyncio.timeout(seconds):
             await self._coordinator._do_commit_offsets(None, request)
 
@@ -262,7 +281,7 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
         """
         try:
             return await self._request_offsets(StableOffsetFetchRequest(self._group_id, partitions, stable), stable)
-        except NotImplementedError:
+        except NotImplementedError:  # the server is older than Kafka 2.5
             if stable:
                 raise
         topics = by_topic((tp, tp.partition) for tp in partitions)
@@ -274,7 +293,8 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
         while True:
             await coordinator.ensure_coordinator_known()
             try:
-                # A stable offset tells whether a transaction has committed, and an unknown topic does not tell that.
+                # A stable offset must tell whether a transaction has committed. "Unknown topic" does not tell that, so
+                # the request is repeated.
                 offsets = parse_offsets(await coordinator._send_req(request), skip_unknown_topics=not stable)
             except KafkaError as error:
                 if not error.retriable:
@@ -285,11 +305,12 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
                 continue
             if offsets is not None:
                 return offsets
-            await asyncio.sleep(UNSTABLE_RETRY_SECONDS)
+            await asyncio.sleep(UNSTABLE_RETRY_SECONDS)  # a transaction is still committing
 
     # -- the log
 
     def _partition_state(self, tp: TopicPartition) -> Any:
+        """Return aiokafka's state of an assigned partition, or None if it is not assigned."""
         subscription = self._subscription.subscription
         assignment = subscription.assignment if subscription is not None else None
         return None if assignment is None or tp not in assignment.tps else assignment.state_value(tp)
@@ -310,7 +331,7 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
         state = self._partition_state(tp)
         if state is None or state.timestamp is None:
             return None, None
-        last_stable: int | None = state.lso if self._is_read_committed else None
+        last_stable: int | None = state.lso if self._is_read_committed else None  # the last stable offset
         end: int | None = last_stable if last_stable is not None and last_stable >= 0 else state.highwater
         return state.timestamp, end
 
@@ -340,11 +361,15 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
         failed = self._buffers.failed_partitions()
         for tp in failed:
             del self._buffers[tp]
-            self._fetcher._notify(self._fetcher._wait_consume_future)
+            self._fetcher._notify(self._fetcher._wait_consume_future)  # wakes the fetcher, as a consumed buffer does
         return failed
 
     async def leave_and_close(self, seconds: float) -> None:
-        """Leave the group and close, within this time. Connections that do not answer are cut."""
+        """Leave the group and close, within `seconds`. Connections that do not answer are cut.
+
+        There are up to four steps, each with a quarter of the time: stop normally, send the request to leave directly,
+        wait again, and close by force.
+        """
         stopping = asyncio.create_task(self.stop(), name="streamfw leaving the group")
         try:
             await asyncio.wait([stopping], timeout=seconds / 4)
@@ -360,6 +385,7 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
         """Leave the group over another connection. ``stop`` waits for a join that is under way, and the join waits for
         the slowest member. If the member did not leave, the whole group would wait for its session timeout."""
         coordinator = self._coordinator
+        # A static member does not leave, so that it keeps its partitions over a restart.
         if coordinator is None or coordinator.coordinator_id is None or not coordinator.member_id or self._is_static:
             return
         request = LeaveGroupRequest(coordinator.group_id, coordinator.member_id)

@@ -1,15 +1,17 @@
 """Notices that a partition has lost records that were read, also after it has grown again (KIP-320).
 
-Theory of operation
-    Each batch has the *leader epoch* in which it was written. A partition loses records only when it gets a new leader
-    or its leader starts again, and both begin a higher epoch. So a reader remembers the epoch of its last batch. While
-    later batches have the same epoch, nothing is lost. If a batch has another epoch, or if none arrives, the reader
-    asks the leader where that epoch ends. Offsets from there on belong to other records than those that it has read.
+For example, a reader has read up to offset 100. A new leader has only the records before 90, and new records fill the
+partition up to 120. A fetch at 100 succeeds, so the new records 90 to 99 would be skipped silently.
 
-    A group stores its `LastBatch` in the text beside each committed offset, because aiokafka's commits have no field
-    for an epoch. The word has the committed offset, the epoch, and the end of the last fetched batch:
+Each batch has the *leader epoch* in which it was written. A partition loses records only when it gets a new leader or
+its leader starts again, and both begin a higher epoch. So a reader remembers the epoch of its last batch. While later
+batches have the same epoch, nothing is lost. If a batch has another epoch, or if none arrives, the reader asks the
+leader where the remembered epoch ends. Offsets from there on belong to other records than those that it has read.
 
-        epoch=5090:3:5100
+A group stores its `LastBatch` in the text beside each committed offset, because aiokafka's commits have no field for an
+epoch. The word has the committed offset, the epoch, and the end of the last fetched batch:
+
+    epoch=5090:3:5100
 """
 
 from __future__ import annotations
@@ -70,7 +72,7 @@ class _OffsetForLeaderEpochRequest(Request[_EpochEndStruct]):  # type: ignore[mi
         self._rows = by_topic((tp, (tp.partition, NO_EPOCH, epoch)) for tp, epoch in epochs.items())
 
     def build(self, request_struct_class: type[_EpochEndStruct]) -> _EpochEndStruct:
-        return request_struct_class(-1, self._rows)
+        return request_struct_class(-1, self._rows)  # the replica id -1: a client
 
 
 def last_batch(data: bytes) -> tuple[int, int]:
@@ -83,7 +85,7 @@ def last_batch(data: bytes) -> tuple[int, int]:
         position += _UNCOUNTED_BYTES + length
         if length <= 0 or position > size:
             break
-        if magic >= 2:
+        if magic >= 2:  # `magic` is the version of the format
             epoch_and_end = epoch, first_offset + distance + 1
     return epoch_and_end
 
@@ -93,12 +95,13 @@ async def first_lost_offsets(
 ) -> dict[TopicPartition, int]:
     """Return the first lost offset of the partitions that have lost records.
 
-    `last_read` has an epoch and an end for each partition, and `send` reaches their leader. Raises what `send` does,
-    and a `KafkaError` if it leads no more.
+    `last_read` has the (epoch, end offset) of each partition's last batch, and `send` sends a request to their leader.
+    Raises what `send` does, and a `KafkaError` if that node is no longer the leader.
     """
     ends = await _epoch_ends(send, {tp: epoch for tp, (epoch, _) in last_read.items()})
     lost = {tp: end for tp, end in ends.items() if end < last_read[tp][1]}
-    # Without a later epoch, the topic was created again. Then the records before this end are new as well.
+    # A loss always begins a later epoch. Without one, the topic was created again, and the records before this end are
+    # new as well. Such partitions are left out here.
     with_later_epoch = await _epoch_ends(send, {tp: last_read[tp][0] + 1 for tp in lost}) if lost else {}
     return {tp: lost[tp] for tp in with_later_epoch}
 
@@ -151,7 +154,10 @@ class LastBatch:
         return "" if self.epoch == NO_EPOCH else f" epoch={position}:{self.epoch}:{self.end}"
 
     def advance(self, epoch: int, end: int) -> None:
-        """Record a batch of the same log. A group that returns reads earlier batches again."""
+        """Record a fetched batch, if the log has lost nothing.
+
+        An earlier batch is ignored, because a group that resumes reads such batches again.
+        """
         if epoch > self.epoch or (epoch > NO_EPOCH and end >= self.end):
             self.epoch = epoch
             self.end = end
@@ -178,8 +184,9 @@ class FetchGuard:
         """Send a fetch, and compare the epochs in its response with those that were read before."""
         response = await send(request)
         now = time.monotonic()
+        # The offset at which each partition was fetched. Each row of the request starts with (partition, offset).
         offsets = {(topic, row[0]): row[1] for topic, rows in request.topics for row in rows}
-        # With the epoch and the end of the last batch in this response.
+        # The partitions that may have lost records, each with the epoch and the end of the last batch in this response.
         doubtful: dict[TopicPartition, tuple[LastBatch, int, int]] = {}
         for topic, results in response.topics:
             for partition, code, *_, data in results:
@@ -188,12 +195,13 @@ class FetchGuard:
                 if last_seen is None or code not in (0, OffsetOutOfRangeError.errno):
                     continue
                 epoch, end = last_batch(data or b"")
+                # Records of the same epoch, or the first ones: nothing is lost.
                 if epoch != NO_EPOCH and last_seen.epoch in (NO_EPOCH, epoch):
                     last_seen.advance(epoch, end)
                     last_seen.check_at = now + IDLE_CHECK_SECONDS
                 # The epoch is unknown and nothing has arrived: learn it once from the batch before.
                 elif last_seen.epoch == NO_EPOCH:
-                    if not (last_seen.check_at or code or data):
+                    if not (last_seen.check_at or code or data):  # `check_at` is 0 until the first try
                         last_seen.advance(*await _batch_before(send, tp, offsets[tp]))
                         last_seen.check_at = now + IDLE_CHECK_SECONDS
                 elif code or data or now >= last_seen.check_at:  # an error, another epoch, or no records for a while
@@ -204,8 +212,13 @@ class FetchGuard:
 
 
 async def _batch_before(send: Send, tp: TopicPartition, offset: int) -> tuple[int, int]:
-    """Return `last_batch` for a group that starts at the end of a partition, or whose commit has no epoch."""
+    """Fetch the batch before `offset`, and return its epoch and its end.
+
+    This is for a group that starts at the end of a partition, or whose commit has no epoch.
+    """
     if offset > 0:
+        # The arguments: no wait, no minimum size, at most 1 byte, and read_uncommitted. The server sends one whole
+        # batch anyway.
         response = await send(FetchRequest(0, 0, 1, 0, [(tp.topic, [(tp.partition, offset - 1, 1)])]))
         for _, (result,) in response.topics:
             return last_batch(result[-1] or b"")

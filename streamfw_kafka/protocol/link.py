@@ -1,5 +1,6 @@
-"""`Link`: a connection to one node (a Kafka server) that keeps to the rules of a managed server. All clients of a
-broker use links, which its `LinkConnector` makes.
+"""`Link`: a connection to one node (a Kafka server) that keeps to the rules of a managed server: expiring logins,
+quotas and size limits. All aiokafka clients of a broker use links instead of aiokafka's own connections. The broker's
+`LinkConnector` makes them.
 
 - The secret and the TLS files are read for each connection.
 - The server closes a connection that sends a request after its session has expired. So a link logs in again before a
@@ -8,8 +9,8 @@ broker use links, which its `LinkConnector` makes.
   (KIP-219). A link sends nothing meanwhile, and that time does not count for the timeout of a request.
 - The server closes a connection without a response if a request is too large. A link splits such produce requests.
 - The server answers the requests of a connection in order. A link closes itself if it receives nothing for the oldest
-  one, also if that caller has given up. Only a fetch or a join may take longer than the timeout, because the server
-  waits.
+  request within the timeout, also if that request's caller has given up. Only a fetch or a join may take longer than
+  the timeout, because the server waits.
 """
 
 from __future__ import annotations
@@ -53,7 +54,11 @@ def describe_throttle(seconds: float) -> str:
 
 
 class LinkConnector:
-    """Makes the links of one broker connection. After the first success, a refused login counts as an outage."""
+    """Makes the links of one broker connection, and reports their problems.
+
+    Before the first successful login, a refused login is a permanent error. Afterwards it counts as an outage, and is
+    tried again. A `Trouble` logs a lasting problem without repeating it at each try, until its `worked` is called.
+    """
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
@@ -65,7 +70,7 @@ class LinkConnector:
 
     @property
     def login_trouble(self) -> str | None:
-        """The reason while logins fail."""
+        """Why logins fail, or None if none has failed lately."""
         return self._login_trouble.text if time.monotonic() - self._login_failed_at < _LOGIN_TROUBLE_SECONDS else None
 
     async def connect(
@@ -170,7 +175,7 @@ class Link(Connection):  # type: ignore[misc, unused-ignore]  # no types in ever
     async def _log_in(self) -> None:
         settings = self._settings
         try:
-            # Ends before the caller's limit, so that the error can name the function.
+            # This limit ends before the caller's, so that the error can name the user's password function.
             secret = await settings.secret.read(0.9 * settings.connect_timeout)
             started_at = time.monotonic()
             lifetime = await log_in(settings, secret, self._send_now, self._send_token)
@@ -199,7 +204,7 @@ class Link(Connection):  # type: ignore[misc, unused-ignore]  # no types in ever
         try:
             async with self._ready_lock:
                 while throttle_seconds := self.throttled:
-                    await asyncio.wait([self._closed_fut], timeout=throttle_seconds)
+                    await asyncio.wait([self._closed_fut], timeout=throttle_seconds)  # ends early if the link closes
                 if time.monotonic() >= self._reauth_at and self.connected():
                     with self._connector.logging_in():
                         await self._log_in()
@@ -207,7 +212,10 @@ class Link(Connection):  # type: ignore[misc, unused-ignore]  # no types in ever
             self._queued_count -= 1
 
     async def send(self, request: object, expect_response: bool = True) -> Any:
-        """Send a request and return its response. All of our requests have one."""
+        """Send a request and return its response. Every request that streamfw sends has a response.
+
+        A produce request that is too large is sent in parts, and their responses are merged.
+        """
         max_bytes = self._settings.max_batch
         merged = None
         for part in (
@@ -237,7 +245,7 @@ class Link(Connection):  # type: ignore[misc, unused-ignore]  # no types in ever
 
     async def _await_response(self, pending: Awaitable[object]) -> Any:
         """Await a response under the timeout, and record a throttle that it demands."""
-        if len(self._requests) == 1:
+        if len(self._requests) == 1:  # no older request is waiting
             self._waiting_since = time.monotonic()
         if self._timeout_timer is None:
             self._timeout_timer = self._loop.call_later(self._timeout, self._check_timeout)
@@ -257,7 +265,9 @@ class Link(Connection):  # type: ignore[misc, unused-ignore]  # no types in ever
         if received and received != self._received_bytes:  # a large response on a slow network
             self._waiting_since = now
         self._received_bytes = received
+        # `_last_action` is aiokafka's time of the last activity.
         since = max(self._waiting_since, self._last_action, self._throttled_until)
+        # Each entry of aiokafka's `_requests` is (correlation id, request, future of the response).
         seconds_left = since + self._allowed_server_wait(self._requests[0][1]) + self._timeout - now
         if seconds_left > 0:
             self._timeout_timer = self._loop.call_later(min(seconds_left, self._timeout), self._check_timeout)
@@ -286,8 +296,9 @@ class Link(Connection):  # type: ignore[misc, unused-ignore]  # no types in ever
 
 
 def _split_request(request: ProduceRequest, max_bytes: int) -> list[ProduceRequest]:
-    """Distribute the batches of a request over requests with at most `max_bytes` bytes of them, or with a
-    single one.
+    """Distribute the batches of a produce request over several requests.
+
+    Each has at most `max_bytes` bytes of batches, or else only one batch.
     """
     requests: list[ProduceRequest] = []
     size = 0

@@ -16,6 +16,7 @@ from weakref import WeakValueDictionary
 from aiokafka.client import AIOKafkaClient
 from aiokafka.errors import KafkaConnectionError, NodeNotReadyError
 
+# The loggers of aiokafka, without the prefix. A filter does not apply to a logger's children, so each needs its own.
 _LOGGERS: Final = ("", ".cluster", ".consumer.fetcher", ".consumer.group_coordinator", ".producer.sender")
 _UNREACHABLE_ERRORS: Final = (KafkaConnectionError, NodeNotReadyError)
 # These are normal in a group, or follow a record with the reason.
@@ -44,6 +45,7 @@ def _is_our_client_logging() -> bool:
     while frame is not None:
         if frame.f_globals.get("__name__", "").startswith("aiokafka."):
             instance = frame.f_locals.get("self")
+            # The client is the running object itself, or one of its attributes.
             if any(
                 id(candidate) in _our_clients for candidate in (instance, *getattr(instance, "__dict__", {}).values())
             ):
@@ -53,6 +55,8 @@ def _is_our_client_logging() -> bool:
 
 
 class _RepetitionFilter(logging.Filter):
+    """Drops our clients' ordinary warnings and errors, and shows any other text once per `_REPEAT_SECONDS`."""
+
     def __init__(self) -> None:
         super().__init__()
         self._shown: set[str] = set()

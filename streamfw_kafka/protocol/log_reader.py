@@ -1,4 +1,11 @@
-"""Reads records from one offset to another, without a consumer group. For commands, dead letters and replies."""
+"""Reads records from one offset to another, without a consumer group. For commands, dead letters and replies.
+
+A *span* is the range of offsets to read in one partition. Typical use::
+
+    async with reading(nodes, {tp: (start, end)}) as reader:
+        while records := await reader.next_records():
+            ...
+"""
 
 from __future__ import annotations
 
@@ -59,6 +66,7 @@ class LogReader:
                         if record.offset < self._spans[tp][1]
                     ]:
                         return records
+                    # A pause that the server demands for a quota does not count for the timeout.
                     if throttle := longest_throttle(self._consumer._client):
                         timeout.reschedule(asyncio.get_running_loop().time() + throttle + self._timeout)
         except (KafkaError, TimeoutError) as error:
@@ -78,7 +86,8 @@ class LogReader:
                 *partitions, timeout_ms=_POLL_TIMEOUT_MS, max_records=max_records
             )
         except UnicodeDecodeError:
-            # An undecodable header name: happens once per process, and loses what the call had taken.
+            # A header name is not UTF-8. This happens once per process. The failed call has lost the records that it
+            # had taken, so seek back.
             tolerate_undecodable_headers()
             for tp in partitions:
                 self._consumer.seek(tp, self._next_offsets[tp])
@@ -118,7 +127,7 @@ async def reading(nodes: Nodes, spans: Spans, fetch_wait: float = 0.1) -> AsyncI
     settings = nodes.settings
     consumer = AIOKafkaConsumer(
         group_id=None,
-        auto_offset_reset="earliest",
+        auto_offset_reset="earliest",  # if the first records of a span are deleted, go on after them
         isolation_level=settings.isolation,
         fetch_max_wait_ms=round(fetch_wait * 1000),
         **client_arguments(settings),
@@ -130,13 +139,13 @@ async def reading(nodes: Nodes, spans: Spans, fetch_wait: float = 0.1) -> AsyncI
                 await consumer.start()
         except (KafkaError, OSError, TimeoutError) as error:
             raise translate_error(error, "connecting to read a topic") from error
-        consumer._fetcher._records = FetchBuffers(_to_consumer_records)
+        consumer._fetcher._records = FetchBuffers(_to_consumer_records)  # a faster replacement for aiokafka's buffers
         consumer.assign(list(spans))
         for tp, (start, _) in spans.items():
             consumer.seek(tp, start)
         yield LogReader(consumer, spans, settings)
     finally:
-        # `stop` repeats the error of a failed fetch, which concerns only the caller.
+        # `stop` raises the error of a failed fetch again. The caller has seen that already, so the result is not read.
         await asyncio.wait([nodes.tasks.call("closing a reader", consumer.stop())], timeout=_CLOSE_TIMEOUT_SECONDS)
 
 

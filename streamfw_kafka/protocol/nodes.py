@@ -1,9 +1,9 @@
 """The nodes (servers) of a cluster, and connections to them.
 
 aiokafka's client hides the reason of a failure: a failed connection is "not ready", and a refused login is "unable to
-bootstrap". It also never returns to the servers of the URL. So connections are made here, where their errors are
-visible. There is one connection per node and purpose, such as "publishing". It is made when it is first needed and
-replaced when it breaks.
+bootstrap". It also never goes back to the servers of the URL when all known nodes are gone. So connections are made
+here, where their errors are visible. There is one connection per node and purpose, such as "publishing". It is made
+when it is first needed and replaced when it breaks.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ Address: TypeAlias = "tuple[str, int]"
 Connect: TypeAlias = "Callable[[], Coroutine[object, None, Link]]"
 T = TypeVar("T")
 
-_HEAD_START_SECONDS: Final = 1.0  # time without a response of a node until the next one is tried beside it
+_HEAD_START_SECONDS: Final = 1.0  # the time that one node has to answer, before the next one is tried as well
 
 
 class Nodes:
@@ -43,12 +43,14 @@ class Nodes:
         self, settings: Settings, connector: LinkConnector | None = None, owner: Supervisor | None = None
     ) -> None:
         self.settings = settings
+        # Owns the tasks; a `child` of it is a group of tasks that can be cancelled together.
         self.tasks = Supervisor(owner)
         self._bootstrap_hosts = settings.bootstrap
         self.connector = connector or LinkConnector(settings)
         self._addresses: dict[int, Address] = {}
         self._connections: dict[ConnectionKey, Link] = {}
-        # By address, so that an attempt at a node's former address does not delay one at its new address.
+        # A lock for each address and purpose. By address, so that an attempt at a node's former address does not delay
+        # one at its new address.
         self._locks: defaultdict[tuple[Address | None, str], asyncio.Lock] = defaultdict(asyncio.Lock)
         # The running or last `discover`, which concurrent callers share.
         self._discovery: asyncio.Task[object] | None = None
@@ -76,12 +78,13 @@ class Nodes:
         if self._discovery is None or self._discovery.done():
             self._discovery = self.tasks.call("asking for the nodes", self._discover())
         discovery = self._discovery
-        await asyncio.wait([discovery])
+        await asyncio.wait([discovery])  # unlike `await`, a cancellation of this caller leaves the shared task running
         if discovery.cancelled():
             self._check_open()
         return discovery.result()
 
     async def _discover(self) -> object:
+        """Try all servers of the URL at once, and return the first one's metadata."""
         attempts = self.tasks.child()
         for host, port, _ in collect_hosts(list(self._bootstrap_hosts)):
             attempts.call("trying a server", self._bootstrap_from(host, port))
@@ -164,8 +167,11 @@ class Nodes:
         return connection
 
     async def _any_connection(self, purpose: str, vary: bool = False) -> Link:
-        """Return a connection to any node: an open one (except with `vary`), else one to the first node that answers,
-        else one to a node that the URL's servers name."""
+        """Return a connection to any node.
+
+        The choices, in order: an open connection (except with `vary`), a connection to the first known node that
+        answers, and one to a node that the URL's servers name.
+        """
         open_connections = [
             connection
             for (_, its_purpose), connection in self._connections.items()
@@ -234,8 +240,8 @@ class Nodes:
         """Send a request to a node (None: to any) and return the response. Takes at most `connect_timeout` plus
         `request_timeout`.
 
-        With `vary`, a node with an open connection is not preferred. It may have lost its controller, and would then
-        name the former leaders for ever.
+        With `vary`, a node with an open connection is not preferred. Such a node may have lost contact with the
+        cluster's controller, and would then name the former leaders for ever.
 
         Raises `BrokerError`.
         """

@@ -2,6 +2,8 @@
 
 A header is a name in UTF-8 with bytes or null. Order, repeated names and nulls are kept. streamfw writes its message id
 as the first header. Records of other producers may have it anywhere, or not at all.
+
+The functions for keys and headers use *surrogate escapes*, Python's way to keep bytes that are not UTF-8 in a `str`.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ def encode_key_and_headers(message: Outgoing) -> tuple[bytes | None, Pairs]:
         key = None if text is None else text.encode("utf-8", "surrogateescape")
         pairs = [*message.headers.pairs]
         field = "header name"
+        # Names are almost always ASCII. Only if one is not, convert them all.
         for text, _ in pairs:
             if not text.isascii():
                 pairs = [(_header_name(text := name), value) for name, value in pairs]
@@ -45,18 +48,20 @@ def encode_key_and_headers(message: Outgoing) -> tuple[bytes | None, Pairs]:
 
 
 def number_in(headers: Headers, name: str, minimum: int) -> int:
-    """Return a header's number, but at least `minimum`.
+    """Return the number in a header, but at least `minimum`.
 
-    Also return that if it is unreadable, because any client may write it.
+    Also return `minimum` if the header is missing or no number, because any client may write it.
     """
     value = headers.raw(name)
+    # Fewer than 19 digits always fit into 64 bits.
     return max(minimum, int(value)) if value is not None and value.isdigit() and len(value) < 19 else minimum
 
 
 class EscapedName(str):
-    """A header name that is not valid UTF-8. aiokafka's record builder in C raises `TypeError` for it.
+    """A header name that is not valid UTF-8.
 
-    The builder in Python calls its `encode`.
+    aiokafka's record builder in C raises `TypeError` for this subclass. The publisher then uses the builder in Python,
+    which calls `encode`.
     """
 
     __slots__ = ()
@@ -117,9 +122,12 @@ _UNPACK_WORDS: Final = [struct.Struct(f"<{count}I").unpack_from for count in ran
 
 
 def murmur2(key: bytes) -> int:
-    """Return the hash that the Java client uses: its lower 31 bits modulo the number of partitions are the key's
-    partition (``org.apache.kafka.common.utils.Utils.murmur2``). Takes half the time of aiokafka's function. For a key
-    of 36 bytes that one would cost more than all other steps of a publish."""
+    """Return the hash that the Java client uses for keys (``org.apache.kafka.common.utils.Utils.murmur2``).
+
+    Its lower 31 bits modulo the number of partitions are the key's partition. The constants and steps are those of
+    MurmurHash2 with Kafka's seed. This takes half the time of aiokafka's function, which for a key of 36 bytes would
+    cost more than all other steps of a publish.
+    """
     length = len(key)
     words = length >> 2
     h = 0x9747B28C ^ length
@@ -148,4 +156,4 @@ KEY_HASHES: Final[dict[str, tuple[Callable[[bytes], int], int]]] = {
     "murmur2": (_Murmur2Cache().__getitem__, 0x7FFFFFFF),
     "crc32": (zlib.crc32, _MASK_32),
 }
-"""The hash of each partitioner, and the bits of it that count. These modulo the number of partitions select one."""
+"""For each partitioner, its hash function and a mask. A key's partition is ``(hash(key) & mask) % partition_count``."""

@@ -57,10 +57,10 @@ if TYPE_CHECKING or hasattr(api, "RequestStruct"):
     from aiokafka.protocol.transaction import InitProducerIdRequest
 
     def adapt(client: Any) -> None:
-        """Prepare a client of aiokafka for our connections."""
+        """Do nothing. Only a client of aiokafka 0.12 has to be prepared for our connections."""
 
     def protocols_of(join: Any) -> list[tuple[str, bytes]]:
-        """Return the assignors that aiokafka's request to join offers. The request keeps this list."""
+        """Return the list of assignors that a JoinGroup request offers. Changes to the list change the request."""
         protocols = list(join._group_protocols)
         join._group_protocols = protocols
         return protocols

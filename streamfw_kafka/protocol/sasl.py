@@ -1,4 +1,4 @@
-"""The SASL exchange on a connection, at first and for each re-authentication (KIP-368).
+"""The SASL exchange that logs a connection in, at first and for each re-authentication (KIP-368).
 
 aiokafka's own exchange drops the lifetime of the session, and takes the refusal of a token for a success.
 """
@@ -22,6 +22,7 @@ _SASL_AUTHENTICATE_API_KEY: Final = 36
 
 
 def _has_no_secret(record: logging.LogRecord) -> bool:
+    """Return False for a log record with a SaslAuthenticate request, which contains the password or token."""
     return all(getattr(argument, "API_KEY", None) != _SASL_AUTHENTICATE_API_KEY for argument in record.args or ())
 
 
@@ -55,11 +56,13 @@ async def log_in(
         return bytes(response.sasl_auth_bytes or b"")
 
     def without_token(text: str) -> str:
+        """Hide the token in a server's message, which may quote it."""
         return text.replace(secret, "***") if settings.sasl == "OAUTHBEARER" else text
 
     if settings.sasl == "PLAIN":  # RFC 4616
         await exchange(f"{settings.username}\0{settings.username}\0{secret}".encode())
     elif settings.sasl == "OAUTHBEARER":  # RFC 7628: any answer but an empty one is a refusal
+        # The header "n,," and then fields, separated by the byte 1.
         fields = "\1".join(("n,,", f"auth=Bearer {secret}", *settings.extensions))
         if refusal := await exchange(f"{fields}\1\1".encode()):
             server_message = without_token(refusal.decode(errors="replace"))
@@ -72,6 +75,7 @@ async def log_in(
             sasl_mechanism=settings.sasl,
         )
         challenge = None
+        # Each step returns a tuple whose first item is the next message to the server.
         while (step := await scram.step(challenge)) is not None:
             challenge = await exchange(step[0])
     return lifetime

@@ -3,6 +3,9 @@
 The server accepts such records. aiokafka decodes the names while it reads a batch, and raises `UnicodeDecodeError` from
 ``getmany``. The position stays in front of the batch, so one such record stops its partition for good. After
 `tolerate_undecodable_headers`, the names are read with surrogate escapes, like keys.
+
+That function replaces the class with which aiokafka's fetcher parses a response. The replacement still lets aiokafka
+parse each batch. Only if that fails, it parses the rest of the batch in Python.
 """
 
 from __future__ import annotations
@@ -63,6 +66,7 @@ class TolerantRecords:
         batch = self._records.next_batch()
         if batch is None:
             return None
+        # Keep the batch's raw bytes too, for the slow path.
         (length,) = struct.unpack_from(">i", self._data, self._position + _LENGTH_AT)
         start = self._position
         self._position = self._position + _UNCOUNTED_BYTES + length
@@ -96,11 +100,13 @@ class _TolerantBatch:
                 raise
         else:
             return
+        # The Python parser starts at the batch's beginning, so skip the records that were yielded already.
         yield from itertools.islice(_decode_records(self._bytes), yielded, None)
 
 
 def _decode_records(data: memoryview) -> Iterator[DecodedRecord]:
     """Yield the records of a batch (Kafka documentation, "Message Format")."""
+    # aiokafka's batch class in Python reads the header and decompresses. Only the records are parsed here.
     batch = default_records._DefaultRecordBatchPy(data)
     batch._maybe_uncompress()
     buffer = batch._buffer
@@ -116,7 +122,7 @@ def _decode_records(data: memoryview) -> Iterator[DecodedRecord]:
     def read_bytes() -> bytes | None:
         nonlocal position
         length = read_varint()
-        if length < 0:
+        if length < 0:  # null
             return None
         start = position
         position = position + length

@@ -1,5 +1,8 @@
 """The state of publishing: calls that wait, batches, and the topics and partitions they go to.
 
+A `TargetTopic` has a `SendQueue` for each partition. A queue has `RecordBatch` objects, and each batch has the messages
+of one or more `PublishCall` objects, which wait for their results.
+
 `KafkaPublisher` creates the calls and the topics. `BatchSender` fills and sends the batches, and its module explains
 how.
 """
@@ -19,13 +22,15 @@ BATCH_BYTES: Final = 128 * 1024
 """The size of a batch with several records. Measured: with 16 KiB a call of 1,000 messages costs a fifth more, and more
 than 128 KiB gains nothing."""
 _MAX_PRODUCER_EPOCH: Final = 2**15 - 1
-_BATCH_OPEN_SECONDS: Final = 1.0  # a record that joins later would have less than its full timeout
+# A batch accepts records for this long. They share its deadline, so a later record would lose too much of its timeout.
+_BATCH_OPEN_SECONDS: Final = 1.0
 
 
 class PublishCall:
     """One call of publish.
 
-    `done` is set when each of its messages has a result. `errors` are by the message's index.
+    `pending` counts its messages without a result, and the future `done` is set when there are none. `errors` are by
+    the message's index.
     """
 
     __slots__ = ("done", "errors", "pending")
@@ -53,7 +58,10 @@ PendingMessage: TypeAlias = "tuple[PublishCall, int, Outgoing]"  # the call, the
 
 
 class ProducerIdentity(NamedTuple):
-    """The producer id and epoch that the server gave us."""
+    """The producer id (`number`) and epoch that the server gave us.
+
+    With a sequence number, they let the server recognise a batch that is sent twice.
+    """
 
     number: int
     epoch: int
@@ -67,7 +75,8 @@ class RecordBatch:
     """Records for one partition. Times are loop time.
 
     - `open_until`: when it stops accepting records. `deadline`: when its publishers get a timeout.
-    - `data` is built once, when `identity` and `sequence` are known.
+    - `builder`: aiokafka's builder, which collects the records. `entries`: their messages. `data`: the bytes to send.
+      They are built once, when `identity` and `sequence` are known, and no record can be added afterwards.
     - `maybe_stored`: it was sent without a definite response.
     """
 
@@ -110,7 +119,8 @@ class TargetTopic:
 
     - `sticky_partition`: the partition that gets records without a key at the moment.
     - `max_batch_bytes`: the largest size of a batch, in bytes.
-    - `missing_since`: when the servers first reported that the topic does not exist (None: it does).
+    - `found_at`: when the topic was first found. `missing_since`: when the servers first reported that the topic does
+      not exist (None: it does).
     - `is_deleted`: it does not exist any more.
     """
 
@@ -148,7 +158,7 @@ class TargetTopic:
         return self.leaders[partition] if partition < len(self.leaders) else -1
 
     def advance_sticky_partition(self) -> None:
-        """Send records without a key to the next partition that works."""
+        """Send records without a key to the next partition. Prefer one that has a leader and has not just failed."""
         count = len(self.leaders)
         order = [(self.sticky_partition + step) % count for step in range(1, count + 1)]
         with_leader = [partition for partition in order if self.leaders[partition] >= 0]

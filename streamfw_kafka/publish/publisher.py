@@ -1,6 +1,10 @@
 """Publishing: checks messages, finds their topics, and returns an error or None per message.
 
-`BatchSender` batches and sends them. A target is a topic whose leaders are known (`TargetTopic`).
+A *target* is a topic whose leaders are known (`TargetTopic`). A message to a target goes to `BatchSender` at once,
+which batches and sends it. A message to any other topic waits, in order, until a background task has looked that topic
+up.
+
+Another background task refreshes the leaders every `metadata_age` seconds, and whenever the sender has had a failure.
 """
 
 from __future__ import annotations
@@ -50,8 +54,8 @@ class KafkaPublisher:
         self._cluster = cluster
         self._targets: dict[str, TargetTopic] = {}
         self._unrouted: dict[str, list[PendingMessage]] = {}  # messages whose topic is still being looked up
-        self._tasks = cluster.tasks.child()
-        self._lookups = self._tasks.child()
+        self._tasks = cluster.tasks.child()  # the background tasks
+        self._lookups = self._tasks.child()  # those of them that query a topic for waiting messages
         self._sender: BatchSender | None = None
         self._leaders_stale: asyncio.Event  # wakes `_refresh_leaders`; created with the sender
         self._closed = False
@@ -109,6 +113,7 @@ class KafkaPublisher:
 
     def _wait_for_topic(self, entry: PendingMessage) -> None:
         """Queue a message until its topic is found, behind others for the same topic."""
+        # An entry is (call, index, message).
         name = exact_text(entry[2].name)  # aiokafka would send the `str` of an enum's member
         waiting = self._unrouted.get(name)
         if waiting is not None:
@@ -120,6 +125,7 @@ class KafkaPublisher:
     async def _route_waiting(self, name: str) -> None:
         """Find a topic, and pass the messages that wait for it to the sender, or fail them."""
         try:
+            # A message that need not be `kept` for later subscribers, such as a reply, creates no topic.
             target = await self._find_topic(name, create=any(message.kept for _, _, message in self._unrouted[name]))
         except BrokerError as error:
             for call, index, message in self._unrouted.pop(name):
@@ -129,7 +135,7 @@ class KafkaPublisher:
         self._ensure_sender()
         self._targets[name] = target
         for call, index, message in self._unrouted.pop(name):
-            if not call.done.done():
+            if not call.done.done():  # otherwise its caller has given up
                 self._encode_and_add(target, call, index, message)
 
     async def _find_topic(self, name: str, create: bool) -> TargetTopic:
@@ -185,13 +191,14 @@ class KafkaPublisher:
         now = asyncio.get_running_loop().time()
         if target.missing_since is None:
             target.missing_since = now
+        # Believe it only if the topic has been missing for a while, and is not so new that some nodes may not know it.
         if now - target.missing_since < _CONFIRM_DELETION_SECONDS or now - target.found_at <= _NEW_TOPIC_SECONDS:
             asyncio.get_running_loop().call_later(_CONFIRM_DELETION_SECONDS, self._on_stale, target)  # query again
             return
         target.is_deleted = True
         del self._targets[name]
         assert self._sender is not None
-        self._sender.start_next_epoch()
+        self._sender.start_next_epoch()  # if the topic is found again, its sequence numbers restart at 0
 
     # -- too large
 
@@ -204,7 +211,7 @@ class KafkaPublisher:
         limit = None
         try:
             limit = await self._fetch_size_limit(target)
-        finally:
+        finally:  # the message gets its result even if the query is cancelled
             comparison = (
                 f"larger than {MAX_MESSAGE_BYTES_KEY}={limit}" if limit else f"too large for {MAX_MESSAGE_BYTES_KEY}"
             )
@@ -255,7 +262,7 @@ def record_of(
     """
     body: bytes | None = message.body
     is_exempt = exempts_stored and message.stored
-    if type(body) is not bytes:
+    if type(body) is not bytes:  # a tombstone, or another type of bytes
         body = value_of(body)
         if body is None and message.key is None and not is_exempt:
             raise Rejected(
@@ -264,7 +271,7 @@ def record_of(
     if body is not None and len(body) > settings.max_body and not is_exempt:
         text = f"its body of {len(body)} bytes is larger than max_body={settings.max_body}"
         raise TooLarge(text, name=message.name, message_id=message.message_id)
-    if message.delay and not message.delay < 0:
+    if message.delay and not message.delay < 0:  # a positive delay, or NaN
         raise Rejected(
             f"delay={message.delay!r}: Kafka has no delayed publishing",
             name=message.name,
@@ -276,11 +283,13 @@ def record_of(
         raise Rejected(str(error), name=message.name, message_id=message.message_id) from None
     if settings.max_batch is not None:
         size = _BATCH_OVERHEAD_BYTES + len(key or b"") + len(body or b"")
+        # 10 bytes are for the two lengths of a header.
         size += sum(len(name.encode()) + len(value or b"") + 10 for name, value in headers)
         if (excess := size - settings.max_batch) > 0:
             text = f"its record of {size} bytes does not fit into a request of max_request={settings.max_request}"
             raise TooLarge(
                 text,
+                # How much the headers must shrink, if that can be enough.
                 headers_over=excess if excess <= _headers_size(message) else 0,
                 name=message.name,
                 message_id=message.message_id,
@@ -293,6 +302,7 @@ _BATCH_OVERHEAD_BYTES: Final = 100  # what a batch with one record has besides k
 
 def estimate_size(message: Message | Outgoing) -> int:
     """Estimate the uncompressed size of a batch with only this record, in bytes. Never too low."""
+    # A character of the key takes at most 4 bytes.
     return _BATCH_OVERHEAD_BYTES + len(message.key or "") * 4 + len(message.body) + _headers_size(message)
 
 

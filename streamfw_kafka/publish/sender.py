@@ -1,25 +1,28 @@
 """Sends batches of records to the leaders of their partitions: idempotent, in order, with a definite result per
 message.
 
-Theory of operation
-    Each partition has a `SendQueue` with batches. Records are appended to the last batch until it is full or sent. Each
-    node has one task. It takes the first batch of every partition that the node leads, sends them in one request, and
-    continues when the response has arrived. Records that arrive meanwhile go into the next request. A partition never
-    has more than one batch under way, so retries do not change the order.
-
-    A batch carries the producer id and a sequence number (`ProducerIdentity`), so the server recognises a batch that it
-    has stored already. A batch without a response is sent again unchanged until it is answered or expires. From then on
-    it is `maybe_stored`.
-
-    The server expects sequence numbers without gaps. If a batch was certainly not stored, its number is used again. If
-    that is uncertain, or the server has forgotten our numbers, everything continues from 0 in the next epoch of our
-    producer id. The server refuses batches of an older epoch. So a request that is still on its way, on a connection
-    that we have closed, cannot be stored after later messages (KIP-360).
-
-    If the server rejects a batch for its content, it is sent again in halves until the bad record is alone.
-
 aiokafka's own producer retries an idempotent batch without end, does not say whether it was sent, and leaves a gap
-after a rejected batch, which blocks the partition. We use its record builder, its requests and its connections.
+after a rejected batch, which blocks the partition. So this module replaces it, and uses only aiokafka's record builder,
+requests and connections.
+
+Each partition has a `SendQueue` with batches. Records are appended to the last batch until it is full or sent. Each
+*node* (server) has one task. It takes the first batch of every partition that the node leads, sends them in one
+request, and continues when the response has arrived. Records that arrive meanwhile go into the next request. A
+partition never has more than one batch under way, so retries do not change the order.
+
+A queue with batches is *active*, and is in one of three places: in the `ready` list of its leader, in the request under
+way, or waiting for the timer of its backoff.
+
+A batch carries the producer id and epoch (`ProducerIdentity`) and a sequence number, so the server recognises a batch
+that it has stored already. A batch without a response is sent again unchanged until it is answered or expires. From the
+first missing response on, it is `maybe_stored`. If it fails then, its publishers get `OutcomeUnknown`.
+
+The server expects sequence numbers without gaps. If a batch was certainly not stored, its number is used again. If that
+is uncertain, or the server has forgotten our numbers, everything continues from 0 in the next epoch of our producer id.
+The server refuses batches of an older epoch. So a request that is still on its way, on a connection that we have
+closed, cannot be stored after later messages (KIP-360).
+
+If the server rejects a batch for its content, it is sent again in halves until the bad record is alone.
 """
 
 from __future__ import annotations
@@ -109,7 +112,8 @@ class BatchSender:
         self._on_stale = on_stale
         self._on_too_large = on_too_large
         self._loop = asyncio.get_running_loop()
-        # Arguments of a batch: format version, codec, not transactional, no producer id yet.
+        # The arguments of a batch's builder: format version, codec, not transactional, and no producer id, epoch and
+        # sequence number yet.
         self._builder_arguments = (2, _CODECS[settings.compression], 0, -1, -1, 0)
         self._hash, self._mask = KEY_HASHES[settings.partitioner]
         self._max_request_bytes = min(_MAX_REQUEST_BYTES, settings.max_batch or _NO_LIMIT)
@@ -146,6 +150,7 @@ class BatchSender:
                     target.advance_sticky_partition()
                     queue = target.queues[target.sticky_partition]
         batch = self._new_batch(target, now, now + self._settings.publish_timeout)
+        # A new batch takes any record, unless a header name is not UTF-8. That needs the builder in Python.
         if not self._append(batch, entry, key, body, headers):
             batch = self._rebuild(batch, [entry])
         queue.batches.append(batch)
@@ -161,9 +166,11 @@ class BatchSender:
         """Append a record, and return whether the batch took it."""
         entries = batch.entries
         try:
+            # The arguments: the record's offset in the batch, and None for the current time. The result is None if the
+            # batch is full.
             if batch.builder.append(len(entries), None, key, body, headers) is None:
                 return False
-        except TypeError:  # an `EscapedName`
+        except TypeError:  # a header name that is not UTF-8, see `EscapedName`
             return False
         entries.append(entry)
         return True
@@ -199,6 +206,7 @@ class BatchSender:
                 node.waiter = self._loop.create_future()
                 await node.waiter
                 node.waiter = None
+            # Wait for more records, unless a queue has a full batch already.
             if self._settings.linger and not any(len(queue.batches) > 1 for queue in node.ready):
                 await asyncio.sleep(self._settings.linger)
             if throttle := self._nodes.throttled(node.number, _CONNECTION_PURPOSE):
@@ -210,6 +218,7 @@ class BatchSender:
                 self._take_batches(node, identity, taken)
                 if taken:
                     await self._send(node, taken)
+            # The failure concerns the batches that were taken, or all ready ones if there is no producer id yet.
             except BrokerError as error:
                 queues = [queue for queue, _ in taken] or [*node.ready]
                 if not taken:
@@ -223,7 +232,9 @@ class BatchSender:
                 raise
 
     async def _wait_for_quota(self, node: _LeaderNode, throttle: float) -> None:
-        """Wait for a part of a throttle. Batches that expire meanwhile were never sent."""
+        """Wait a moment while the node throttles this client for a quota, and fail the batches that have expired
+        meanwhile.
+        """
         await asyncio.sleep(min(throttle, 0.1))
         for queue in node.ready:
             where = f"{queue.target.name}-{queue.partition}"
@@ -231,7 +242,7 @@ class BatchSender:
         node.ready = deque(queue for queue in node.ready if self._first_live_batch(queue) is not None)
 
     async def _request_identity(self, node: _LeaderNode) -> ProducerIdentity:
-        """Request a producer id, and return the one that counts.
+        """Request a producer id, and return the identity that all tasks use.
 
         Each task queries its own node, and the first response counts for all. So a node that does not respond delays
         only its own partitions.
@@ -248,8 +259,11 @@ class BatchSender:
         return self._identity
 
     def start_next_epoch(self) -> None:
-        """Continue in the next epoch. A forgotten topic that is found again has sequence numbers from 0. In the same
-        epoch, the server would take such a batch for a duplicate."""
+        """Continue in the next epoch, after a topic was forgotten.
+
+        If that topic is found again, its sequence numbers start at 0. In the same epoch, the server would take such a
+        batch for a duplicate.
+        """
         self._end_epoch(self._identity)
 
     def _take_batches(
@@ -265,11 +279,12 @@ class BatchSender:
             if queue.partition == queue.target.sticky_partition:
                 queue.target.advance_sticky_partition()
             taken.append((queue, batch))
+            # A batch that is sent again keeps its bytes, and so its sequence number.
             size += len(batch.data or self._build_with_sequence(queue, batch, identity))
 
     def _build_with_sequence(self, queue: SendQueue, batch: RecordBatch, identity: ProducerIdentity) -> bytearray:
         """Give a batch the next sequence number of its queue, and build and return its bytes."""
-        if queue.identity is not identity:
+        if queue.identity is not identity:  # a new epoch starts at sequence number 0
             queue.identity = identity
             queue.sequence = 0
         batch.identity = identity
@@ -284,6 +299,7 @@ class BatchSender:
         """Send one request and handle the response. Raises `BrokerError` without a response, and then the batches are
         marked `maybe_stored` if the request may have arrived."""
         connection = None
+        # The timer fails the expired batches at the earliest deadline. The request itself waits until the latest one.
         timer = self._loop.call_at(min(batch.deadline for _, batch in taken), self._fail_expired, taken)
         try:
             async with asyncio.timeout_at(max(batch.deadline for _, batch in taken)):
@@ -294,13 +310,14 @@ class BatchSender:
             failure = (
                 self._nodes.timeout_error(action) if isinstance(error, TimeoutError) else translate_error(error, action)
             )
-            if connection is not None:
+            if connection is not None:  # the request may have been sent
                 connection.close()
                 for _, batch in taken:
                     batch.maybe_stored = True
             raise failure from error
         finally:
             timer.cancel()
+        # Each result starts with (partition, error code). A missing one counts as -1, an unknown error.
         by_partition = {(topic, result[0]): result for topic, answers in response.topics for result in answers}
         for queue, batch in taken:
             _, code, *other_fields = by_partition.get((queue.target.name, queue.partition), (queue.partition, -1))
@@ -321,7 +338,8 @@ class BatchSender:
         topics: dict[str, list[tuple[int, Any]]] = {}
         for queue, batch in taken:
             topics.setdefault(queue.target.name, []).append((queue.partition, batch.data))
-        # The server stops waiting for replicas before our own timeout, so its response can name the reason.
+        # No transactional id, and acks=-1: all in-sync replicas. The server waits for them for 90% of our own timeout,
+        # so that its response can name the reason.
         return ProduceRequest(None, -1, round(self._settings.request_timeout * 900), list(topics.items()))
 
     # -- responses
@@ -331,6 +349,7 @@ class BatchSender:
         if code in _STORED_CODES:
             queue.batches.popleft()
             queue.backoff = 0.0
+            # This is `PublishCall.count_finished`, without a call for each message.
             for call, _, _ in batch.entries:
                 call.pending -= 1
                 if not call.pending and not call.done.done():
@@ -344,6 +363,8 @@ class BatchSender:
         if code in _IN_DOUBT_CODES or code in _NOT_STORED_CODES:
             batch.maybe_stored |= code in _IN_DOUBT_CODES
             self._handle_failure(queue, error)
+        # Start a new epoch. A batch that may be stored cannot be sent in it, because the server would not recognise a
+        # duplicate.
         elif code in _SEQUENCE_LOST_CODES:
             queue.batches.popleft()
             self._end_epoch(batch.identity)
@@ -374,6 +395,7 @@ class BatchSender:
         elif may_be_one_record and len(batch.entries) > 1:
             self._return_sequence(queue, batch)
             middle = len(batch.entries) // 2
+            # The second half first, because each is put at the front.
             for half in (batch.entries[middle:], batch.entries[:middle]):
                 self._requeue(queue, batch, half)
         else:
@@ -424,6 +446,7 @@ class BatchSender:
     def _handle_failure(self, queue: SendQueue, error: BrokerError) -> None:
         """Handle a batch that could not be sent, or has no definite response."""
         self._on_stale(queue.target)
+        # Retry unless the error is a refusal. A plain `BrokerError` is not known to be permanent.
         if error.transient or (isinstance(error, BrokerError) and type(error) is BrokerError):
             self._back_off(queue, error)
             return
@@ -454,6 +477,8 @@ class BatchSender:
         while queue.batches:
             batch = queue.batches[0]
             if batch.deadline > now and not queue.target.is_deleted:
+                # The batch is in time. If a caller has given up and the batch was never sent, first remove that
+                # caller's records.
                 if not self.has_abandoned or batch.data is not None or self._drop_abandoned(queue, batch):
                     return queue.batches[0]
                 continue
@@ -470,6 +495,7 @@ class BatchSender:
     def _drop_abandoned(self, queue: SendQueue, batch: RecordBatch) -> bool:
         """Drop records whose callers have given up from a batch that was never sent. Return whether any records are
         left."""
+        # `entry[0]` is the `PublishCall`.
         waited_for = [entry for entry in batch.entries if not entry[0].done.cancelled()]
         if len(waited_for) < len(batch.entries):
             queue.batches.popleft()
@@ -485,7 +511,7 @@ class BatchSender:
     def _return_sequence(self, queue: SendQueue, batch: RecordBatch) -> None:
         """Use the sequence number of a batch again, so that there is no gap.
 
-        If the batch may be stored, a new epoch starts.
+        If the batch may be stored, its number cannot be used again, so a new epoch starts instead.
         """
         if batch.maybe_stored:
             self._end_epoch(batch.identity)
@@ -495,7 +521,7 @@ class BatchSender:
     def _end_epoch(self, identity: ProducerIdentity | None) -> None:
         """Continue in the next epoch, if `identity` is the current one."""
         if identity is not None and identity is self._identity:
-            self._identity = identity.next_epoch()
+            self._identity = identity.next_epoch()  # None after the last epoch, and then a new producer id is requested
 
     @staticmethod
     def _fail_all(batch: RecordBatch, error_type: type[PublishError], error: BrokerError) -> None:

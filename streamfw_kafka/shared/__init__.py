@@ -1,1 +1,3 @@
-"""A topic as the log of a shared reader."""
+"""A topic as the log of a shared reader (`Shared`), which lets several processes read one partition without a consumer
+group.
+"""

@@ -1,8 +1,13 @@
 """Fetches ranges of a topic without a consumer, and caches them, for the shared reader (`Shared`).
 
-Its claims read scattered offsets, for which a consumer would have to seek and discard its buffers. A *chunk* is the
-result of one fetch. An *address* is a partition and an offset in one integer: the offset has the lower `OFFSET_BITS`
-bits. Unfinished records outlive their chunk in a second cache.
+The shared reader lets several processes claim single messages of one partition. So each process reads scattered
+offsets, for which a consumer would have to seek and discard its buffers.
+
+A *chunk* is the result of one fetch. An *address* is a partition and an offset in one integer:
+``partition << OFFSET_BITS | offset``.
+
+There are two caches. The first has whole chunks, and evicts the least recently used ones. The second keeps those
+records of evicted chunks whose messages are still unfinished.
 """
 
 from __future__ import annotations
@@ -79,15 +84,17 @@ class ChunkCache:
         self.evicted_unfinished: dict[int, FetchedRecord] = {}  # the second cache, by address
 
     def cached(self, address: int) -> Chunk | None:
-        """Return a chunk that covers an address."""
+        """Return a cached chunk that covers `address`, or None."""
+        # The candidate is the last chunk that starts at or before it.
         index = bisect_right(self._first_addresses, address)
         if not index or (chunk := self._chunks[self._first_addresses[index - 1]]).end <= address:
             return None
-        self._chunks[chunk.first] = self._chunks.pop(chunk.first)
+        self._chunks[chunk.first] = self._chunks.pop(chunk.first)  # now it is the most recently used
         return chunk
 
     def _add_chunk(self, chunk: Chunk) -> None:
         """Cache a chunk in place of those that it covers, and evict if the cache is too large."""
+        # Remove the chunks that start at the same address, or that lie inside the new one.
         index = bisect_right(self._first_addresses, chunk.first - 1)
         while index < len(self._first_addresses) and (
             self._first_addresses[index] == chunk.first or self._chunks[self._first_addresses[index]].end <= chunk.end
@@ -97,12 +104,16 @@ class ChunkCache:
         self._chunks[chunk.first] = chunk
         self._cached_bytes += chunk.size
         if chunk.records:
+            # A moving average.
             self.average_record_bytes += (chunk.size / len(chunk.records) - self.average_record_bytes) / 4
         if self._cached_bytes > CACHE_BYTES:
             self._evict()
 
     def _evict(self) -> None:
-        """Drop half of the chunks at once, because listing the unfinished records is expensive."""
+        """Drop the least recently used chunks until the cache is half full, and keep their unfinished records.
+
+        So much is dropped at once because listing the unfinished records is expensive.
+        """
         records = self.evicted_unfinished
         self.evicted_unfinished = {}
         bytes_left = CACHE_BYTES
@@ -111,6 +122,7 @@ class ChunkCache:
             del self._first_addresses[bisect_right(self._first_addresses, oldest.first) - 1]
             self._cached_bytes -= oldest.size
             records |= oldest.records
+        # Fill the second cache again, from the lowest address on, with the records that are still unfinished.
         for address in sorted(self.unfinished_addresses().intersection(records)):
             record = records[address]
             bytes_left -= (
@@ -130,19 +142,21 @@ class ChunkCache:
         """
         tp = TopicPartition(self._topic, address >> OFFSET_BITS)
         cache_before = self._chunks  # `clear` replaces it, and then the result is not cached
+        # The first two arguments: the server does not wait, and needs no minimum of bytes.
         request = FetchRequest(0, 0, size, self._isolation, [(tp.topic, [(tp.partition, address & OFFSET_MASK, size)])])
         fresh = False
 
         async def try_fetch() -> Chunk | None:
             nonlocal fresh
             leaders = await self._cluster.leaders(self._topic, fresh) or ()
-            fresh = True
+            fresh = True  # a further try must not use cached leaders
             if tp.partition >= len(leaders) or leaders[tp.partition] < 0:
                 raise LeaderNotAvailableError(f"partition {tp.partition} has no leader")
             response = await self._cluster.nodes.send_request(request, self._action, node=leaders[tp.partition])
             if not response.topics:
                 raise BrokerUnavailable(f"Kafka: {self._action}: the server throttles this client")
-            # Partition, error code, .., aborted transactions, (preferred replica,) records.
+            # The result for the only partition of the only topic. Its fields: partition, error code, .., aborted
+            # transactions, the preferred replica (from version 11 on), and the records.
             result = response.topics[0][1][0]
             if result[1] == OffsetOutOfRangeError.errno:
                 return None
@@ -151,7 +165,7 @@ class ChunkCache:
             aborted = result[-3 if response.API_VERSION >= 11 else -2]
             try:
                 return self._decode_chunk(tp, address, result[-1] or b"", aborted)
-            except UnicodeDecodeError:
+            except UnicodeDecodeError:  # a header name that is not UTF-8
                 tolerate_undecodable_headers()
                 return self._decode_chunk(tp, address, result[-1], aborted)
 
@@ -163,10 +177,12 @@ class ChunkCache:
     def _decode_chunk(self, tp: TopicPartition, address: int, raw: bytes, aborted: object) -> Chunk:
         """Decode fetched batches up to the first damaged one.
 
-        Raises `BrokerUnavailable` if that has the address itself.
+        Raises `BrokerUnavailable` if the damaged batch contains `address` itself.
         """
-        base = address & ~OFFSET_MASK
+        base = address & ~OFFSET_MASK  # the address of the partition's offset 0
         offset = address & OFFSET_MASK
+        # The arguments after `aborted`: start at offset 0 to keep whole batches, no deserializers, and check the
+        # checksums.
         batches = PartitionRecords(
             tp, fetcher.MemoryRecords(cut_at_format_change(raw)), aborted, 0, None, None, True, self._isolation
         )
@@ -179,15 +195,22 @@ class ChunkCache:
                 advice = "pip install cramjam" if isinstance(error, UnsupportedCodecError) else "to skip it, seek"
                 text = f"Kafka: {tp.topic}-{tp.partition} cannot be read from offset {offset} on: {error}; {advice}"
                 raise BrokerUnavailable(text) from error
+        # Estimate the chunk's memory. Decompressed values may be larger than the fetched bytes.
         size = max(len(raw), sum([len(record.value or b"") for record in records])) + _RECORD_OVERHEAD_BYTES * (
             len(records) + 1
         )
-        first = min(address, base + records[0].offset) if records else address  # batches come whole
+        # Batches come whole, so the first record may be before `address`.
+        first = min(address, base + records[0].offset) if records else address
         by_address = {base + record.offset: record for record in records}
         return Chunk(first, base + batches.next_fetch_offset, by_address, size, last_batch(raw)[0])
 
     async def find_lost(self, leader: int, epochs: Mapping[int, int]) -> list[int]:
-        """Return the first lost addresses on a node. `epochs` has the leader epoch before each of some addresses."""
+        """Ask the node `leader` whether partitions have lost records that were read. Return the first lost address of
+        each that has.
+
+        `epochs` maps the address after the last record that was read to that record's leader epoch; see
+        `leader_epochs`.
+        """
         last_read = {
             TopicPartition(self._topic, address >> OFFSET_BITS): (epoch, address & OFFSET_MASK)
             for address, epoch in epochs.items()
@@ -201,11 +224,16 @@ class ChunkCache:
         return [(tp.partition << OFFSET_BITS) + offset for tp, offset in first_lost.items()]
 
     async def wait_for_records(self, leader: int, ends: Mapping[int, int], seconds: float) -> bool:
-        """Wait until a node has something new behind these offsets of partitions. Return False after `seconds`."""
+        """Wait until the node `leader` has new records. Return False after `seconds`.
+
+        `ends` has the known end offset of each partition.
+        """
+        # A long poll for one byte.
         topics = [(self._topic, [(partition, end, 1) for partition, end in ends.items()])]
         request = FetchRequest(int(seconds * 1000), 1, 1, self._isolation, topics)
         response = await self._cluster.nodes.send_request(request, self._action, node=leader, purpose="waiting")
         results = [result for _, partitions in response.topics for result in partitions]
+        # In each result, field 1 is the error code, and the last field has the records.
         if not results or any(result[1] for result in results):
             raise BrokerUnavailable(f"Kafka: {self._action}: a partition has changed")
         return any(result[-1] for result in results)

@@ -1,7 +1,10 @@
 """The part of a Kafka connection that serves shared readers: it checks options, opens logs and administers groups.
 
-A shared group has its position in a journal in a store. Kafka has a copy, the *mirror*. A *replica* is the group's
-state as read from its journal.
+With ``Shared(Topic(..), store=..)``, the processes of a *shared group* claim single messages of a topic, without a
+consumer group. The core implements that for any *log*, and `TopicLog` makes a topic such a log.
+
+A shared group keeps its progress in a *journal*, an append-only list of rows in a store. A *replica* is the group's
+state as read from that journal. Kafka has a copy of the progress, the *mirror*.
 """
 
 from __future__ import annotations
@@ -43,6 +46,7 @@ def shared_mistakes(shared: Shared, subscription: Subscription) -> list[str]:
         for option in _CONSUMER_GROUP_OPTIONS
         if getattr(topic, option) not in (None, False)
     ]
+    # Kafka cannot store journals itself, so the subscription must name a store.
     return [*(mistakes or topic.mistakes(subscription)), *shared.mistakes(subscription, has_journals=False)]
 
 
@@ -56,7 +60,10 @@ class SharedTopics(SharedLogConnection):
     cluster: Cluster
 
     async def open_log(self, log: object, subscription: Subscription | None = None) -> TopicLog:
-        """See `Logs.open_log`."""
+        """Open the `Topic` `log` for a shared reader; see `Logs.open_log`.
+
+        With a `subscription`, first create or require the topic and its dead letter topic.
+        """
         assert isinstance(log, Topic)
         if subscription is not None:
             await self.cluster.ensure_topics([log.name, *filter(None, [subscription.dead_letter])], repr(subscription))
@@ -92,10 +99,13 @@ class SharedTopics(SharedLogConnection):
         statuses = list(queues)
         for subscription in subscriptions:
             if isinstance(subscription.source, Shared):
-                with suppress(Removed, MissingTopic):
+                with suppress(Removed, MissingTopic):  # the group's journal or its topic does not exist
                     async with self._inspect_group(subscription.source, subscription.group) as (log, replica):
-                        if not log.has_epoch(replica.machine.epoch):  # it has not read this topic yet
+                        # The *epoch* of a log is its topic's id. With another one, the group has not read this topic
+                        # yet.
+                        if not log.has_epoch(replica.machine.epoch):
                             continue
+                        # Drop the entry that came from the mirror, and the entry for the topic without a group.
                         statuses = [
                             status
                             for status in statuses
@@ -135,23 +145,27 @@ class SharedTopics(SharedLogConnection):
         group runs again.
         """
         cluster = self.cluster
-        journal_backlog = None
+        journal_backlog = None  # the number of unfinished messages by the journal; None if the store is unknown
         mirrors = await read_mirrors(cluster, group, name)
+        # If an app's subscription has named the group's store, remove the journal.
         if (shared := self.listed_groups.get((name, group))) is not None:
             async with shared.connect_store() as store:
                 with suppress(Removed, MissingTopic):
                     journal_backlog = await forget_group(await self.open_log(shared.log), store, group)
         if journal_backlog is None and any(mirror.running_readers for mirror in mirrors.values()):
             raise BrokerRefused(f"group {group!r} still reads {name!r}; stop its processes first")
+        # Remove the offsets of a consumer group of this name. If there is no shared group, that is all.
         uncommitted = await withdraw(cluster, name, group)
         if journal_backlog is None and not mirrors_in_use(mirrors):
             return uncommitted
+        # Mark the mirror as forgotten, at the end of each partition.
         ends = await cluster.topic_ends(name)
-        epoch = await fetch_topic_id(cluster, name)
+        topic_id = await fetch_topic_id(cluster, name)
         if mirrors:
             await write_mirrors(
-                cluster, group, {tp: Mirror(Progress(end), epoch, FORGOTTEN_AT) for tp, end in ends.items()}
+                cluster, group, {tp: Mirror(Progress(end), topic_id, FORGOTTEN_AT) for tp, end in ends.items()}
             )
+        # By the mirror, the unfinished messages are the offsets from `first` on, without the finished ones (digit 0).
         unfinished = [
             ends[tp] - mirror.progress.first - mirror.progress.digits.count("0") for tp, mirror in mirrors.items()
         ]

@@ -1,9 +1,17 @@
-"""A Kafka topic as the log of one shared reader. `SharedTopics` opens it.
+"""Reads a Kafka topic for a `Shared` subscriber, whose processes claim single messages instead of whole partitions.
 
-The group's position is in its journal, and Kafka stores a copy, the *mirror*; see `mirrors`. An *address* is a
-partition and an offset in one integer. A *survey* is one poll for new records, and a *scan* lists the key hashes of a
-range of addresses. A *term* is Kafka's leader epoch, which shows whether a partition has lost records that were
-scanned. A *chunk* is a fetched range of records.
+Such a group is no Kafka consumer group. It records its progress in a *journal*, an append-only record in a database.
+Its *reader* in each process calls `survey` to learn which records are new, claims some of them in the journal, and
+calls `read` to get their bodies. `TopicLog` answers these calls from Kafka. `SharedTopics` opens it.
+
+- An *address* is a partition and an offset in one integer: `(partition << OFFSET_BITS) + offset`.
+- A *survey* is one poll for new records. A *scan* lists the key hashes of a range of addresses.
+- A *chunk* is a fetched range of records. Chunks are cached, so `read` can reuse the records that a survey has fetched.
+- The *epoch* is the topic's id. It changes if the topic is deleted and created again.
+- A *term* is Kafka's leader epoch. It shows whether a failover has truncated records that were already scanned. The
+  partition then *reuses* their addresses for other records.
+- The *mirror* is a copy of the group's position that is committed to Kafka, so that it survives a loss of the journal;
+  see `mirrors`.
 """
 
 from __future__ import annotations
@@ -55,7 +63,8 @@ log = logging.getLogger("streamfw.kafka")
 
 _METADATA_TTL_SECONDS: Final = 1.0  # how long the topic's id, leaders and starts count as current
 _COOLDOWN_SECONDS: Final = 30.0  # until a partition is fetched again after a failure, which may take long
-# The offsets that fit beside a mirror's other words, on a server with a lower limit for the text of a commit.
+# The number of offsets that a mirror lists on a server with the lower limit for the metadata text of a commit. 200
+# characters are left for the mirror's other fields.
 _REDUCED_MIRROR_OFFSETS: Final = offsets_within(TEXT_LENGTH_LIMITS[1] - 200)
 
 
@@ -75,9 +84,12 @@ def _addresses_by_partition(offsets: Mapping[TopicPartition, int]) -> dict[int, 
 
 
 class TopicLog(ReadableLog):
-    """A topic as a `ReadableLog`. Its epoch is the topic's id. It has its own connections, because its fetches wait."""
+    """A Kafka topic as a `ReadableLog`, whose docstrings describe the public methods.
 
-    outlives_store = True
+    It has its own connections, because its fetches are long polls, which would delay other requests.
+    """
+
+    outlives_store = True  # restoring the journal's database does not affect the topic
 
     def __init__(self, connector: LinkConnector, topic: Topic, owner: Supervisor) -> None:
         settings = connector.settings
@@ -98,23 +110,31 @@ class TopicLog(ReadableLog):
         # Offsets taken over from the consumer group of the same name.
         self._adopted_commits: dict[TopicPartition, int] = {}
         self._max_mirror_offsets = MAX_MAPPED_OFFSETS  # how many offsets a mirror lists as finished or not
-        self._get_terms: Callable[[], Mapping[int, int]] = dict  # see `check_terms`
+        # Returns the leader epoch of the last scan before each of the reader's positions. `check_terms` sets it.
+        self._get_terms: Callable[[], Mapping[int, int]] = dict
         # By partition: the loop time at which to check its term, if it has no new records.
         self._next_term_check: dict[int, float] = {}
-        self._on_growth: Callable[[], None] | None = None  # see `watch`
+        # Tells the reader that there may be new records; set by `watch`.
+        self._on_growth: Callable[[], None] | None = None
         self._tasks = owner.child()
 
     async def begin(self) -> None:
         """Connect, and find the `identity`. Raises `BrokerError`."""
-        await partitions_of(self._cluster, self.name)
+        await partitions_of(self._cluster, self.name)  # raises if the topic does not exist
         metadata = await self._cluster.nodes.send_request(MetadataRequest([]), "asking for the cluster's id")
         self.identity = f"kafka:{metadata.cluster_id}:{self.name}"
         await self._refresh()
 
     def has_epoch(self, epoch: str) -> bool:
+        """Return whether a journal with this topic id belongs to this topic. `NO_ID`, an unknown id, matches any id."""
         return bool(epoch) and (epoch == self.epoch or NO_ID in (epoch, self.epoch))
 
     async def positions_of(self, group: str, at: int) -> dict[str, Collection[Progress]]:
+        """Return the positions that Kafka has for `group` and that its journal does not include yet.
+
+        `at` is the time of the journal's last row, or 0 for a new group. Each key of the result is a text that names
+        the position's origin: the commits of a consumer group with the same name, or the mirror.
+        """
         cluster = self._cluster
         progress_by_origin = {}
         mirrors = await read_mirrors(cluster, group, self.name)
@@ -127,6 +147,8 @@ class TopicLog(ReadableLog):
             log.warning("a consumer group's position in %r cannot be taken over: %s", self.name, error)
             commits = {}
         self._adopted_commits = {tp: offset for tp, (offset, _) in commits.items()}
+        # `took` is the commit that the journal has already taken over. Another offset means that the consumer group has
+        # committed since.
         if any(tp not in mirrors or mirrors[tp].took != offset for tp, offset in self._adopted_commits.items()):
             progress_by_origin["the commits of its consumer group"] = {
                 tp: progress_of_commit(*commit) for tp, commit in commits.items()
@@ -135,6 +157,8 @@ class TopicLog(ReadableLog):
             origin = "the position that Kafka has for it" if mirrors_in_use(mirrors) else WHERE_FORGOTTEN
             progress_by_origin[origin] = {tp: mirror.progress for tp, mirror in mirrors.items()}
         ends = await cluster.topic_ends(self.name) if progress_by_origin else {}
+        # Convert offsets to addresses. `digits` has one digit for each message from `first` on (0: finished), and is
+        # cut off at the partition's end.
         return {
             origin: [
                 Progress((tp.partition << OFFSET_BITS) + first, digits[: max(0, ends[tp] - first)])
@@ -159,9 +183,8 @@ class TopicLog(ReadableLog):
             if waiting := sum(max(0, ends.get(tp, 0) - offset) for tp, offset in retry_commits.items()):
                 text = (
                     f"Kafka: {group_label} has up to {waiting} messages in {retry_topic!r}, which a shared reader "
-                    "would never get: "
-                    "let the former subscriber finish them, or skip them with `streamfw kafka seek --group "
-                    f"{group} --topic {retry_topic} --to latest`"
+                    "would never get: let the former subscriber finish them, or skip them with `streamfw kafka seek "
+                    f"--group {group} --topic {retry_topic} --to latest`"
                 )
                 if is_new:
                     raise BrokerRefused(text)
@@ -181,6 +204,7 @@ class TopicLog(ReadableLog):
 
         If the server refuses so long a text, list fewer offsets.
         """
+        # When the count of `readers` expires; now, if there are none.
         until = math.ceil(time.time() + seconds * bool(readers))
         mirrors = {}
         for partition, (first, digits) in progress().items():
@@ -206,7 +230,7 @@ class TopicLog(ReadableLog):
             while ends := {
                 index: end & OFFSET_MASK
                 for index, end in self._ends.items()
-                if leader in self._leaders[index : index + 1]
+                if leader in self._leaders[index : index + 1]  # a slice, because the partition may be gone
             }:
                 if await self._chunks.wait_for_records(leader, ends, self._max_wait_seconds):
                     break
@@ -253,7 +277,11 @@ class TopicLog(ReadableLog):
             raise BrokerUnavailable(f"Kafka: topic {self.name!r} was deleted") from error
 
     async def survey(self, positions: Mapping[int, int], epoch: str, most: int) -> Survey:
-        """Read the partitions' bounds, scan their new records, and check for lost ones; see `ReadableLog.survey`."""
+        """Read the partitions' bounds, scan their new records, and check for lost ones; see `ReadableLog.survey`.
+
+        `positions` has the address at which each partition's scan begins. `epoch` is the topic id that the journal
+        knows. `most` limits the offsets that are scanned per partition, and 0 means no scan.
+        """
         terms = self._get_terms() if most else {}  # before any wait, so that they belong to `positions`
         if self._loop.time() > self._refreshed_at + _METADATA_TTL_SECONDS or epoch != self.epoch:
             await self._refresh()
@@ -264,8 +292,11 @@ class TopicLog(ReadableLog):
         self._ends = ends
         survey = Survey([(starts[partition], end) for partition, end in ends.items()])
         if not self.has_epoch(epoch):
-            terms = {}
+            terms = {}  # they are the leader epochs of an earlier topic
+        # Only a log on which `watch` was called checks whether its group can continue, and starts long polls.
         if self._on_growth is not None:
+            # A position beyond its partition's end suggests a truncation, so ask the leader where the lost records
+            # begin.
             if reused := await self._find_reused_addresses(
                 {address: term for address, term in terms.items() if self._is_past_end(address)}
             ):
@@ -279,7 +310,7 @@ class TopicLog(ReadableLog):
         if most:
             survey.scans.extend(await self._scan_unread(positions, starts, ends, most))
         survey.reused = await self._find_reused_addresses(self._terms_to_check(terms, survey.scans))
-        self.window = CACHE_BYTES / 2 / self._chunks.average_record_bytes
+        self.window = CACHE_BYTES / 2 / self._chunks.average_record_bytes  # records that fill half of the cache
         survey.problem = self._describe_problem()
         return survey
 
@@ -314,7 +345,11 @@ class TopicLog(ReadableLog):
         return address > self._ends.get(address >> OFFSET_BITS, address)
 
     def _terms_to_check(self, terms: Mapping[int, int], scans: Sequence[Scan]) -> dict[int, int]:
-        """Return the terms that a scan continues with another leader epoch, or that no scan has confirmed lately."""
+        """Return the entries of `terms` (leader epochs by address) that the partitions' leaders must confirm.
+
+        An entry is in doubt if the new scan of its partition has another leader epoch. For a partition without a new
+        scan, it is in doubt when the periodic check is due.
+        """
         now = self._loop.time()
         doubtful_terms = {}
         scanned_terms = {scan.first >> OFFSET_BITS: scan.term for scan in scans}
@@ -357,11 +392,13 @@ class TopicLog(ReadableLog):
 
         The list is empty if the group can continue at its `positions`.
         """
-        if not epoch:
+        if not epoch:  # the journal has no topic id yet, so the group is new
             try:
                 return await self.locate(self.start)
             except ValueError as error:
                 raise BrokerRefused(f"Topic(start={self._topic.start!r}): {error}") from None
+        # With another topic id, all partitions are lost. With the same id, a partition is lost if the position is
+        # beyond its end and a fetch of one byte confirms that the offset is out of range.
         lost_partitions = list(self._ends)
         if self.has_epoch(epoch):
             too_short = [partition for partition, end in self._ends.items() if positions.get(partition, 0) > end]
@@ -374,6 +411,7 @@ class TopicLog(ReadableLog):
         await self._refresh()
         if self.epoch != previous_epoch:
             raise BrokerUnavailable(f"Kafka: topic {self.name!r} was created again")
+        # The option `Topic(truncated=)` says whether to continue at the beginning or at the end.
         text = "topic %r was created again or has lost records: its partitions %s are read from their %s"
         log.warning(text, self.name, lost_partitions, self._topic.truncated)
         addresses = self._starts if self._topic.truncated == "beginning" else self._ends
@@ -389,6 +427,7 @@ class TopicLog(ReadableLog):
         if chunk := self._chunks.cached(address):
             return chunk
         retry_at, text = self._unreadable.get(partition, (-math.inf, f"{self.name}-{partition} has no leader"))
+        # Fetch, unless the partition is in its cooldown or has no leader (-1).
         if self._loop.time() >= retry_at and -1 not in self._leaders[partition : partition + 1]:
             try:
                 chunk = await self._fetch_chunk(address, size)
@@ -408,11 +447,11 @@ class TopicLog(ReadableLog):
         """Fetch a chunk. Records count as gone only if the server says so."""
         chunk = await self._chunks.fetch(address, size)
         partition = address >> OFFSET_BITS
-        if chunk is None:
+        if chunk is None:  # the offset is out of range
             start = (
                 await self._await_addresses(self._cluster.earliest_offsets([TopicPartition(self.name, partition)]))
             )[partition]
-            chunk = Chunk(address, start, {})
+            chunk = Chunk(address, start, {})  # an empty chunk: the records before `start` are gone
             self._refreshed_at = -math.inf
         if chunk.end <= address:
             raise BrokerUnavailable(f"Kafka: {self.name}-{partition} ends before offset {address & OFFSET_MASK}")
@@ -423,16 +462,17 @@ class TopicLog(ReadableLog):
 
     async def read(self, addresses: Sequence[int], claim: Claim, max_bytes: int) -> Sequence[SharedDelivery | None]:
         deliveries: list[SharedDelivery | None] = []
-        chunk = Chunk(0, 0, {})
+        chunk = Chunk(0, 0, {})  # empty, so that the first address looks up a real chunk
         name = self.name
         for address in addresses:
+            # `evicted_unfinished` has the records of unfinished messages whose chunks have left the cache.
             record = chunk.records.get(address) or self._chunks.evicted_unfinished.get(address)
             if record is None and not chunk.first <= address < chunk.end:
                 chunk = self._chunks.cached(address) or await self._chunk_at(
                     address, self._fetch_size_for(address, addresses)
                 )
                 record = chunk.records.get(address)
-            if record is None:
+            if record is None:  # the record is gone, for example by retention or compaction
                 deliveries.append(None)
                 continue
             body = TOMBSTONE if record.value is None else record.value
@@ -440,6 +480,8 @@ class TopicLog(ReadableLog):
             max_bytes -= len(body)
             if max_bytes < 0 and deliveries:
                 break
+            # `may_ask` tells the reader to search the headers for a reply address and for `ONLY_FOR`. It is false if
+            # there are no headers, or if the last one is `MESSAGE_ID`.
             deliveries.append(
                 TopicDelivery(
                     name=name, message_id=message_id_in(raw_headers, (name, address >> OFFSET_BITS), record.offset),
@@ -450,7 +492,9 @@ class TopicLog(ReadableLog):
         return deliveries
 
     def _fetch_size_for(self, address: int, addresses: Sequence[int]) -> int:
-        """Return the bytes to fetch at `address`: a large chunk only if 8 or more wanted addresses follow closely."""
+        """Return the bytes to fetch at `address`: a large chunk only if 8 or more wanted addresses lie within the next
+        2000 offsets.
+        """
         nearby_count = sum([address <= other < address + 2000 for other in addresses])
         return (
             max(SINGLE_RECORD_FETCH_BYTES, SEQUENTIAL_FETCH_BYTES // max(1, len(self._leaders) // 4))
@@ -483,5 +527,5 @@ def _scan_chunk(chunk: Chunk, first: int, end: int) -> Scan:
     # Extend the range up to the next record, over a gap that follows it.
     end = next((address for address in chunk.records if address >= end), chunk.end) if end < chunk.end else chunk.end
     hashes = {key: key_hash(key, first >> OFFSET_BITS) for key in set(keys.values())}
-    addresses = b"" if len(keys) == end - first else pack_int64s(keys)
+    addresses = b"" if len(keys) == end - first else pack_int64s(keys)  # empty means that the range has no gaps
     return Scan(first, end, pack_int64s(map(hashes.__getitem__, keys.values())), addresses, chunk.leader_epoch)

@@ -1,4 +1,9 @@
-"""Lists, purges and requeues dead letters, which are the messages at one subject of a stream."""
+"""Lists, purges and requeues dead letters, which are the messages at one subject of a stream.
+
+The difficulty is the requeue. All groups of a subject share its stream, so a copy that is published to the original
+subject reaches every group. The copy therefore has the header `ONLY_FOR`, which names one consumer, and streamfw's
+other groups skip it. A consumer of another client would not skip it, so the requeue is refused if there is one.
+"""
 
 from __future__ import annotations
 
@@ -32,12 +37,16 @@ class NatsDeadLetters(DeadLetters):
         self._topology = topology
         self._publisher = publisher
         self._name = name
-        self._stream = ""  # found by `_portions`
+        self._stream = ""  # the name of the stream; set by `_portions`
 
     async def _portions(
         self, ids: Sequence[str] | None, size: int = _PORTION_SIZE
     ) -> AsyncGenerator[dict[int, Message], None]:
-        """Yield the dead letters by their sequences, without those that are added meanwhile."""
+        """Yield the dead letters in portions of `size`, each a dictionary by stream sequence. The last portion may be
+        empty.
+
+        `ids` selects messages by their id. Dead letters that are added during the scan are left out.
+        """
         self._stream = "" if name_mistake(self._name) else await self._topology.find_stream(self._name) or ""
         info = await self._jetstream.stream(self._stream) if self._stream else None
         wanted_ids = None if ids is None else set(ids)
@@ -56,6 +65,7 @@ class NatsDeadLetters(DeadLetters):
 
     async def _delete(self, sequences: Sequence[int]) -> int:
         """Delete messages from the stream, and return how many existed."""
+        # `no_erase`: do not overwrite the data on disk.
         bodies = [{"seq": sequence, "no_erase": True} for sequence in sequences]
         return await self._jetstream.change(f"STREAM.MSG.DELETE.{self._stream}", *bodies) if bodies else 0
 
@@ -78,7 +88,7 @@ class NatsDeadLetters(DeadLetters):
         requeued = 0
         problems: Sequence[str] = []
         async for portion in self._portions(message_ids):
-            by_origin: dict[tuple[str, str], dict[int, Message]] = {}
+            by_origin: dict[tuple[str, str], dict[int, Message]] = {}  # by the original subject and consumer
             for sequence, dead_letter in portion.items():
                 name = dead_letter.headers.get(ORIGIN, "")
                 group = dead_letter.headers.get(ORIGIN_GROUP, "")
@@ -95,16 +105,17 @@ class NatsDeadLetters(DeadLetters):
         return requeued
 
     async def _requeue_for_group(self, name: str, durable: str, dead_letters: dict[int, Message]) -> Sequence[str]:
-        """Publish copies for the consumer `durable`, and delete the dead letters. Return the reason for each that
-        stays.
+        """Publish copies for the consumer `durable`, and delete the dead letters whose copies were stored.
 
-        None is requeued if that consumer is gone, or if another client's consumer would get the copies too.
+        Return one reason for each dead letter that stays. All of them stay if that consumer is gone, or if another
+        client's consumer would get the copies too.
         """
         stream = None if name_mistake(name) else await self._topology.find_stream(name)
         durables = await self._topology.reader_names(stream, name) if stream else []
         readers = {reader_name: ConsumerGroup(self._jetstream, stream or "", reader_name) for reader_name in durables}
         if readers.pop(durable, None) is None:
             return [f"its group was removed, or it comes from another client: {_REQUEUE_ADVICE}"] * len(dead_letters)
+        # A consumer belongs to another client if streamfw has not named it and it has no keys in the bucket.
         for reader in readers.values():
             if (
                 name_and_group(reader.durable) is None
@@ -117,17 +128,20 @@ class NatsDeadLetters(DeadLetters):
         await self._delete([0])  # no message has this sequence, but a missing right must show before copies are sent
         copies = [_requeued_copy(dead_letter, name, durable) for dead_letter in dead_letters.values()]
         results = await self._publisher.publish(copies)
+        # For each dead letter's sequence, the sequence of its stored copy. A failed publish has an error instead.
         copy_sequences = {
             sequence: copy for sequence, copy in zip(dead_letters, results, strict=True) if isinstance(copy, int)
         }
         await self._delete([*copy_sequences])
-        for reader in readers.values():  # so that their status does not count the copies
+        # List the copies for the other groups, so that their status does not count them as waiting.
+        for reader in readers.values():
             skipped = [*(await reader.read_sequences("skipped")).value.sequences, *copy_sequences.values()]
             await reader.write([KeyWrite("skipped", SequenceList(skipped[-_MAX_SKIPPED:]))])
         return [str(error) for error in results if not isinstance(error, int)]
 
 
 def _requeued_copy(dead_letter: Message, name: str, durable: str) -> Outgoing:
+    """Return the message to publish for a dead letter: with its original headers, and marked as only for `durable`."""
     pairs = tuple(pair for pair in original_headers(dead_letter.headers).pairs if pair[0] != ORIGIN_CONSUMER)
     headers = Headers.of(pairs).merged({ONLY_FOR: only_for(name, durable)})
     return Outgoing(

@@ -1,12 +1,17 @@
-"""Removes messages of one group, or the whole group.
+"""Removes messages of one group on an operator's command, or the whole group.
 
-Theory of operation
-    The groups of a name share its stream, so a message is removed by acknowledging it. That works only after its
-    delivery. So unread messages are pulled, and those before a wanted one are released with a note: a key in the bucket
-    with the message's state (see `group`).
+A group is a JetStream consumer. The groups of a name share its stream, so a message cannot be deleted for one group. It
+is acknowledged instead, which works only after its delivery. There are three cases:
 
-    The retry of an ordered source waits in its process, and so do the later messages of its key. They are removed if
-    the retry's delay is long enough for the process to read that in the bucket.
+- An unread message is pulled first. That also pulls the messages before it, which are released again with a *note*: a
+  key in the key-value bucket with the message's state (see `group`). Without the note, their redelivery would count as
+  a crash.
+- A delivered message that no living process has is acknowledged directly.
+- The retry of an ordered subscriber waits in its process, and so do the later messages of its key. They are listed at
+  the bucket's key ``discarded``, and acknowledged. That is done only if the retry's delay is long enough for the
+  process to read the list.
+
+Any other message that a process has is *claimed*. It stays, unless the operator has asked for claimed messages too.
 
 The server does not list unfinished messages. So if a group's only process was killed, a removal can miss its messages
 until ``ack_wait`` has passed.
@@ -32,11 +37,16 @@ from .status import GroupSnapshot
 
 _PORTION_SIZE: Final = 500
 _DROP_WITHIN_SECONDS: Final = 2.0  # how soon a process drops a removed message
-_MAX_SEARCHED: Final = 10_000  # unread messages among which one is searched, because each before it gets a note
+# How many unread messages are searched for an id. The limit exists because each message before the wanted one gets a
+# note.
+_MAX_SEARCHED: Final = 10_000
 
 
 class GroupRemoval:
-    """One call of `Discarding.remove`."""
+    """One call of `Discarding.remove`.
+
+    `snapshot` is the group's state at the start, and `removal` says which messages to remove.
+    """
 
     def __init__(
         self, snapshot: GroupSnapshot, publisher: NatsPublisher, subscription: Subscription, removal: Removal
@@ -48,10 +58,11 @@ class GroupRemoval:
         self._removal = removal
 
     async def portions(self) -> AsyncGenerator[Portion, None]:
-        """Remove the messages in portions, and yield the ids of each. The last portion may count those that processes
-        keep.
+        """Remove the messages in portions, and yield the ids of each portion.
 
-        The unread messages go first, so that no worker gets one whose key has become free.
+        A last portion may report how many messages stay because processes have claimed them. The unread messages go
+        first. Otherwise, removing a waiting retry would free its key, and a worker could start an unread message of
+        that key.
         """
         snapshot = self._snapshot
         is_purge = self._removal.message_id is None
@@ -62,11 +73,13 @@ class GroupRemoval:
             async for portion in self._pull_and_remove(last_to_pull):
                 removed.update(portion)
                 yield Portion([message.message_id for message in portion.values()])
+        # Pairs of a sequence and a message. The newest go first, for the same reason as the unread ones.
         remaining = [pair for pair in reversed(delivered) if pair[0] not in removed]
         for start in range(0, len(remaining), _PORTION_SIZE):
             portion = dict(remaining[start : start + _PORTION_SIZE])
             await self._remove(portion)
             yield Portion([message.message_id for message in portion.values()])
+        # In a purge, all delivered messages that were unfinished and are not removed count as claimed.
         if is_purge:
             all_removed = {*removed, *dict(remaining)}
             claimed = snapshot.info.num_ack_pending - sum(
@@ -79,6 +92,7 @@ class GroupRemoval:
         """Return the sequence up to which messages must be pulled, or 0, and a remark for the operator."""
         snapshot = self._snapshot
         stream = await self._group.jetstream.stream(self._group.stream)
+        # A purge pulls everything, without a search. `is_unattended` means that no process has the group open.
         if stream is None or (
             self._removal.message_id is None and (snapshot.info.num_pending or snapshot.is_unattended)
         ):
@@ -104,14 +118,17 @@ class GroupRemoval:
         removal = self._removal
         removable = []
         claimed = 0
-        waiting_keys = set()
+        waiting_keys = set()  # keys that wait behind a retry
         notes = {sequence: entry.value for sequence, entry in snapshot.notes.items()}
+        # Left by a dead process.
         orphaned = dict(await snapshot.without_notes(_MAX_SEARCHED)) if snapshot.is_unattended else {}
         async for sequence, message in snapshot.delivered():
             note = notes.get(sequence)
             waits_long = note is not None and note.due > snapshot.now + _DROP_WITHIN_SECONDS
             if note is not None and waits_long and note.holds_key:
                 waiting_keys.add(message.key)
+            # No handler can start the message soon: its retry or that of its key is far off, or no living process has
+            # it.
             is_free = waits_long or message.key in waiting_keys or (note is not None and not snapshot.is_claimed(note))
             if not removal.takes(message.message_id):
                 continue
@@ -122,12 +139,14 @@ class GroupRemoval:
         return removable, claimed
 
     async def _pull_and_remove(self, last: int) -> AsyncIterator[dict[int, Message]]:
-        """Pull the unread messages up to the sequence `last`, remove and yield the wanted ones, and release
-        the others.
+        """Pull the unread messages up to the sequence `last`.
+
+        Remove and yield the wanted ones, and release the others.
         """
         group = self._group
         client = self._group.jetstream.client
-        claims = Claims(group, Subscription(self._subscription.name, ordered_by="key"), "")  # its NAKs have no delay
+        # Pose as an ordered subscriber, so that the messages are released without a delay.
+        claims = Claims(group, Subscription(self._subscription.name, ordered_by="key"), "")
         puller = Puller(group, claims.add)
         try:
             while True:
@@ -136,12 +155,14 @@ class GroupRemoval:
                 await claims.load_notes()
                 pulled = claims.ready
                 claims.ready = []
+                # Acknowledge the copies of dead letters that were requeued for other groups.
                 await claims.acknowledge(wire, [delivery for delivery in pulled if not is_for(delivery, group.durable)])
                 in_range = [delivery for delivery in pulled if delivery.sequence <= last and claims.owns(delivery)]
                 portion: dict[int, Message] = {
                     delivery.sequence: delivery for delivery in in_range if self._removal.takes(delivery.message_id)
                 }
                 await self._remove(portion)
+                # So that they are not released below.
                 claims.lose([delivery for delivery in in_range if delivery.sequence in portion])
                 if portion:
                     yield portion
@@ -154,7 +175,7 @@ class GroupRemoval:
     async def _remove(self, messages: dict[int, Message]) -> None:
         """Acknowledge messages, after publishing their dead letters if the removal wants those.
 
-        Those that a process may have are first listed at the key ``discarded``, so that it drops them.
+        Messages that a process may have are first listed at the key ``discarded``, so that the process drops them.
         """
         group = self._group
         snapshot = self._snapshot
@@ -166,6 +187,8 @@ class GroupRemoval:
         in_processes = [sequence for sequence in messages if sequence <= snapshot.info.delivered.stream_seq]
         if in_processes and not snapshot.is_unattended:
             previous = await group.read_sequences("discarded")
+            # Keep an earlier list if it is under 60 seconds old, because a process may not have read it yet. At most
+            # 50,000 sequences are stored.
             recent = previous.value.sequences if previous.time > snapshot.now - 60 else []
             await group.write([KeyWrite("discarded", SequenceList([*recent, *in_processes][-50_000:]))])
         wire = await group.jetstream.client.wire()
@@ -197,5 +220,5 @@ async def withdraw(snapshot: GroupSnapshot, name: str) -> int:
         await jetstream.change(f"STREAM.DELETE.{group.stream}")
     else:
         await jetstream.change(f"CONSUMER.DELETE.{group.stream}.{group.durable}")
-    await group.delete([">"])
+    await group.delete([">"])  # all keys of the group
     return (status.waiting or 0) + (status.delayed or 0) + (status.in_work or 0)

@@ -1,7 +1,12 @@
-"""The status of groups, and their waiting messages. Nothing here delivers a message.
+"""Reads the status of groups and their waiting messages, for operators. Nothing here delivers a message.
 
-A consumer only counts its unfinished messages. Their *notes*, which are keys in the bucket (see `group`), show which of
-them wait, and until when. A *member* is a process that has the group open.
+A group is a JetStream consumer, which only counts its unfinished messages: `num_pending` were never delivered, and
+`num_ack_pending` were delivered and not acknowledged. The second count mixes running handlers, waiting retries and
+messages of dead processes. `GroupSnapshot` tells these apart by the group's keys in the key-value bucket (see `group`):
+
+- A *note* is the state of a message that was retried, released or delivered again. It has the due time and the
+  *holder*, the process that has the message. A first delivery has no note.
+- A *member* is a process that has the group open. It counts as dead when its *term* has passed since its last write.
 """
 
 from __future__ import annotations
@@ -23,7 +28,7 @@ from streamfw_nats.jetstream import SECOND, ConsumerInfo, JetStream
 from streamfw_nats.names import PLACEHOLDER, name_and_group, placeholder_of
 from streamfw_nats.topology import Topology
 
-_MAX_NOTES: Final = 10_000  # that are read; further ones count as retries
+_MAX_NOTES: Final = 10_000  # how many notes are read; further notes count as delayed retries
 
 
 class GroupSnapshot:
@@ -37,8 +42,9 @@ class GroupSnapshot:
         self.notes: dict[int, KeyEntry[MessageNote]] = {}
         self._omitted_notes = 0  # beyond the limit of `read`
         self._created_at = info.created.timestamp() if info.created else 0.0  # earlier keys are of a deleted consumer
-        self._member_entries: dict[str, KeyEntry[GroupMember]] = {}  # by key, including ``left``
-        self._living_names: set[str] = set()
+        # By key; ``left`` is the last process that has closed the group.
+        self._member_entries: dict[str, KeyEntry[GroupMember]] = {}
+        self._living_names: set[str] = set()  # the names of the living members
 
     async def read(self, max_notes: int | None) -> None:
         """Read the members and the notes."""
@@ -59,7 +65,10 @@ class GroupSnapshot:
 
     @property
     def is_unattended(self) -> bool:
-        """Whether no process can have a message. Other clients and sources without a bucket give no sign of life."""
+        """Whether it is certain that no process has a message of the group.
+
+        That is never certain for a `NatsConsumer` or without a bucket, because such readers may write no member keys.
+        """
         return not self._living_names and not self._is_joined and bool(self.group.bucket)
 
     def is_claimed(self, note: MessageNote) -> bool:
@@ -81,8 +90,9 @@ class GroupSnapshot:
         )
 
     def _due_since(self, note: MessageNote) -> float:
-        """Return since when a message has waited: the end of its delay or of its dead holder's lease, or
-        its publish.
+        """Return since when a message has been due, in seconds since 1970.
+
+        That is the end of its retry delay or of its dead holder's lease, or else the time of its publish.
         """
         if note.holder:
             return max(note.due, self._lease_end(note.holder))
@@ -98,17 +108,21 @@ class GroupSnapshot:
         due_times = [self._due_since(note) for note in due]
         in_work = max(0, info.num_ack_pending - delayed - len(due))
         waiting = len(due) + info.num_pending
+        # Without a living process, the remaining delivered messages only wait for their redelivery.
         if in_work and self.is_unattended:
             waiting = waiting + in_work
             in_work = 0
             due_times.append(self._lease_end())
         if info.num_pending:
+            # Do not count the copies of dead letters that were requeued for other groups.
             skipped_entry = await self.group.read_sequences("skipped")
             skipped = skipped_entry.value.sequences if skipped_entry.time >= self._created_at else []
             waiting -= min(info.num_pending, sum(sequence > info.delivered.stream_seq for sequence in skipped))
             due_times += [message.timestamp for _, message in await _take_first(self.unread(), 1)]
         crashes, crashed = await self._most_crashes()
         last_seen_at = max((entry.time for entry in self._member_entries.values()), default=None)
+        # Without members, count the open pull requests. Without a bucket, no request may also mean a busy reader:
+        # unknown.
         consumers = len(self._living_names) or info.num_waiting or (0 if self.group.bucket else None)
         unread_seconds = 0.0 if consumers else last_seen_at and max(0.0, now - last_seen_at)
         return QueueStatus(
@@ -121,6 +135,8 @@ class GroupSnapshot:
 
         def crashes_of(sequence: int) -> int:
             note = self.notes[sequence].value
+            # The remainder below `ALONE` is the stored number of crashes. A due message whose holder is dead has had
+            # one more.
             return note.crashes % ALONE + (bool(note.holder) and not self.is_claimed(note) and note.due <= self.now)
 
         worst = max(self.notes, key=crashes_of, default=None)
@@ -128,7 +144,9 @@ class GroupSnapshot:
         return (crashes_of(messages[0][0]), messages[0][1].message_id) if messages else (0, "")
 
     async def messages(self, sequences: Sequence[int]) -> list[tuple[int, Message]]:
-        """Return those of these messages that exist and are meant for this group, each with its sequence."""
+        """Return the messages at these sequences that exist and are meant for this group, each paired with its
+        sequence.
+        """
         stored = await self.group.jetstream.get(self.group.stream, [{"seq": sequence} for sequence in sequences])
         pairs = [(item.seq, item.to_message(self.group.stream)) for item in stored if item is not None]
         return [(sequence, message) for sequence, message in pairs if self._prepare(sequence, message)]
@@ -147,12 +165,18 @@ class GroupSnapshot:
 
     def unread(self) -> AsyncGenerator[tuple[int, Message], None]:
         """Yield the messages that were never delivered."""
+        # To the end, or nothing.
         return self.between(self.info.delivered.stream_seq, 2**63 if self.info.num_pending else 0)
 
     def delivered(self) -> AsyncGenerator[tuple[int, Message], None]:
-        """Yield the delivered messages that may be unfinished. A finished one stays while another group needs it."""
+        """Yield the delivered messages that may be unfinished.
+
+        Finished messages may be among them, because the stream keeps a message while another group needs it.
+        """
         return self.between(
-            self.info.ack_floor.stream_seq, self.info.delivered.stream_seq * bool(self.info.num_ack_pending)
+            # Nothing, if all are acknowledged.
+            self.info.ack_floor.stream_seq,
+            self.info.delivered.stream_seq * bool(self.info.num_ack_pending),
         )
 
     async def peek(self, limit: int) -> list[Message]:
@@ -177,7 +201,11 @@ class GroupSnapshot:
         return [msgspec.structs.replace(message, body=b"") for _, message in pairs[:limit]]
 
     async def without_notes(self, limit: int) -> list[tuple[int, Message]]:
-        """Return the unfinished messages without a note, unless they cannot be told from finished ones."""
+        """Return up to `limit` unfinished messages that have no note, which are first deliveries.
+
+        The server does not list them. They are known only if the range of `delivered` has no more messages than are
+        unfinished. Otherwise, or if there are too many to read, the result is empty.
+        """
         count = self.info.num_ack_pending
         if count <= len(self.notes) or count > 10 * limit:
             return []
@@ -202,6 +230,8 @@ class GroupSnapshot:
             sequence for sequence, entry in self.notes.items() if entry.value.due > self.now and not entry.value.holder
         ]
         chosen = [sequence for sequence, message in await self.messages(waiting) if message.message_id in message_ids]
+        # Make each note due now, unless it has changed since the snapshot. A NAK without a delay then makes the server
+        # redeliver.
         entries = [(f"note.{sequence}", self.notes[sequence]) for sequence in chosen]
         writes = [
             KeyWrite(key, msgspec.structs.replace(entry.value, due=self.now), entry.revision) for key, entry in entries
@@ -226,7 +256,10 @@ async def _take_first(items: AsyncGenerator[tuple[int, Message], None], limit: i
 async def snapshot_of(
     topology: Topology, subscription: Subscription, max_notes: int | None = _MAX_NOTES
 ) -> GroupSnapshot | None:
-    """Return a snapshot of a group, or None if it does not exist. The placeholder stands for the empty group."""
+    """Return a snapshot of a group, or None if it does not exist.
+
+    An empty group name means the placeholder, the consumer that keeps a name's messages until it has a group.
+    """
     group = await topology.locate_group(subscription)
     if group is not None and not subscription.group and subscription.source is None:
         group = ConsumerGroup(group.jetstream, group.stream, placeholder_of(group.stream, subscription.name))
@@ -247,6 +280,7 @@ async def _read_snapshot(
 async def _group_statuses(jetstream: JetStream, stream: str) -> list[QueueStatus]:
     """Return the status of the consumers that streamfw has created in a stream."""
     statuses = []
+    # Skip buckets and object stores.
     for durable in [] if stream.startswith(("KV_", "OBJ_")) else await jetstream.consumer_names(stream):
         name_group = name_and_group(durable)
         if durable == PLACEHOLDER and (info := await jetstream.stream(stream)):
@@ -268,6 +302,7 @@ async def queues(jetstream: JetStream, topology: Topology, subscriptions: Sequen
         except Forbidden:
             if not subscriptions:
                 raise
+    # Add the app's groups that the listing has not shown, such as a `NatsConsumer`.
     for subscription in subscriptions:
         if (subscription.name, subscription.group) not in statuses and (
             snapshot := await snapshot_of(topology, subscription)
@@ -275,6 +310,7 @@ async def queues(jetstream: JetStream, topology: Topology, subscriptions: Sequen
             statuses[subscription.name, subscription.group] = await snapshot.status(
                 subscription.name, subscription.group
             )
+    # Add the names of dead letters that have no status yet, with the number of their stored messages.
     for name in {subscription.dead_letter for subscription in subscriptions if subscription.dead_letter} - {
         name for name, _ in statuses
     }:

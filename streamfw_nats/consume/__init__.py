@@ -1,1 +1,4 @@
-"""Consuming from JetStream: pull requests, leases, notes and suspects. Begin with `source`."""
+"""Consumes from JetStream: pull requests, leases, the stored state of retried messages, and crash recovery.
+
+Begin with `source`, which uses all other modules.
+"""

@@ -1,7 +1,14 @@
-"""The messages that one source has in flight, from their arrival until the server has their outcome.
+"""`Claims`: the messages that one source has in flight, from their arrival until the server has their outcome.
 
-A *note* is a message's state in the key-value bucket: its attempt, when it is due, its crashes and its *holder*, the
-process that has it (see `group`). A *NAK* releases a message to the server, perhaps with a delay.
+A success only needs an acknowledgement. A retry or a release needs more, because JetStream cannot tell them from a
+crash. So the process first writes a *note*, the message's state in the key-value bucket: its attempt, when it is due,
+its crashes and its *holder*, the process that has it (see `group`). Then it sends a *NAK* (negative acknowledgement),
+which returns the message to the server, perhaps with a delay. A redelivery without a note, or with a holder, shows that
+a process has died.
+
+The *pump* is the subscriber's loop, which fetches messages from the source and runs their handlers. A delivery is
+*lost* if the server may have given it to another process. It is *overdue* if its lease has ended while its handler
+runs.
 """
 
 from __future__ import annotations
@@ -33,7 +40,8 @@ class Claims:
 
     `open` has all messages in flight by their sequence. `ready` has those that the pump has not got yet, in order.
 
-    A redelivery of a message in flight is no new message: it only renews the claim. Methods raise `BrokerError`.
+    A redelivery of a message in flight is no new message: it only renews the claim. `member` is the name of this
+    process in the group. Methods raise `BrokerError`.
     """
 
     def __init__(self, group: ConsumerGroup, subscription: Subscription, member: str) -> None:
@@ -41,7 +49,7 @@ class Claims:
         self._subscription = subscription
         self._member_name = member
         self._is_ordered = subscription.ordered_by is not None
-        # On the server; otherwise they wait in the process.
+        # Whether retries wait on the server. Otherwise they wait in the process.
         self._stores_retries = bool(group.bucket) and not self._is_ordered
         self.open: dict[int, NatsDelivery] = {}
         self.ready: list[NatsDelivery] = []
@@ -53,6 +61,7 @@ class Claims:
     def add(self, delivery: NatsDelivery) -> None:
         """Track a message that has arrived."""
         existing = self.open.get(delivery.sequence)
+        # The same message again: `stamp` is its time in the stream.
         if existing is not None and existing.stamp == delivery.stamp:
             existing.receipt = delivery.receipt
             existing.overdue = False
@@ -78,6 +87,7 @@ class Claims:
             self.open.pop(delivery.sequence, None)
         self.remove_from_ready(deliveries)
         if unstarted:
+            # Their notes name us as the holder, which `store_changes` undoes.
             self._abandoned += [delivery for delivery in deliveries if delivery.revision > 0]
 
     async def renew(self, wire: Wire, lease: float, timeout: float) -> None:
@@ -96,6 +106,8 @@ class Claims:
         """Read the notes of the redeliveries in `ready`, and set their attempts, due times and crashes from them."""
         deliveries = [delivery for delivery in self.ready if delivery.has_unread_note]
         notes = await self._group.notes([delivery.sequence for delivery in deliveries])
+        # The key ``cut`` has the last sequence that may have been lost on its way to a process. For a message up to it,
+        # a missing note is no sign of a crash.
         cut_entry = await self._group.read_sequences("cut") if len(notes) < len(deliveries) else None
         for delivery in deliveries:
             was_cut = (
@@ -114,7 +126,7 @@ class Claims:
             await self._write_notes([delivery for delivery in deliveries if self.owns(delivery)], self._member_name)
 
     def store_holder_later(self, delivery: NatsDelivery) -> None:
-        """Let `store_changes` call `store_holder`."""
+        """Have the next `store_changes` write this delivery's note, with this process as its holder."""
         self._changed[delivery.sequence] = delivery
 
     @property
@@ -123,7 +135,11 @@ class Claims:
         return bool(self._changed or self._abandoned or self._finished)
 
     async def store_changes(self) -> None:
-        """Write and delete the notes that could wait."""
+        """Do the deferred work on notes: write the changed ones, clear the holder of abandoned ones, and delete
+        finished ones.
+
+        After an error, the work stays queued for the next call.
+        """
         async with self._notes_lock:
             changed = self._changed
             abandoned = self._abandoned
@@ -147,8 +163,9 @@ class Claims:
 
     async def _write_notes(self, deliveries: Sequence[NatsDelivery], holder: str = "") -> bool:
         """Write the notes of these deliveries. Return False if the server is full."""
-        holds_keys = self._subscription.retries_hold_key
+        holds_keys = self._subscription.retries_hold_key  # later messages of a key wait behind its retry
         writes = [
+            # Only ordered messages with a key have a `lane`.
             KeyWrite(delivery.note_key, delivery.to_note(holder, holds_keys and delivery.lane is not None))
             for delivery in deliveries
         ]
@@ -187,15 +204,15 @@ class Claims:
         return errors
 
     def _keep_unstored_retries(self, settlements: Sequence[Settlement]) -> list[SettleError]:
-        """Give the pump the retries whose notes a full server has refused.
+        """Hand the retries whose notes a full server has refused back to the pump, so that they wait in the process.
 
-        Return an error for each that it cannot keep.
+        Return an error for each retry that the pump cannot keep.
         """
         errors: list[SettleError] = []
         for settlement in settlements:
             delivery = settlement.delivery
             assert isinstance(delivery, NatsDelivery)
-            if not self.owns(delivery):
+            if not self.owns(delivery):  # it was released, or is lost
                 continue
             if self._subscription.pump.keep_retry(delivery, delivery.due - time.time(), delivery.attempt):
                 delivery.retried = False
@@ -204,12 +221,14 @@ class Claims:
         return errors
 
     async def acknowledge(self, wire: Wire, deliveries: Sequence[NatsDelivery]) -> None:
-        """Finish messages. They stay in flight until the confirm, so that none runs again while the server is
-        unreachable.
+        """Acknowledge messages, and queue the deletion of their notes.
+
+        They stay in flight until the server's confirm, so that none runs again while the server is unreachable.
         """
         await self._group.send_acks(wire, [(delivery.receipt, ACK) for delivery in deliveries])
         for delivery in deliveries:
             self.open.pop(delivery.sequence, None)
+            # We have written a note, or it is a redelivery and may have one.
             if delivery.revision or not delivery.needs_note:
                 self._finished.append(delivery)
 
@@ -228,7 +247,7 @@ class Claims:
             elif not self.owns(delivery) and not delivery.nak_sent:
                 errors.append(StaleDelivery(delivery, "it was settled before"))
             else:
-                if isinstance(outcome, Retry) and not delivery.retried:
+                if isinstance(outcome, Retry) and not delivery.retried:  # only once, because `settle` may be repeated
                     delivery.attempt += outcome.counted
                     delivery.due = time.time() + (outcome.after or 0.0)
                     delivery.crashes = 0
@@ -241,8 +260,8 @@ class Claims:
         """Return messages to the server, for the remainder of their delays. It may be repeated after an error.
 
         The note comes first, because the next process reads it. The heartbeats end before the NAK, because a later one
-        would replace the delay by the lease. On a full server, a new retry stays in flight, or its attempts would never
-        end.
+        would replace the delay by the lease. If a full server refuses the notes, a new retry is not released. Its
+        attempt would not be stored, so it could be retried for ever.
 
         A NAK is never sent twice, because the second could take the message from its next process. If the NAK is lost,
         the message comes back by `GapRecovery` or after its lease.
@@ -252,7 +271,7 @@ class Claims:
             owned = [delivery for delivery in deliveries if self.owns(delivery)]
             if not await self._write_release_notes(owned):
                 owned = [delivery for delivery in owned if not delivery.retried]
-            owned = [delivery for delivery in owned if self.owns(delivery)]
+            owned = [delivery for delivery in owned if self.owns(delivery)]  # some may have been lost during the write
             for delivery in owned:
                 delivery.nak_sent = True
                 del self.open[delivery.sequence]
@@ -265,7 +284,10 @@ class Claims:
             )
 
     async def _write_release_notes(self, deliveries: Sequence[NatsDelivery]) -> bool:
-        """Store that these messages have not crashed this process. Return False if the server is full."""
+        """Write notes without a holder, so that the redelivery does not count as a crash.
+
+        Return False if the server is full.
+        """
         noted = [delivery for delivery in deliveries if delivery.needs_note]
         for delivery in noted:
             delivery.clear_blame()

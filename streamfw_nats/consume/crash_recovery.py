@@ -1,7 +1,16 @@
-"""Delivers messages that a dead process had, by the rules of `streamfw.brokerkit.suspects`.
+"""Decides when messages that a dead process had may start again, by the rules of `streamfw.brokerkit.suspects`.
 
-A *suspect* is a message that may have crashed its process. It runs apart from other messages, so that the next crash
-can be blamed on it. The evidence is the count of crashes in its note (see `group`).
+One of them may be a poison message that has killed that process. Each message has a count of `crashes` in its *note*,
+its state in the key-value bucket (see `group`). The count decides:
+
+- After one crash, a message is delivered only if a worker can start it at once. So the next crash counts only for
+  messages that really ran.
+- From the second crash on, it is a *suspect*. Suspects run in ever smaller groups while no other handler runs in the
+  process, so that a crash can be blamed on one of them. The `Isolator` arranges that.
+- A message that has crashed alone and has used up its attempts is *condemned*. It becomes a dead letter without running
+  again.
+
+The *pump* is the subscriber's loop, which runs the handlers.
 """
 
 from __future__ import annotations
@@ -24,9 +33,9 @@ POLL_SECONDS: Final = 0.05  # between two checks of a condition that has no sign
 
 
 class CrashRecovery:
-    """Decides when messages from a crash may start, and stores the `Evidence` of one source.
+    """Decides when messages from a crash may start in one source. It is also the `Evidence` that the `Isolator` calls.
 
-    `interrupted` ends a wait.
+    `claims` has the source's messages in flight. A wait for isolation ends when `interrupted` returns True.
     """
 
     def __init__(self, subscription: Subscription, claims: Claims, interrupted: Callable[[], bool]) -> None:
@@ -34,7 +43,7 @@ class CrashRecovery:
         self._pump = subscription.pump
         self._claims = claims
         self._interrupted = interrupted
-        self._capacity = subscription.workers * (subscription.batch or 1)
+        self._capacity = subscription.workers * (subscription.batch or 1)  # messages that can run at once
         self.isolator: Isolator[NatsDelivery] = Isolator(subscription, self, log)
 
     @property
@@ -44,11 +53,15 @@ class CrashRecovery:
 
     @property
     def free_capacity(self) -> int:
-        """How many messages can start at once. Only those may be delivered, or the next crash would count for more."""
+        """How many messages can start at once.
+
+        No more may be delivered, or the next crash would count for messages that only waited.
+        """
         return self._capacity - len(self._pump.at_work()) if self._pump.has_idle_worker else 0
 
     async def take_startable(self, ready: Sequence[NatsDelivery]) -> list[NatsDelivery]:
-        """Return the first messages that may start now, perhaps none. The very first one has been in a crash.
+        """Return the leading messages of `ready` that may start now, perhaps none. `ready[0]` must have been in a
+        crash.
 
         A message with too many crashes is dead-lettered. One that is no suspect yet needs a reserved worker. Suspects
         are isolated.
@@ -56,6 +69,7 @@ class CrashRecovery:
         first = ready[0]
         if is_condemned(first.crashes, first.attempt, self._subscription.attempts):
             self._claims.remove_from_ready([first])
+            # dead-letters it, and waits until it is settled.
             await bury(
                 self._subscription, first, lambda: self._claims.owns(first), lambda: asyncio.sleep(POLL_SECONDS / 5)
             )
@@ -71,6 +85,7 @@ class CrashRecovery:
             )
             await self._claims.store_holder(startable)
             return startable
+        # Collect the suspects that follow. `together` is the largest group that a message's count of crashes allows.
         suspects = [first]
         for delivery in takewhile(lambda delivery: is_suspect(delivery.crashes), ready[1:]):
             if len(suspects) >= min(together(other.crashes, self._capacity) for other in (*suspects, delivery)):
@@ -91,7 +106,7 @@ class CrashRecovery:
 
     def _would_wait_anyway(self, suspects: Sequence[NatsDelivery]) -> bool:
         """Return whether suspects would wait behind a retry of their key, so that stopping others is of no use."""
-        lanes = {delivery.lane for delivery in suspects} - {None}
+        lanes = {delivery.lane for delivery in suspects} - {None}  # a lane is a key of an ordered source
         return bool(lanes) and any(
             delivery.lane in lanes and self._pump.pause_left(delivery) for delivery in self._claims.open.values()
         )
@@ -102,6 +117,7 @@ class CrashRecovery:
         Suspects are in `Claims.ready` until they start.
         """
         deadline = time.monotonic() + seconds
+        # `held[0]`: the messages that wait for a retry or a limit.
         while len(self._claims.open) - len(self._claims.ready) > self._pump.held[0]:
             if time.monotonic() >= deadline:
                 return False
@@ -116,7 +132,7 @@ class CrashRecovery:
         for delivery in suspects:
             delivery.clear_blame()
             if alone:
-                delivery.crashes = mark(delivery.crashes, ALONE)
+                delivery.crashes = mark(delivery.crashes, ALONE)  # record that it runs alone
         await self._claims.store_holder(suspects)
         if any(delivery.lost for delivery in suspects):
             for delivery in suspects:

@@ -3,6 +3,9 @@
 The server delivers them again after ``ack_wait``. That is too late for an ordered source, which must not start a later
 message first. The server does not say which messages it waits for, so a *sweep* sends a NAK (a negative
 acknowledgement) for every sequence that may be one. That is only safe while no other process has messages of the group.
+
+In an *ordered* source, one process has the group's lock and reads all messages. A *member* is a process that has the
+group open. `Claims` has the messages that this process has in flight, and `Puller` requests more.
 """
 
 from __future__ import annotations
@@ -60,7 +63,9 @@ class GapRecovery:
         try:
             info = await self._group.info()
             self._next_consumer_sequence = info.delivered.consumer_seq + 1
-            if info.num_ack_pending and was_cut:  # their redelivery is no crash
+            # Record the last delivered sequence at the key ``cut``, so that the redelivery of these messages does not
+            # count as a crash.
+            if info.num_ack_pending and was_cut:
                 await self._group.write_unless_full([KeyWrite("cut", SequenceList([info.delivered.stream_seq]))])
             if info.num_ack_pending and await self._reads_alone():
                 await self._reclaim(wire, info)
@@ -74,7 +79,8 @@ class GapRecovery:
     async def _reads_alone(self) -> bool:
         """Return whether no other process can have messages of the group, so that a sweep is safe.
 
-        An ordered group has unordered members during a deploy that removes ``ordered_by=``.
+        Ordered members without the lock have no messages. But an ordered group has unordered members during a deploy
+        that removes ``ordered_by=``.
         """
         await self._members.refresh()
         if self._members.me.ordered:
@@ -102,6 +108,7 @@ class GapRecovery:
         try:
             await self._members.renew()
             if await self._reads_alone():
+                # At most the last `_SWEEP_SIZE`.
                 await self._sweep(wire, info, max(info.ack_floor.stream_seq, info.delivered.stream_seq - _SWEEP_SIZE))
         finally:
             self._members.me.sweeping = False
@@ -120,7 +127,8 @@ class GapRecovery:
     async def _sweep(self, wire: Wire, info: ConsumerInfo, after: int) -> None:
         """Send a NAK for each delivered sequence above `after` that is not in flight here.
 
-        A retry that comes too early by this is released again for the remainder of its delay.
+        A NAK also ends the delay of a waiting retry. The source then releases that retry again for the remainder of its
+        delay.
         """
         last = info.delivered.stream_seq
         for first in range(after + 1, last + 1, _SWEEP_SIZE):

@@ -1,4 +1,8 @@
-"""The source of replies and broadcasts: a plain subscription, without a stream."""
+"""The source of replies and broadcasts: a plain subscription, without a stream.
+
+It uses core NATS, so a message that is sent while the connection is broken is lost. The subscription's callback queues
+each message, and `fetch` takes it from that queue. `NatsConnection.open` creates the source and calls `reopen`.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ from streamfw_nats.wire import Listener, Wire
 class InboxSource(Source):
     """A `Source` of replies or broadcasts. Nothing is stored, so there is nothing to settle.
 
-    `on_close` is called with the source.
+    `on_close` is called with the source when it closes.
     """
 
     def __init__(self, client: NatsClient, name: str, on_close: Callable[[Source], None]) -> None:
@@ -47,7 +51,8 @@ class InboxSource(Source):
     def add(self, body: bytes, raw_headers: bytes | None, correlation_id: str | None = None) -> None:
         """Queue a reply for `fetch`.
 
-        `correlation_id` is that of its request, which a core NATS service does not repeat.
+        `correlation_id` is the id of the reply's request. It is added as a header, because a plain NATS service does
+        not echo it.
         """
         message_id, key, headers = decode_envelope(raw_headers)
         if correlation_id is not None:
@@ -69,7 +74,7 @@ class InboxSource(Source):
         self._client.check_open()
         while not (self._stopped or self._replies):
             if self._failure is not None and self.forgot is not None:
-                self.forgot(self._failure)
+                self.forgot(self._failure)  # tells the runtime that messages may have been missed
             self._raise_failure()
             await self._changed.wait()
         replies = self._replies[:limit]

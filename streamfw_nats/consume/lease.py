@@ -1,12 +1,17 @@
-"""Renews the messages and the lock of one source, and gives them up in time if the server cannot be reached.
+"""`SourceLease`: keeps this process's claim on its messages and on the group's lock, and gives it up in time in an
+outage.
 
-Theory of operation
-    The server delivers a message again after the consumer's ``ack_wait``, and another process takes the lock after the
-    member's term. A renewal extends both, ten times per term. After 95 % of a term without one, the lease *expires*:
+Two things time out on the server. It delivers a message again after the consumer's ``ack_wait``. And another process
+takes the lock of an ordered group after this process's *term*, the time for which its key in the bucket is valid. A
+renewal extends both, ten times per term. After 95 % of a term without a renewal, the lease *expires*:
 
-    - Messages that have not started are dropped, because another process may have them.
-    - In an ordered source, running handlers are cancelled too. Otherwise they go on, and their success still counts.
-    - Afterwards the source waits a little before it pulls, so that others can renew after an outage of all.
+- Messages that have not started are dropped, because another process may have them.
+- In an ordered source, running handlers are cancelled too. Otherwise they go on, and their success still counts.
+- Afterwards the source waits for a *grace* period before it pulls. If the outage has hit all processes, the others can
+  then renew their messages first.
+
+The *pump* is the subscriber's loop, which runs the handlers. `Claims` has the messages in flight, and `Membership` has
+this process's key and the lock. A `Wire` is one connection to the server.
 """
 
 from __future__ import annotations
@@ -65,13 +70,14 @@ class SourceLease:
         self._subscription = subscription
         self._on_loss = on_loss
         self.consumer = consumer  # see `checked_wire`
+        # Reports failing renewals to health.
         self.trouble = Trouble(log, f"renewing the messages of {subscription.name!r}")
         self.is_draining = False  # the source has stopped fetching
         self._loop = asyncio.get_running_loop()
         self._checked_wire: Wire | None = None  # the connection on which `consumer` was read
         self._valid_until = -math.inf  # loop time
         self._has_expired = False  # since the last renewal
-        # Loop time before which others may renew first; infinity: the wait starts with the next fetch.
+        # The loop time at which the grace period ends. Infinity means that the period starts with the next fetch.
         self._grace_until = 0.0
         self._expiry_timer: asyncio.TimerHandle | None = None  # fires when the lease would expire
         self._tasks = owner.child()
@@ -79,7 +85,11 @@ class SourceLease:
 
     @property
     def term(self) -> float:
-        """The seconds for which a renewal holds. No other process pulls while this one has the lock."""
+        """The seconds for which a renewal holds.
+
+        For an ordered source, ``ack_wait`` does not limit it, because no other process pulls while this one has the
+        lock.
+        """
         member_term = self._members.me.term
         return member_term if self._members.me.ordered else min(member_term, self.consumer.config.lease)
 
@@ -132,6 +142,7 @@ class SourceLease:
         )
         self.consumer = consumer
         self._checked_wire = wire
+        # Does the consumer no longer know a message that we still have in flight?
         if any(
             was_recreated or delivery.sequence > consumer.delivered.stream_seq
             for delivery in in_flight
@@ -175,7 +186,7 @@ class SourceLease:
         await self._claims.renew(wire, self.term, self.renewal_timeout)
         try:
             still_has_lock = await self._members.renew(self.renewal_timeout)
-        except NoResponders:
+        except NoResponders:  # the bucket may have been deleted
             await self._topology.require_bucket([self._subscription], self.renewal_timeout)
             raise
         self.check()
@@ -191,6 +202,7 @@ class SourceLease:
         self._has_expired = False
         if self._expiry_timer is not None:
             self._expiry_timer.cancel()
+        # Just after the expiry.
         self._expiry_timer = self._loop.call_at(self._valid_until + 0.001, self._report_validity)
         self._report_validity()
 
@@ -209,9 +221,9 @@ class SourceLease:
             self._expire(keep_running=not self._members.me.ordered)
 
     def _expire(self, keep_running: bool) -> None:
-        """Give up the lock and the unstarted messages.
+        """Give up the lock and the messages that have not started.
 
-        Running ones become overdue, and are lost unless `keep_running`.
+        Running messages are marked as overdue. Unless `keep_running`, they are given up too.
         """
         self._has_expired = True
         self._members.give_up_lock()
@@ -231,7 +243,7 @@ class SourceLease:
 
     def drop_lost(self) -> None:
         """Let the pump forget the lost deliveries, and cancel their handlers if the source is ordered."""
-        self._pump.hold()
+        self._pump.hold()  # pause the pump; `release` resumes it
         if self.is_draining:  # the pump is paused for good
             self._pump.cancel_ordered(lambda delivery: delivery.lost)
         else:

@@ -1,7 +1,11 @@
-"""The processes of a group, and the lock that lets one of them read an ordered group.
+"""`Membership`: the processes that have a group open, and the lock that lets one of them read an ordered group.
 
-No clocks are compared. A key has expired when this process has seen the same revision for the key's whole term. Its
-owner counts that term from before the write, so the owner has given up by then.
+Each process, a *member*, keeps rewriting its key ``member.NAME`` in the key-value bucket. The key ``lock`` names the
+member that reads, and is changed only by compare-and-set on its revision. Each value has a *term*, the seconds for
+which a write is valid.
+
+No clocks are compared. A key has expired when this process has seen the same revision for the key's whole term. The
+key's owner counts that term from before its write, so the owner has given up by then.
 """
 
 from __future__ import annotations
@@ -30,7 +34,7 @@ class Membership:
         self._group = group
         self.me = GroupMember(secrets.token_hex(8), term, ordered)
         self.others: list[GroupMember] = []
-        self.is_other_sweeping = False  # see `gap_recovery`
+        self.is_other_sweeping = False  # another member is releasing all unfinished messages, so this one must not pull
         self._key = f"member.{self.me.name}"
         self._seen_revisions: dict[str, tuple[int, float]] = {}  # the revision of each key, and since when it is known
         self._lock_revision = 0  # of our last write of the lock, or 0 without the lock
@@ -50,7 +54,9 @@ class Membership:
             await self._group.write_unless_full([KeyWrite(self._key, self.me)], timeout)
             if not self.has_lock or await self._write_lock(self._lock_revision, timeout):
                 return True
-            entry = (await self._group.read([_LOCK], GroupMember, timeout)).get(_LOCK)  # a reply may have been lost
+            # The write has failed. An earlier write of ours may have succeeded without a reply, so the lock may still
+            # name us, with a newer revision.
+            entry = (await self._group.read([_LOCK], GroupMember, timeout)).get(_LOCK)
             return entry is not None and entry.value == self.me and await self._write_lock(entry.revision, timeout)
 
     async def _write_lock(self, expected: int, timeout: float | None = None) -> bool:
@@ -65,12 +71,14 @@ class Membership:
     async def take_lock(self, timeout: float) -> bool:
         """Take the lock if it is free or has expired. Return whether this process has it."""
         entry = (await self._group.read([_LOCK], GroupMember)).get(_LOCK)
-        if entry is None and _LOCK in self._seen_revisions:  # it was deleted, and its owner may not have noticed yet
+        # The lock was deleted, and its owner may not have noticed yet. So wait for a term, as for an unknown owner.
+        if entry is None and _LOCK in self._seen_revisions:
             entry = KeyEntry(GroupMember("unknown", self.me.term), 0, 0.0)
         if entry is not None and entry.value.name not in ("", self.me.name) and not self._has_expired(_LOCK, entry):
             return False
         await self.refresh()
-        # They have messages, in a deploy that makes the subscriber ordered.
+        # Unordered members have messages although they have no lock. They exist during a deploy that makes the
+        # subscriber ordered.
         if not all(other.ordered for other in self.others):
             return False
         async with self._lock_mutex:
@@ -89,7 +97,7 @@ class Membership:
         """Update `others`. Remove the members that have died, and return them."""
         keys = [key for key in await self._group.keys("member.*") if key != self._key]
         entries = await self._group.read(keys, GroupMember)
-        if self._group.may_lack_keys:
+        if self._group.may_lack_keys:  # the server was full, so the members could not write their keys
             self._restart_terms()
         dead = {key: entry.value for key, entry in entries.items() if self._has_expired(key, entry)}
         await self._group.delete(dead)
@@ -114,7 +122,7 @@ class Membership:
     async def leave(self) -> None:
         """Free the lock, and leave the group. On a full server, the lock expires instead."""
         lock = (await self._group.read([_LOCK], GroupMember)).get(_LOCK) if self.me.ordered else None
-        writes = [KeyWrite("left", self.me)]
+        writes = [KeyWrite("left", self.me)]  # tells `status` when the group was last read
         if lock is not None and lock.value == self.me:
             writes.append(KeyWrite(_LOCK, GroupMember(), lock.revision))
         await self._group.write_unless_full(writes)

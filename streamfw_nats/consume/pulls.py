@@ -1,7 +1,12 @@
-"""Pull requests: requests messages from a consumer, one request at a time.
+"""`Puller`: requests messages from a JetStream pull consumer, with one open request at a time.
 
-NATS 2.9.10 miscounts a redelivery that is due while the request of a killed process is still open, and rarely a retry
-that is due just as a request expires. That message is then late by ``ack_wait``, and another one may come twice.
+`request` asks for a batch and returns at once. The messages then arrive through a subscription, and go to a callback. A
+request ends when its batch is complete, when the server sends a status such as "no messages", or when nothing arrives
+for too long.
+
+A known defect of NATS 2.9.10: it miscounts a redelivery that is due while the request of a killed process is still
+open, and rarely a retry that is due just as a request expires. That message is then late by ``ack_wait``, and another
+one may come twice.
 """
 
 from __future__ import annotations
@@ -22,7 +27,7 @@ from streamfw_nats.wire import Listener, Request, Wire, publish_command, status_
 
 from .delivery import NatsDelivery, parse_delivery
 
-_SILENCE_SECONDS: Final = 5.0  # beyond its expiry, after which a request counts as lost
+_SILENCE_SECONDS: Final = 5.0  # a request counts as lost if it is silent for this long after its expiry
 _LINGER_SECONDS: Final = 0.02  # how long the first message waits for the others of its request
 
 
@@ -48,15 +53,15 @@ class Puller:
         self._sid = 0  # the id of the subscription
         self._request_count = 0  # numbers the reply subjects
         self._batch_size = 0  # of the last request
-        self._outstanding = 0  # its messages that have not arrived
+        self._outstanding = 0  # messages of the last request that have not arrived
         self._largest_body = 1024 * 1024  # bytes, in the last batch; at first, the server's usual limit
         self._timers: list[asyncio.TimerHandle] = []  # of the open request
 
     def request(self, wire: Wire, config: ConsumerConfig, count: int, max_bytes: int, seconds: float) -> None:
-        """Request the messages that are there, or wait `seconds` for the first.
+        """Request up to `count` messages that are there, or let the server wait `seconds` for the first.
 
-        Their size is only estimated, because older servers lose track of a redelivery that exceeds the ``max_bytes`` of
-        a request.
+        `max_bytes` only limits the count, by the size of recent bodies. It is not sent, because older servers lose
+        track of a redelivery that exceeds the ``max_bytes`` of a request.
         """
         if wire is not self._wire:
             self.close()
@@ -87,7 +92,7 @@ class Puller:
 
     async def pull_available(self, wire: Wire, config: ConsumerConfig, count: int) -> None:
         """Request the messages that are there, and wait for all of them. Raises `BrokerError`."""
-        self.request(wire, config, count, 32 * 1024 * 1024, 0.0)
+        self.request(wire, config, count, 32 * 1024 * 1024, 0.0)  # about 32 MiB, and no wait
         while self.is_open:
             await self.changed.wait()
         self.raise_failure()
@@ -103,7 +108,7 @@ class Puller:
         """End the open request, and wait for the messages that are on their way. Raises `BrokerError`."""
         if self.is_open and self._wire is not None:
             self._wire.unsubscribe(self._sid)
-            await self._group.info()
+            await self._group.info()  # a round trip: its reply follows the messages under way
         self.close()
 
     def close(self) -> None:
@@ -119,7 +124,7 @@ class Puller:
             if subject == self._reply_subject and self.is_open:
                 self._on_status(status_of(headers))
             return
-        if self._outstanding == self._batch_size:
+        if self._outstanding == self._batch_size:  # the first message of this request
             self._largest_body = self._largest_body // 16 + 1  # a new batch lowers the estimate
             if self._batch_size > 1:
                 self._timers.append(asyncio.get_running_loop().call_later(_LINGER_SECONDS, self.changed.set))
@@ -137,13 +142,15 @@ class Puller:
         """
         server = self._group.jetstream.client.server
         if status.startswith(("404", "408")):  # there are no more messages, or none has come in time
+            # "408 Requests Pending": other requests wait for the messages.
             self.is_empty = self._outstanding == self._batch_size and "Pending" not in status
             self._end_request()
         elif status.startswith("503"):
             self._fail(
                 BrokerUnavailable(f"{self._group} does not answer at {server}: it was deleted, or has no leader")
             )
-        elif not status.startswith("100"):  # 409 is a deleted consumer, a new leader, a shutdown, or a limit
+        # 100 is a heartbeat. 409 is a deleted consumer, a new leader, a shutdown, or a limit.
+        elif not status.startswith("100"):
             self._fail(BrokerUnavailable(f"{self._group} has ended a pull request at {server}: {status}"))
 
     def _check_progress(self, outstanding_before: int) -> None:
@@ -163,7 +170,8 @@ class Puller:
     def _fail(self, error: BrokerError) -> None:
         if self.is_open:
             self.failure = error
-            self._largest_body = 1024 * 1024  # the server cuts a connection off that has asked for too many bytes
+            # Ask cautiously again, because the server cuts a connection off that has asked for too many bytes.
+            self._largest_body = 1024 * 1024
         self.close()
 
     def _end_request(self) -> None:

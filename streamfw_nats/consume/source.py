@@ -1,17 +1,17 @@
-"""The source of one group: fetches and settles the messages of its JetStream consumer.
+"""`NatsSource`: fetches and settles the messages of one subscriber group, which is a JetStream consumer.
 
-Theory of operation
-    `Puller` requests messages, and `Claims` tracks them until they are settled. `SourceLease` renews them meanwhile. A
-    first delivery goes straight to the pump, and its success costs only its acknowledgement.
+The *pump*, the subscriber's loop that runs the handlers, calls `fetch` and `settle`. A first delivery goes straight to
+the pump, and its success costs only its acknowledgement.
 
-    Anything else leaves a *note* in the key-value bucket: a retry, a release, and the start of a redelivery. So a
-    redelivery finds its attempt and its due time there, or the evidence of a crash for `CrashRecovery`. The server's
-    own count of deliveries is never the attempt.
+Anything else leaves a *note*, a key with the message's state in the key-value bucket: a retry, a release, and the start
+of a redelivery. So a redelivery finds its attempt and its due time there, or the evidence of a crash. The server's own
+count of deliveries is never the attempt.
 
-    In an ordered group, only the member with the lock pulls, and retries wait in its process. Before it delivers
-    anything, and after any gap, `GapRecovery` collects all unfinished messages.
+A *member* is a process that has the group open. In an ordered group, only the member with the lock pulls, and retries
+wait in its process. The other members stand by. Before the member delivers anything, and after any gap in its
+deliveries, it collects all unfinished messages.
 
-    A full server refuses every write to the bucket. The source then does without all keys except the lock.
+A full server refuses every write to the bucket. The source then does without all keys except the lock.
 """
 
 from __future__ import annotations
@@ -51,14 +51,28 @@ from .lease import SourceLease
 from .members import Membership
 from .pulls import Puller
 
-TICK_SECONDS: Final = 0.25  # between two rounds of maintenance, and two checks of the lock by a standby
+TICK_SECONDS: Final = 0.25  # between two rounds of maintenance, and between two checks of the lock by a standby
 _MAX_PULL_SECONDS: Final = 5.0
 _REOPEN_TIMEOUT_SECONDS: Final = 5.0
-_CLOSE_TIMEOUT_SECONDS: Final = 4.5  # the runtime waits for 5
+_CLOSE_TIMEOUT_SECONDS: Final = 4.5  # the runtime waits 5 seconds for `close`
 
 
 class NatsSource(Source):
-    """The `Source` of a group on JetStream. `on_close` is called with the source."""
+    """The `Source` of a group on JetStream. `on_close` is called with the source when it closes.
+
+    It coordinates these parts:
+
+    - `Puller` requests messages from the server.
+    - `Claims` tracks them until they are settled, and writes their notes. `Claims.ready` has the messages that the pump
+      has not got yet.
+    - `Membership` knows the other processes, and holds the lock.
+    - `SourceLease` renews the messages and the lock, and gives them up in an outage.
+    - `GapRecovery` gets back messages that were lost on their way or with another process.
+    - `CrashRecovery` isolates messages that may have crashed a process.
+
+    A background task, `_maintain`, does the work that need not delay a fetch. Each `Trouble` holds a current problem
+    for `health`.
+    """
 
     def __init__(
         self,
@@ -81,6 +95,7 @@ class NatsSource(Source):
         claims = Claims(group, subscription, members.me.name)
         self._claims = claims
         self._puller = Puller(group, self._receive)
+        # The last argument says that readers which write no member keys may share the consumer.
         self._recovery = GapRecovery(
             group, members, claims, self._puller, bool(self._joined_durable) or not group.bucket
         )
@@ -93,7 +108,8 @@ class NatsSource(Source):
         self._maintenance_due = Signal()
         self._maintenance_tasks = supervisor_of(self).child()
         self._members_checked_at = time.monotonic()  # monotonic time
-        # To be acknowledged unhandled: requeued for other groups, or their dead letters.
+        # Messages to acknowledge without a handler: copies that were requeued for other groups, and dead letters that
+        # only a wildcard matches.
         self._skipped: list[NatsDelivery] = []
         self._skip_filters = ""  # the filters of a `NatsConsumer` that skips dead letters, separated by spaces
         self._is_fast_path = True  # no message in `Claims.ready` needs its note, or must be skipped
@@ -109,7 +125,8 @@ class NatsSource(Source):
         """Join the group, and start the maintenance task. Raises `BrokerError`."""
         if isinstance(source := self._subscription.source, NatsConsumer):
             stream = await self._group.jetstream.stream(source.stream)
-            if stream is not None and stream.config.retention != "workqueue":  # there, skipping would delete
+            # In a work queue, acknowledging a skipped message would delete it.
+            if stream is not None and stream.config.retention != "workqueue":
                 self._skip_filters = " ".join([source.subject, *self._lease.consumer.config.filters])
         floor = self._lease.consumer.ack_floor.stream_seq
         await self._lease.begin()
@@ -125,11 +142,12 @@ class NatsSource(Source):
     # -- fetching
 
     def _receive(self, delivery: NatsDelivery) -> None:
+        """Take a message from the `Puller`, and queue it in `Claims.ready`."""
         if self._is_ordered:
-            delivery.lane = delivery.key
+            delivery.lane = delivery.key  # the pump runs the messages of one lane in order
             self._recovery.check_for_gap(delivery)
         self._has_backlog = delivery.backlog > 0
-        if delivery.may_ask and not self._is_wanted(delivery):
+        if delivery.may_ask and not self._is_wanted(delivery):  # `may_ask`: it has headers
             self._skipped.append(delivery)
             delivery.finishing = True
         if delivery.has_unread_note or delivery.finishing:
@@ -167,7 +185,7 @@ class NatsSource(Source):
         return ()
 
     async def _fetch_step(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
-        """Return messages, or do the one thing that is needed first."""
+        """Return messages if some are ready. Otherwise do the one thing that is needed first, and return nothing."""
         puller = self._puller
         recovery = self._recovery
         if puller.failure is not None:
@@ -176,11 +194,13 @@ class NatsSource(Source):
         wire = await self._lease.checked_wire()
         if self._stopped:
             return ()
+        # Wait while the lease is not valid, or while a possible poison message runs alone.
         if not self._lease.may_pull or self._crash_recovery.must_wait:
             await puller.changed.wait_for(POLL_SECONDS)
         elif self._is_ordered and not self._members.has_lock:
             await self._try_lock()
         elif self._members.is_other_sweeping:
+            # Another member is releasing all unfinished messages, and would also release those that we pull now.
             await puller.changed.wait_for(TICK_SECONDS)
             await self._check_members()
         elif recovery.was_cut or recovery.has_gap:
@@ -192,6 +212,8 @@ class NatsSource(Source):
             await puller.changed.wait_for(_MAX_PULL_SECONDS)
             await self._check_ack_limit()
         elif not self._has_backlog and not self._is_ordered and self._pump.defer_if_busy(bool(self._members.others)):
+            # Our workers are busy and there is no backlog. Leave new messages to other processes until a worker is
+            # idle.
             self._pump.give_back_unbegun()
             self._pump.on_idle = puller.changed.set
             await puller.changed.wait_for(TICK_SECONDS)
@@ -201,10 +223,10 @@ class NatsSource(Source):
         return ()
 
     async def _try_lock(self) -> None:
-        """Try to take the lock of the ordered group, or else stand by for a tick.
+        """Try to take the lock of the ordered group, or else stand by for `TICK_SECONDS`.
 
-        The cancelled handlers from this process's last time with the lock must have ended, which takes time in a
-        thread.
+        The handlers that were cancelled when this process last lost the lock must have ended first. A handler in a
+        thread may take long for that.
         """
         is_busy = any(delivery.lost for delivery in self._pump.at_work())
         try:
@@ -214,7 +236,7 @@ class NatsSource(Source):
             self._lock_trouble.failed(str(error))  # as text, so that the state is "blocked" and not "away"
         else:
             self._lock_trouble.worked()
-        self._recovery.has_gap = True
+        self._recovery.has_gap = True  # with the lock, first collect all unfinished messages
         if self._is_standby and not self._stopped:
             await self._puller.changed.wait_for(TICK_SECONDS)
 
@@ -237,16 +259,18 @@ class NatsSource(Source):
         if batch[0].crashes:
             batch = await self._deliver_after_crash(batch)
         else:
+            # Deliver up to the first message from a crash. Before redeliveries start, record in their notes that we
+            # have them.
             batch = list(takewhile(lambda delivery: not delivery.crashes, batch))
             await claims.store_holder([delivery for delivery in batch if not delivery.needs_note])
-        self._lease.check()
+        self._lease.check()  # the lease may have expired during the writes
         if any(delivery.lost for delivery in batch):
             self._crash_recovery.isolator.end()
             return ()
         claims.remove_from_ready(batch)
         self._is_fast_path = not claims.ready
         for delivery in batch:
-            self._pump.postpone(delivery, delivery.due - time.time())
+            self._pump.postpone(delivery, delivery.due - time.time())  # a retry that is not due yet waits in the pump
         return batch
 
     async def _prepare_ready(self) -> bool:
@@ -268,9 +292,9 @@ class NatsSource(Source):
         return False
 
     async def _deliver_after_crash(self, batch: Sequence[NatsDelivery]) -> list[NatsDelivery]:
-        """Return those messages that may start, if the first has been in a crash.
+        """Return the messages of `batch` that may start now. Its first message has been in a crash.
 
-        Without a free worker, wait for one.
+        If no worker is free, wait for one, and return nothing.
         """
         if self._crash_recovery.free_capacity > 0 or batch[0].crashes > 1:
             return await self._crash_recovery.take_startable(batch)
@@ -327,7 +351,7 @@ class NatsSource(Source):
         return errors
 
     def note_attempt(self, delivery: Delivery) -> None:
-        """Have the attempt and the due time of a retry that waits in this process stored; see `Source.note_attempt`."""
+        """Queue a write of the note of a retry that waits in this process; see `Source.note_attempt`."""
         assert isinstance(delivery, NatsDelivery)
         delivery.due = time.time() + self._pump.pause_left(delivery)
         delivery.crashes = 0
@@ -341,7 +365,11 @@ class NatsSource(Source):
     # -- maintenance
 
     async def _maintain(self) -> None:
-        """Run one round of the background work: notes, leftovers, discarded messages and dead members."""
+        """Run one round of the background work.
+
+        Write the deferred notes, release messages that no fetch wants, drop messages that an operator has removed, and
+        look for dead members.
+        """
         if not self._claims.has_changes:
             await self._maintenance_due.wait_for(TICK_SECONDS)
         await self._claims.store_changes()
@@ -363,10 +391,12 @@ class NatsSource(Source):
 
     async def _drop_discarded(self) -> None:
         """Drop the messages that an operator has removed while they waited here."""
+        # `held[0]`: how many messages wait in the pump for a retry or a limit.
         if self._is_ordered and self._pump.held[0] and time.monotonic() - self._discards_read_at > TICK_SECONDS:
             self._discards_read_at = time.monotonic()
             entry = await self._group.read_sequences("discarded")
             listed = filter(None, map(self._claims.open.get, entry.value.sequences))
+            # A message that is newer than the list has only reused the sequence, in a recreated stream.
             if discarded := [delivery for delivery in listed if delivery.timestamp <= entry.time]:
                 self._claims.lose(discarded)
                 self._lease.drop_lost()
@@ -424,7 +454,8 @@ class NatsSource(Source):
             await supervisor_of(self).close()
             await self._lease.close()
             self._on_close(self)
-            # In an unordered group, only the death of a member lets others recover its messages.
+            # Keep trying to leave in the background, because other members wait for that. But an unordered member with
+            # unreleased messages must seem to die, because only that makes others recover its messages.
             if not has_left and (self._is_ordered or not self._claims.open):
                 keep_leaving(self._client.tasks, self._members.leave, self._members.me.term)
 
@@ -460,7 +491,10 @@ class NatsSource(Source):
         return Health(True)
 
     async def due_messages(self) -> Collection[Hashable]:
-        """See `Source.due_messages`. The mark changes with each delivery to any process."""
+        """Return a token if messages should be fetched now; see `Source.due_messages`.
+
+        The token changes with each delivery to any process, so a token that stays the same shows a stall.
+        """
         if self._is_standby or self._is_limited or self._crash_recovery.must_wait:
             return ()
         info = await self._group.info()

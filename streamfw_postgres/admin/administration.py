@@ -1,7 +1,11 @@
-"""The administration of a Postgres broker, which has log tables in addition to the queues of all database brokers.
+"""The commands for operators on a Postgres broker, such as status, peek and purge, for queues and for log tables.
 
-A name may be a log, and each of its groups either shares a reader of that log or has a queue. `PostgresAdministration`
-handles the shared groups, and leaves all queues to the core's `DatabaseAdministration`.
+A *log* here is a table that keeps its messages, from which `Shared` subscribers claim them. It is not the write-ahead
+log. Each group of a name either reads its log (a *shared group*) or has a queue. `PostgresAdministration` finds out
+which, handles the shared groups, and leaves all queues to the core's `DatabaseAdministration`.
+
+A shared group's state is in its journal. `inspect_group` loads that into a *replica*, and raises `Removed` if the group
+is unknown.
 
 Each log also has a queue with the group `INTAKE`. Messages wait there until a reader moves them into the log, and
 delayed messages wait there until they are due.
@@ -220,5 +224,6 @@ async def _status_without_groups(table: LogTable) -> QueueStatus:
     """Return the status of a log that has no groups. All its messages are shown under the group of its intake."""
     log = OpenLog(table)
     ready, delayed, _ = await log.pending()
+    # A survey of 0 records only reads the bounds.
     stored = sum(end - start for start, end in (await log.survey({}, "", 0)).bounds)
     return QueueStatus(name=table.name, group=INTAKE, waiting=stored + ready, delayed=delayed, in_work=0)

@@ -1,4 +1,6 @@
-"""The messages of the standard table that processes have claimed."""
+"""Lists the messages of streamfw's queue table that processes have claimed, by a lease, a row lock or an
+advisory lock.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Finds out how many rows the snapshot of a table still has to copy, for ``status`` and the dashboard.
 
-The number follows from the last key that `Copier` stores after each chunk.
+With ``Wal(.., snapshot=True)``, the existing rows of a table are delivered in chunks, in the order of the primary key.
+Each shard of the subscriber has its own replication slot, and copies its share of the rows. After each chunk, `Copier`
+stores the last key in the table ``table_copy``. The rows behind that key remain to be copied.
 """
 
 from __future__ import annotations
@@ -25,6 +27,7 @@ MAX_COUNTED_TABLE_BYTES = 32 * 1024**2  # the rows of a larger table are not cou
 _COPIES_SQL: Final = (
     "select slot, after, finished from {schema}.table_copy where slot = any($1::text[]) and table_name = $2"
 )
+# $1 the table's oid. Returns its size in bytes, with all partitions.
 _TABLE_SIZE_SQL: Final = """
 select coalesce((select sum(pg_relation_size(relid)) from pg_partition_tree($1::oid)), pg_relation_size($1::oid))"""
 
@@ -51,11 +54,12 @@ async def _read_progress(
             if not unfinished:
                 return status
             status = replace(status, copying=True)
-            await connection.execute("set local lock_timeout = 100")
+            await connection.execute("set local lock_timeout = 100")  # milliseconds
             total_rows = 0
             remaining_rows = 0
             for shard, slot in enumerate(slots):
                 publication = source.publication_of(group, shard)
+                # The table is not published.
                 if (oid := await connection.fetchval(ORIGIN_SQL, publication, *source.place)) is None:
                     return status
                 table = await describe_table(connection, oid, publication)
@@ -78,7 +82,8 @@ async def _count_rows(
     after_key = after_key[:key_length] if len(after_key) >= key_length else ()  # with a new key, the copy starts again
     is_small = await connection.fetchval(_TABLE_SIZE_SQL, oid) * shards <= MAX_COUNTED_TABLE_BYTES
     if shards > 1 and not is_small:
-        table = replace(table, condition=None)  # the planner cannot judge the hash that divides the rows
+        # The planner cannot judge the hash that divides the rows. So estimate all rows, and divide below.
+        table = replace(table, condition=None)
     from_where = f"from {table.sql} t where {' or '.join(table.range_conditions(bool(after_key)))}"
     if is_small:
         return int(await connection.fetchval(f"select count(*) {from_where}", *after_key))

@@ -1,14 +1,17 @@
-"""Lists, requeues and purges the dead letters in the standard table.
+"""Lists, requeues and purges the dead letters in streamfw's queue table.
 
-Theory of operation
-    A dead letter is stored once for each group that has subscribed to the dead letters, like any message. These copies
-    differ only in their id and `consumer`. Publishers may use a message id twice, so equal ids do not mean copies.
-    Copies are matched by their whole content and by number: three equal dead letters with three copies each are
-    requeued three times.
+Dead letters are messages in a queue of their own, such as ``orders.dead``. Their headers name their *origin*, the queue
+and group in which they have failed. A requeue moves each back to that group. If it was a row of an *own table*, a table
+of the user's service, the row is restored there.
 
-    Each group's rows are read through its part of two partial indexes: one for available rows, and one for rows that
-    wait for a retry. `READY_CONDITION` and `WAITING_CONDITION` are their conditions. A `consumer` is the id of a
-    group's row in the table ``consumer``.
+A dead letter is stored once for each group that has subscribed to the dead letters, like any message. These *copies*
+differ only in their id and `consumer`, which is the id of a group's row in the table ``consumer``. Publishers may use a
+message id twice, so equal ids do not mean copies. Copies are matched by their whole content and by number: three equal
+dead letters with three copies each are requeued three times.
+
+Each group's rows are read through its part of two partial indexes: one for available rows, and one for rows that wait
+for a retry. `READY_CONDITION` and `WAITING_CONDITION` are their conditions. So most statements run twice, once for each
+*state*.
 """
 
 from __future__ import annotations
@@ -49,6 +52,7 @@ WAITING_CONDITION = "run_at is not null"
 # subquery becomes a hash table. With `= any`, the server would compare each letter with each id.
 _CHOSEN_CONDITION = """m.consumer = $1 and m.{state} and m.id <= $3 and m.lease_until < now()
   and ($2::text[] is null or m.message_id in (select unnest($2::text[])))"""
+# The statements by name. `statements` fills in ``{state}``, ``{by}`` and ``{order}`` from `_PLACEHOLDERS_BY_STATE`.
 _TEMPLATES: Final = {
     "consumers": "select array(select c.id from {schema}.consumer c where c.queue = $1::text order by c.id)",
     # The highest id when the command starts, so that letters which fail again meanwhile are not included.
@@ -67,7 +71,8 @@ where m.consumer = $1 and m.{state} and m.message_id = any($2::text[]) order by 
     "page": """
 select m.id, m.created_at, m.message_id, m.key, m.headers, m.body, m.attempt, m.consumer from {schema}.message m
 where m.id = any($1::bigint[]) order by m.id""",
-    # $4 limit, $5 and $6 the last position in the index, $7 whether there may be copies.
+    # Locks the next batch to requeue. $1 to $3 as in `_CHOSEN_CONDITION`, $4 limit, $5 and $6 the last position in the
+    # index, $7 whether there may be copies, for which the body's hash is needed.
     "take": f"""
 select m.id, m.{{by}} as place, m.created_at, m.message_id, m.key, m.headers,
   case when $7::bool then md5(m.body) end as hash
@@ -83,9 +88,10 @@ delete from {{schema}}.message where id = any(array(
   order by m.{{order}} limit $4 for update skip locked))
 returning created_at, message_id""",
     "group": "select c.id from {schema}.consumer c where c.queue = $1::text and c.grp = $2::text",
-    # One batch at a time, because a copy must not be taken for a letter while the letter itself is being moved.
+    # Takes a lock for the queue $1 until the commit. So only one batch runs at a time, and a copy is not taken for a
+    # letter while the letter itself is being moved. 7378 is the seed of the hash.
     "turn": "select pg_advisory_xact_lock(hashtextextended($1::text, 7378::bigint))",
-    # $1 ids, $2 consumers, $3 headers.
+    # Deletes dead letters, and inserts them again for their groups. $1 ids, $2 consumers, $3 headers.
     "requeue": f"""
 with u as (select * from unnest($1::bigint[], $2::int[], $3::bytea[]) u (id, consumer, headers)),
 gone as (delete from {{schema}}.message m using u where m.id = u.id
@@ -110,6 +116,7 @@ def statements(schema: str) -> dict[str, str]:
             text = sql
             for placeholder, value in values.items():
                 text = text.replace("{" + placeholder + "}", value)
+            # A template without placeholders is stored once, under its plain name.
             if text != sql or name not in by_name:
                 by_name[f"{name} {state}" if text != sql else name] = with_schema(text, schema)
     return by_name
@@ -131,7 +138,11 @@ class _RequeueResult(msgspec.Struct):
 
 
 class _CopyFilter:
-    """Separates dead letters from their copies in other groups. It keeps only digests, so that pages can be dropped."""
+    """Separates dead letters from their copies in other groups.
+
+    The n-th row with some content in one group is a copy if another group has already shown n such rows. Only digests
+    are kept, so that the rows of earlier pages can be freed.
+    """
 
     def __init__(self) -> None:
         self._letter_counts = Counter[bytes]()  # by digest: how many distinct dead letters have this content
@@ -236,6 +247,7 @@ class PostgresDeadLetters(DeadLetters):
         for index, consumer in enumerate(consumers):
             consumer_without_group = Counter[Origin]()
             consumer_refused = Counter[str]()
+            # Page through each index, from below its lowest priority or due time.
             for state, lowest in ((READY_CONDITION, -(2**31)), (WAITING_CONDITION, _EARLIEST_RUN_AT)):
                 after: tuple[Any, int] | None = (lowest, 0)
                 while after is not None:
@@ -268,17 +280,18 @@ class PostgresDeadLetters(DeadLetters):
         for all, and the highest row id.
         """
         async with connection.transaction():
-            await connection.execute(self._sql["turn"], self._name)
+            await connection.execute(self._sql["turn"], self._name)  # waits for any other requeue
             rows = await connection.fetch(
                 self._sql[f"take {state}"], *chosen, _REQUEUE_BATCH_SIZE, *after, bool(other_consumers)
             )
             if not rows:
                 return _RequeueResult(0, None, Counter(), Counter())
-            of_queues, restored_to_tables, refused = await self._restore_to_own_tables(connection, rows)
+            queue_letters, restored_to_tables, refused = await self._restore_to_own_tables(connection, rows)
+            # Move the other dead letters to the groups that they came from, if those still exist.
             consumers, shared_origins = await self._find_origin_consumers(
-                connection, {_origin_of(row["headers"]) for row in of_queues}
+                connection, {_origin_of(row["headers"]) for row in queue_letters}
             )
-            requeued = [row for row in of_queues if consumers.get(_origin_of(row["headers"])) is not None]
+            requeued = [row for row in queue_letters if consumers.get(_origin_of(row["headers"])) is not None]
             ids = [row["id"] for row in requeued]
             targets = [consumers[_origin_of(row["headers"])] for row in requeued]
             new_headers = [
@@ -287,6 +300,7 @@ class PostgresDeadLetters(DeadLetters):
             if requeued:
                 await connection.execute(self._sql["requeue"], ids, targets, new_headers)
             requeued += restored_to_tables
+            # Delete their copies in the other groups. `chosen[2]` is the highest row id.
             if (
                 requeued
                 and other_consumers
@@ -296,7 +310,7 @@ class PostgresDeadLetters(DeadLetters):
         for queue in {_origin_of(row["headers"])[0] for row in requeued}:
             self._notify_available(queue)
         without_group = Counter(
-            origin for row in of_queues if (origin := _origin_of(row["headers"])) not in consumers and origin[0]
+            origin for row in queue_letters if (origin := _origin_of(row["headers"])) not in consumers and origin[0]
         )
         return _RequeueResult(len(requeued), (rows[-1]["place"], rows[-1]["id"]), without_group, refused)
 
@@ -325,10 +339,10 @@ class PostgresDeadLetters(DeadLetters):
     async def _find_origin_consumers(
         self, connection: asyncpg.Connection, origins: Iterable[Origin]
     ) -> tuple[dict[Origin, int], set[Origin]]:
-        """Return the consumer of each origin that exists, and the origins that are no queues but shared groups of a
-        log.
+        """Return the consumer of each origin that exists, and the set of origins that are shared groups of a log table.
 
-        The consumer of a shared group is the intake of its log.
+        A shared group has no queue. Its consumer is the log's *intake*, the queue from which messages move into the
+        log.
         """
         consumers: dict[Origin, int] = {}
         shared: set[Origin] = set()
@@ -368,8 +382,7 @@ class PostgresDeadLetters(DeadLetters):
         if without_group:
             sentences += [
                 f"These stay, because their groups do not exist: {group_list}. Start a subscriber of the group, or "
-                "discard "
-                "them"
+                "discard them"
             ]
         total = requeued + without_group.total() + refused.total()
         return NotPutBack(
@@ -399,7 +412,11 @@ def _content_of_row(row: asyncpg.Record) -> tuple[object, ...]:
 
 
 def _requeued_headers(stored: bytes | None, into_log: bool) -> bytes | None:
-    """Return the original headers. In a log, they name the group, which may have been a queue when it failed."""
+    """Return the original headers of a dead letter.
+
+    With `into_log`, add the header that makes all other groups of the log skip the message. It is built here because
+    the group may still have had a queue when the message failed.
+    """
     original = original_headers(headers.decode_or_empty(stored))
     return headers.encode(original.merged({ONLY_FOR: only_for(*_origin_of(stored))}) if into_log else original)
 

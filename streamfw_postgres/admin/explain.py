@@ -1,4 +1,7 @@
-"""``streamfw postgres explain``: the plans, times and pages of a queue's statements, for a queue that seems slow."""
+"""``streamfw postgres explain``: the plans, times and pages of a queue's statements, for a queue that seems slow.
+
+It runs the three statements of a subscriber under ``explain analyze``, in a transaction that is rolled back.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +59,8 @@ async def explain(
             raise BrokerRefused(f"group {group!r} does not read {name!r}")
         ids = [row[0] for row in await connection.fetch(with_schema(_FIRST_IDS_SQL, schema), consumer, _SAMPLE_ROWS)]
         token = new_token()
-        # The parameters of `Statements.claim`, for a claim from the beginning of the queue.
+        # The parameters of `Statements.claim`, for a claim from the beginning of the queue: a lease of 30 s, bodies of
+        # up to 1 MB, no ids to skip and no deadline.
         claim_values = (consumer, _SAMPLE_ROWS, token, 30.0, 1_000_000, *ClaimCursors().ranges(0.0), (), math.inf)
         transaction = connection.transaction()
         await transaction.start()
@@ -82,7 +86,7 @@ async def _explain_statement(connection: asyncpg.Connection, label: str, sql: st
         label,
         result["Execution Time"] / 1000,
         int(sum(node["Actual Rows"] * node["Actual Loops"] for node in modified_inputs)),
-        nodes[0]["Shared Hit Blocks"] + nodes[0]["Shared Read Blocks"],
+        nodes[0]["Shared Hit Blocks"] + nodes[0]["Shared Read Blocks"],  # the root includes its children
         tuple(sorted({node["Index Name"] for node in nodes if "Index Name" in node})),
         tuple(sorted({node["Relation Name"] for node in nodes if node["Node Type"] == "Seq Scan"})),
         result,

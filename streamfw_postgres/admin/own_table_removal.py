@@ -1,7 +1,8 @@
-"""Removes rows from a table of the service. They are settled as their subscriber would settle them.
+"""Removes rows from an own table on an operator's command. They are settled as their subscriber would settle them.
 
-A `Removal` says which rows are meant, and a `Portion` reports one transaction. `TableSql` has the pieces of SQL for the
-table.
+An *own table* belongs to the user's service and serves as a queue, so a finished row may be marked instead of deleted.
+A `Removal` says which rows are meant, and a `Portion` reports one transaction. `OwnRows` has the subscriber's
+statements, and `TableSql` has the pieces of SQL for the table. A row that a process has claimed stays, and is counted.
 """
 
 from __future__ import annotations
@@ -45,9 +46,13 @@ async def remove_rows(connection: DedicatedConnection, own_rows: OwnRows, remova
 
 
 def _unlocked_condition(own_rows: OwnRows) -> str:
-    """Return the condition that no claim has the advisory lock of a row, or that of its key."""
+    """Return the condition that no claim has the advisory lock of a row, or that of its key.
+
+    The condition tries to take both locks until the end of the transaction. For a row without a key, the second try
+    gives null, which counts as unlocked.
+    """
     sql = own_rows.sql
-    lock_of = own_rows.claims._advisory_lock_id
+    lock_of = own_rows.claims._advisory_lock_id  # its second argument: 0 for a row, 1 for a key
     row_is_unlocked = f"pg_try_advisory_xact_lock_shared({lock_of(sql.id, 0)})"
     if sql.table.key is None:
         return row_is_unlocked
@@ -66,6 +71,7 @@ async def _remove_portion(
     # Joins the table with the id arrays, which are the parameters $1, $2, ..
     table_with_ids = f"{sql.name}, {sql.input_rows(map('${}'.format, count(1)))}"
     pending = all_of(sql.is_input(), sql.pending)
+    # `sql.free` excludes leased rows. ``skip locked`` below excludes those with a row lock.
     free = all_of(
         None if removal.claimed else sql.free, _unlocked_condition(own_rows) if sql.table.form == "advisory" else None
     )
@@ -76,7 +82,8 @@ async def _remove_portion(
     records = await connection.fetch(
         f"select {columns} from {table_with_ids}, {claims.body_sql()} where {pending}", *locked_id_arrays
     )
-    rows = own_rows.to_deliveries(records, Claim(0, 0.0))
+    rows = own_rows.to_deliveries(records, Claim(0, 0.0))  # a dummy claim
+    # Keeps the writes in this transaction.
     pinned = PinnedConnection("removing rows", cast(Session, connection), ADMIN_TIMEOUT_SECONDS)
     try:
         settled = (

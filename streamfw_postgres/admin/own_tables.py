@@ -1,7 +1,12 @@
-"""The commands for the service's own tables: their status, and their waiting, retried and dead rows.
+"""The commands for operators on own tables: their status, and their waiting, retried and dead rows.
 
-A `Reader` is one group that reads a table. `TableSql` has the pieces of SQL for a table. A column's *role* is what
-`QueueTable` uses it for, such as ``due`` or ``attempts``, and ``sql[role]`` is that column.
+An *own table* belongs to the user's service and serves as a queue. `QueueTable` describes it, and a `Reader` is one
+group that reads it. Its columns vary, so each statement is built from the pieces in `TableSql`:
+
+- ``sql[role]`` is the column with a *role*, which is what `QueueTable` uses it for, such as ``due`` or ``attempts``.
+- `sql.pending` is the condition for the queue's unfinished rows, and `sql.free` for rows without a valid lease.
+
+Aliases begin with ``streamfw_``, so that they cannot collide with the table's columns.
 """
 
 from __future__ import annotations
@@ -48,19 +53,27 @@ async def _table_sql(connection: DedicatedConnection, table: QueueTable) -> Tabl
 
 
 def _dead_condition(sql: TableSql) -> str:
-    """Return the condition for dead rows. The service's own statement may have taken them out of the filter."""
+    """Return the condition for the queue's dead rows.
+
+    With `on_dead`, the table's ``where=`` filter is left out, because that statement may have changed the row so that
+    it no longer matches.
+    """
     table = sql.table
     where = f"({embeddable(table.where)})" if table.where and not table.on_dead else None
     return all_of(sql.is_dead, table.queue and f"{sql['queue']} = {literal(table.name)}", where)
 
 
 def _due_condition(sql: TableSql, ordered: bool) -> str:
-    """Return the condition that a row does not wait for its time, nor for that of an earlier row of its key."""
+    """Return the condition that a row is due.
+
+    If `ordered`, no earlier row of its key may wait for its due time either.
+    """
     if sql.table.due is None:
         return "true"
     later = sql.is_later("due")
     if not ordered or sql.table.key is None:
         return f"({later}) is not true"
+    # One alias for each column of the table's order. The subquery needs them to be compared with the outer row.
     order_aliases = [f"streamfw_{i}" for i in range(len({sql.table.order, *sql.table.ids} - {None}))]
     waiting = f"select {sql['key']}, {sql.order_by()} from {sql.name} where {sql.pending} and {later}"
     return (
@@ -90,13 +103,14 @@ async def _read_statuses(connection: DedicatedConnection, reader: Reader) -> lis
     sql = await _table_sql(connection, reader.table)
     free = sql.free or "true"
     ready = f"{free} and {_due_condition(sql, reader.ordered)}"
+    # The lateral subquery computes `ready` once per row. ``offset 0`` keeps the planner from inlining it.
     count, waiting, leased, oldest = await connection.row(
         f"select count(*), count(*) filter (where streamfw_ready), count(*) filter (where not {free}), "
         f"{_oldest_age_sql(sql, _DUE_TIME_ROLES, 'streamfw_ready')} from {sql.name}, lateral (select {ready} offset 0) "
         "streamfw_s "
         f"(streamfw_ready) where {sql.pending}"
     )
-    in_work = leased if reader.table.form == "lease" else None
+    in_work = leased if reader.table.form == "lease" else None  # locks are not counted
     numbers = {"waiting": waiting, "delayed": count - waiting - leased, "in_work": in_work, "oldest": oldest}
     results = [QueueStatus(name=reader.name, group=reader.group, **numbers)]
     if reader.table.marks_dead and reader.dead_letter:
@@ -189,9 +203,9 @@ def _awaits_retry_condition(sql: TableSql) -> str:
 async def read_retried_rows(
     connection: DedicatedConnection, reader: Reader, limit: int, hold_keys: bool
 ) -> list[RetryingMessage]:
-    """Return the rows that wait for a retry; see `Retrying.retries`.
+    """Return the rows that wait for a retry; see `Retrying.retries`. Raises `BrokerError`.
 
-    No column has their errors. Raises `BrokerError`.
+    Their errors are empty, because no column stores the error of a retry.
     """
     if reader.table.due is None or reader.table.attempts is None:
         return []
@@ -222,7 +236,10 @@ async def retry_rows_now(connection: DedicatedConnection, reader: Reader, messag
 
 
 class DeadRows(DeadLetters):
-    """The rows that are marked in the column `dead`. Each call is one transaction."""
+    """The dead letters of an own table: the rows that are marked in its column with the role `dead`.
+
+    Each call is one transaction.
+    """
 
     def __init__(
         self, connection: DedicatedConnection, notify_available: Callable[[str], None], reader: Reader
@@ -264,7 +281,10 @@ class DeadRows(DeadLetters):
         return sql, f"{_dead_condition(sql)} and ($1::text[] is null or {message_id_sql(sql)} = any($1::text[]))"
 
     async def requeue(self, message_ids: Sequence[str] | None = None) -> int:
-        """See `DeadLetters.requeue`. If a row would still not be claimed, all stay dead."""
+        """See `DeadLetters.requeue`.
+
+        If any reset row would still not be pending, the transaction is rolled back, and all stay dead.
+        """
         sql, condition = await self._selection()
         table = self._reader.table
         values = ", ".join(f"{column} = {value}" for column, value in sql.reset_values().items())

@@ -1,7 +1,7 @@
 """The Postgres side of the core's `DatabaseAdministration`: the commands for the standard table and for own tables.
 
-Each method passes its call to the module that has the statements. An *own table* is a table of the service that a
-subscriber reads as a queue, and a `Reader` is one group that reads it.
+Each method passes its call to the module that has the statements. The *standard table* is streamfw's queue table. An
+*own table* is a table of the service that a subscriber reads as a queue, and a `Reader` is one group that reads it.
 """
 
 from __future__ import annotations
@@ -90,8 +90,8 @@ class PostgresStandardQueues(StandardQueues):
     def dead_letters(self, name: str) -> DeadLetters:
         """See `StandardQueues.dead_letters`.
 
-        If some names are routed to tables of the service, requeueing a dead letter may write to such a table, and
-        therefore needs `table_role`.
+        If some names are routed to tables of the service, requeueing a dead letter may write to such a table. It then
+        needs the connection with the service's ``search_path``.
         """
         connection = self._own_table_connection if self._routes else self._connection
         return PostgresDeadLetters(connection, self._schema, name, self._notify_available, self._routes)
@@ -101,8 +101,9 @@ class PostgresStandardQueues(StandardQueues):
         removed: int = await self._connection.value(self._statements.remove_group, name, group)
         await end_orphaned_pauses(self._connection, self._schema, name)
         if name.startswith(REPLY_PREFIX):
+            # Removes the reply queue itself.
             await self._connection.fetch(self._statements.sweep_replies, REPLY_PREFIX, name)
-        await self._connection.fetch(self._statements.remove_orphans)
+        await self._connection.fetch(self._statements.remove_orphans)  # deletes the messages of removed groups
         return removed
 
 

@@ -1,7 +1,12 @@
-"""Counts, reads and pauses the queues of the standard table.
+"""Counts, reads and pauses the queues of streamfw's queue table, for operators.
 
-In the statements, ``c`` is the row of a group in the table ``consumer``, and ``m`` is a message. A *hold* is a row of
-``held_key``, which stops a key until its retry is due.
+In the statements, ``c`` is the row of a group in the table ``consumer``, and ``m`` is a message. The group with the
+empty name keeps the messages of a queue that has no group yet. A message with a ``run_at`` is delayed. Each of the two
+states, with and without ``run_at``, has a partial index. A *hold* is a row of ``held_key``, which stops a key until its
+retry is due.
+
+`EXACT_STATUS_SQL` reads every row. `ESTIMATED_STATUS_SQL` returns the same columns, but checks only the front of each
+queue for claims and ages.
 """
 
 from __future__ import annotations
@@ -18,7 +23,8 @@ from streamfw_postgres.schema.row_ages import DUE_SINCE_SQL, OUTBOX_DUE_SINCE_SQ
 from streamfw_postgres.schema.row_states import COUNT_HELD_KEYS_SQL, IS_CLAIMED_SQL, LOCKS_SQL, queue_counts
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
-# Only a running subscriber clears the time of a row that is due.
+# The row waits for a worker. A delayed row that is due counts too, because only a running subscriber clears its
+# ``run_at``.
 _DUE_CONDITION: Final = f"(m.run_at <= now() or m.run_at is null and not {IS_CLAIMED_SQL})"
 COUNTS_SQL: Final = f"""
 count(*) filter (where {_DUE_CONDITION}) as ready,
@@ -31,8 +37,9 @@ count(*) filter (where m.run_at is null and {IS_CLAIMED_SQL}) as in_work,
 _FROM_READY: Final = "from {schema}.message m where m.consumer = c.id and m.run_at is null"
 # How many rows may be read for each group: its share of 20,000, and at least 100.
 _ROWS_PER_GROUP_SQL: Final = "(select greatest(100, 20000 / count(*)) from {schema}.consumer)"
-# The number of crashes and the id of the message that has caused the most. It was claimed before, so it is among the
-# first rows.
+# The highest number of crashes of one message, if above 1, and that message's id. The remainder of ``recovered`` is the
+# stored number, and a token without a valid claim means one more crash. The message was claimed before, so it is among
+# the first rows.
 _SUSPECT_SQL: Final = f"""(
   select array[crashes::text, message_id] from (
     select m.recovered % {ALONE} + (m.token <> 0 and not {IS_CLAIMED_SQL})::int as crashes, m.message_id, m.id
@@ -49,15 +56,15 @@ select {_GROUP_COLUMNS}, {COUNTS_SQL}
 from {{schema}}.consumer c left join {{schema}}.message m on m.consumer = c.id
 group by c.id order by c.queue, c.grp"""
 
-# `ESTIMATED_STATUS_SQL` reads the same columns from the two indexes, and from few rows: those up to the first available
-# one, its share of 20,000 behind it, and the one with the lowest id, which a low priority may keep far behind. Claims
-# take rows from the front.
+# `ESTIMATED_STATUS_SQL` counts in the two indexes, and reads only a few rows: the rows up to the first available one,
+# the group's share of 20,000 rows behind it, and the row with the lowest id, which a low priority may keep far behind.
+# That finds the claimed rows, because claims take rows from the front.
 _FROM_DUE_DELAYED: Final = "from {schema}.message m where m.consumer = c.id and m.run_at <= now()"
 _ESTIMATED_SINCE_SQL: Final = f"""least(h.oldest,
     (select {DUE_SINCE_SQL} {_FROM_DUE_DELAYED} order by m.run_at limit 1),
     (select {DUE_SINCE_SQL} from {{schema}}.message m where m.id = r.lowest and not {IS_CLAIMED_SQL}))"""
-# ``r``: the rows that are not delayed. ``f``: the first available one. ``h``: those from ``f`` on. ``w``: the claimed
-# ones.
+# ``r`` counts the rows that are not delayed. ``f`` is the first available row. ``h`` has the claimed rows and the
+# oldest due time from ``f`` on. ``w`` counts all claimed rows: all before ``f``, and those of ``h``.
 ESTIMATED_STATUS_SQL: Final = f"""
 with {LOCKS_SQL}
 select {_GROUP_COLUMNS}, r.n - w.n + (select count(*) {_FROM_DUE_DELAYED}) as ready,
@@ -78,7 +85,7 @@ cross join lateral (select case when f.id is null then r.n
   else h.n + (select count(*) {_FROM_READY} and (m.priority, m.id) < (f.priority, f.id)) end as n offset 0) w
 order by c.queue, c.grp"""
 
-# $1 queue, $2 group, $3 limit. One for each of the two partial indexes, in its order.
+# $1 queue, $2 group, $3 limit. There is one statement for each of the two partial indexes, in that index's order.
 PEEK_SQL: Final = tuple(
     f"""
 with {LOCKS_SQL}
@@ -111,8 +118,11 @@ async def pause_groups(
 
 
 async def end_orphaned_pauses(connection: DedicatedConnection, schema: str, name: str) -> None:
-    """End the pause and the holds of a removed last group, whose row the next first group gets. Raises
-    `BrokerError`."""
+    """End the pause and the holds that the last group of a queue has left behind. Raises `BrokerError`.
+
+    When the last group is removed, its row in ``consumer`` stays with an empty name. The next first group gets that
+    row, and must not inherit them.
+    """
     await connection.fetch(with_schema(_END_ORPHANED_PAUSES_SQL, schema), name)
 
 

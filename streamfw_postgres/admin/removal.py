@@ -2,6 +2,12 @@
 
 A `Removal` says which messages are meant, and a `Portion` reports one transaction. A *hold* is a row of the table
 ``held_key``: it stops the later messages of a key while an earlier one waits for its retry.
+
+`StandardRemoval.portions` finds the range of ids, and works through it from the newest row down, in transactions of 500
+rows. Each transaction locks the rows that no process has claimed, writes their dead letters if those are wanted, and
+deletes the rows. It also ends their holds, and the *windows* in which their unique keys would refuse a new message.
+
+A ``consumer`` is the id of a group's row in the table ``consumer``.
 """
 
 from __future__ import annotations
@@ -24,6 +30,7 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.unique.tables import END_WINDOWS_SQL, WINDOWS_SQL
 
 _ROWS_PER_PORTION: Final = 500  # each takes an advisory lock, and the server has capacity for some thousands
+# All rows of the group ``c``, in two parts, so that each uses its partial index.
 _GROUP_ROWS_SQL: Final = """(select id, message_id from {schema}.message where consumer = c.id and run_at is null
   union all select id, message_id from {schema}.message where consumer = c.id and run_at is not null) m"""
 
@@ -40,10 +47,12 @@ _NEWEST_IDS_SQL: Final = """
 select array(select id from {schema}.message
   where id between $2 and $3 and consumer + 0 = $1 and ($4::text is null or message_id = $4)
     and starts_with(message_id, $5) order by id desc limit $6)"""
-# $1 ids, $2 also leased ones. A unique message may have replaced a row meanwhile, so $3 and $4 are as $4 and $5 above.
-# $5 consumer, because a failover may have given the ids to another queue.
+# $1 ids, $2 whether to include leased rows, $3 message id or null, $4 prefix, $5 consumer. The message id is checked
+# again, because a unique message may have replaced a row meanwhile. The consumer is checked, because a failover may
+# have given the ids to another queue.
 _SELECTED_CONDITION: Final = """m.id = any($1::bigint[]) and ($3::text is null or m.message_id = $3)
   and starts_with(m.message_id, $4) and m.consumer + 0 = $5"""
+# Locks the selected rows that no claim has by a lease, an advisory lock or a row lock.
 _LOCK_ROWS_SQL: Final = f"""
 select m.id, m.message_id, m.attempt, case when $3::text is not null then m.headers end from {{schema}}.message m
 where {_SELECTED_CONDITION} and ($2::bool or m.lease_until < now())
@@ -52,17 +61,21 @@ where {_SELECTED_CONDITION} and ($2::bool or m.lease_until < now())
 _COUNT_REMAINING_SQL: Final = (
     f"select count(*) from {{schema}}.message m where {_SELECTED_CONDITION} and $2::bool is not null"
 )
+# A priority from `FIRST_TURN` on is a position in a fair queue, which a dead letter does not keep.
 _DEAD_LETTER_PRIORITY_SQL: Final = f"case when m.priority < {FIRST_TURN} then m.priority else c.usual_priority end"
 # $1 id, $2 headers, $3 the queue of dead letters.
 _DEAD_LETTER_SQL: Final = f"""
 {insert_sql("m", consumer="c.id", priority=_DEAD_LETTER_PRIORITY_SQL, headers="$2")}
 from {{schema}}.message m, {{schema}}.consumer c where m.id = $1 and c.queue = $3::text order by c.id"""
-# $1 ids. A hold is ended and not deleted, because its end makes the claims go back to the rows behind it.
+# $1 ids. The caller appends the condition for the holds of the deleted rows. A hold is ended and not deleted, because
+# its end makes the claims go back to the rows behind it.
 _DELETE_SQL: Final = """
 with gone as (delete from {schema}.message where id = any($1::bigint[]) returning *)
 update {schema}.held_key h set until = now() from gone m where """
-# $1 consumer. A retry that used no attempt and had no error looks like any row. It was the first one of its key.
+# $1 consumer. A purge reads the holds first, and ends them all afterwards. `_DELETE_SQL` may miss some, because a retry
+# that has used no attempt and has no error looks like any other row.
 _READ_HOLDS_SQL: Final = "select key_hash, until from {schema}.held_key where consumer = $1 and until > now()"
+# $1 consumer, $2 and $3 the holds as they were read. A hold that was renewed since then stays.
 _END_HOLDS_SQL: Final = """
 update {schema}.held_key h set until = now() from unnest($2::bigint[], $3::timestamptz[]) u (key_hash, until)
 where h.consumer = $1 and h.key_hash = u.key_hash and h.until = u.until"""
@@ -111,7 +124,7 @@ class StandardRemoval:
                     self._sql(_NEWEST_IDS_SQL), consumer, first_id, last_id, *selection, _ROWS_PER_PORTION
                 )
                 yield await connection.atomically(partial(self._remove_portion, consumer=consumer, ids=ids))
-                last_id = ids[-1] - 1 if len(ids) == _ROWS_PER_PORTION else None
+                last_id = ids[-1] - 1 if len(ids) == _ROWS_PER_PORTION else None  # a short portion was the last
             if holds:
                 await connection.count(self._sql(_END_HOLDS_SQL), consumer, *zip(*holds, strict=True))
                 yield Portion()
@@ -133,6 +146,7 @@ class StandardRemoval:
                 await connection.execute(self._sql(_DEAD_LETTER_SQL), row_id, encode(headers), subscription.dead_letter)
         if removal.message_id is not None:
             await connection.execute(self._sql(_END_HOLD_OF_FIRST_SQL), locked_ids)
+        # The first is cheaper, and less exact.
         holds_key_sql = MAY_HOLD_KEY_SQL if removal.message_id is None else HOLDS_KEY_SQL
         await connection.execute(self._sql(_DELETE_SQL + holds_key_sql), locked_ids)
         if keys := [self._unique_keys[message_id] for message_id in message_ids if message_id in self._unique_keys]:

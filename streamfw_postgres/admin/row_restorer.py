@@ -1,4 +1,9 @@
-"""Restores the row of a dead letter to the service's table, in the transaction that removes the letter."""
+"""Requeues a dead letter that was a row of an own table, a table of the user's service that serves as a queue.
+
+Such a dead letter has a JSON copy of its row. If the table still has the row, it is made pending again, and otherwise
+the copy is inserted. The core's `restore_row` decides that, and this module supplies the statements. They run in the
+transaction that removes the dead letter.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +43,7 @@ class RowRestorer:
             return _CopiedRow(connection, self._sql_by_table[table], row_json.decode())
 
         try:
-            async with connection.transaction():
+            async with connection.transaction():  # a savepoint, so that a refusal affects only this row
                 return await restore_row(self._routes, name, read_row)
         except asyncpg.PostgresError as error:
             if not isinstance(translate_error(error, ""), BrokerRefused):
@@ -54,6 +59,7 @@ class _CopiedRow:
         self._sql = sql
         self._row_json = row_json
         self.facts = sql.info
+        # Turns the JSON in $1 into a row of the table's type.
         self._record_sql = f"json_populate_record(null::{sql.name}, $1::text::json) streamfw_r"
         self.fields: dict[str, object] = json.loads(row_json, parse_int=str)
         if type(self.fields) is not dict:
@@ -75,7 +81,8 @@ class _CopiedRow:
         selected = {}
         for column in (self.facts.columns[name] for name in columns):
             value = f"streamfw_r.{quoted(column.name)}"
-            needs_json_null = column.kind == "json" and not column.nullable  # JSON's null was read as SQL's
+            # Postgres has read JSON's null as SQL's null.
+            needs_json_null = column.kind == "json" and not column.nullable
             selected[quoted(column.name)] = f"coalesce({value}, 'null')" if needs_json_null else value
         selected |= self._sql.reset_values(selected)
         insert = (

@@ -1,8 +1,10 @@
 """Finds the other shards of a replication slot by their names, without the app that named them.
 
-A name may end with a hash, and may be cut off before it. So two subscribers can have slots that look alike. Such slots
-count as shards of one subscriber only if no two of them have the same number. A *stem* is what the names of all shards
-of a subscriber have in common.
+A subscriber with ``shards=`` has one slot for each shard, and their names differ in a suffix such as ``__2``. A *stem*
+is what the names of all shards of a subscriber have in common.
+
+A name may also end with a hash, and may be cut off before it. So two subscribers can have slots with the same stem.
+Such slots count as shards of one subscriber only if no two of them have the same shard number.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ def _hashed_stem(slot: str) -> str:
 
 
 async def slot_with_its_shards(primary: DedicatedConnection, slot: str, known_slots: Collection[str]) -> set[str]:
-    """Return a slot, and those of the `known_slots` ones that are shards of the same subscriber.
+    """Return a slot, together with the `known_slots` that are shards of the same subscriber.
 
     Raises `BrokerError`.
     """

@@ -1,4 +1,9 @@
-"""The commands for subscribers of the write-ahead log: their replication slots, gaps and copies of tables."""
+"""The commands for subscribers of the write-ahead log: their replication slots, gaps and copies of tables.
+
+A subscriber reads the log through a *slot*, or through one slot for each of its shards, and a *publication* selects its
+tables. A `LogServer` has two connections: `primary`, and `reader` for the server whose log is read, which is a standby
+with ``log_host=``.
+"""
 
 from __future__ import annotations
 
@@ -104,6 +109,7 @@ class SlotCommands(Details):
         return the SQL without executing it."""
         self._access.check_open()
         server = self._readers.log_server(self._connection)
+        # Each need describes one slot and its publication, with the statements that create what is missing.
         needs = await needs_with_surplus(server, plan_slots(_wal_sources(subscriptions)))
         if needs and not plan:
             with suppress(BrokerError):  # without this table, creating a slot logs a warning and continues
@@ -113,6 +119,7 @@ class SlotCommands(Details):
             return statements + [need.publication.repair_sql for need in needs if need.publication.repair_sql]
         for need in needs:
             await create_missing(server, need)
+        # Repair the publications that need it, as far as this user may. Only a repair that has worked is returned.
         for index, need in enumerate(needs):
             if need.publication.repair_sql is not None:
                 mended = await server.primary.run(partial(repair_writes, need.plan))

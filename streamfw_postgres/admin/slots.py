@@ -1,4 +1,9 @@
-"""Replication slots as a table, for the command line, `SlotWatch` and the dashboard."""
+"""Lists the replication slots with their problems, for the command line, `SlotWatch` and the dashboard.
+
+A slot makes the server keep its write-ahead log until the slot's reader has confirmed it. A slot is *lost* if the
+server has invalidated it. A *gap* records that its subscribers may have missed changes. With ``log_host=``, the log is
+read on a standby, so both servers may have slots.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +24,7 @@ from streamfw_postgres.wal.setup import SlotStatus, read_slots
 
 from .standby import StandbyState, read_standby
 
-_ABANDONED_SLOT_BYTES: Final = 1024**3  # of the log that a slot without a reader may hold back before it is reported
+_ABANDONED_SLOT_BYTES: Final = 1024**3  # a slot without a reader is reported if it holds back more of the log than this
 
 
 class ListedSlot(SlotStatus, frozen=True, kw_only=True):
@@ -52,7 +57,7 @@ async def list_slots(server: LogServer, gaps: Sequence[Gap]) -> SlotListing:
         reader_server = "standby" if standby.exists else ""
         for slot in await read_slots(server.reader):
             if slot.behind is not None:
-                slot = replace(slot, behind=slot.behind + standby.unreplayed)
+                slot = replace(slot, behind=slot.behind + standby.unreplayed)  # add the standby's own lag
             own_gaps = tuple(gap for gap in gaps if gap.slot == slot.name)
             slots.append(ListedSlot(**asdict(slot), server=reader_server, gaps=own_gaps))
         if standby.exists:
@@ -102,7 +107,7 @@ def slot_detail(listing: SlotListing) -> Detail:
     columns = ["slot", "plugin", "database", "read", "log", "held back", "behind"]
     if any(slot.server for slot in slots):
         columns.append("server")
-    rows = [_table_row(slot)[: len(columns)] for slot in slots]
+    rows = [_table_row(slot)[: len(columns)] for slot in slots]  # perhaps without the column "server"
     return Detail(title="Replication slots", columns=columns, rows=rows, problems=problems)
 
 

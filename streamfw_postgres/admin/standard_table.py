@@ -1,4 +1,6 @@
-"""The commands for the standard table that only Postgres has: pausing, the history, query plans and table health."""
+"""The commands for streamfw's queue table that only Postgres has: pausing, the history, query plans and
+table health.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,7 @@ from .status import Status, read_status
 
 
 class StandardTableCommands(Pausing, MessageHistory):
-    """These commands of `PostgresConnection` raise `BrokerError`.
+    """Commands to which `PostgresConnection` forwards. They raise `BrokerError`.
 
     `notify_available` wakes the subscribers of a queue.
     """
@@ -31,8 +33,10 @@ class StandardTableCommands(Pausing, MessageHistory):
         self._schema = access.settings.schema
 
     def refuse_own_table(self, name: str, action: str, advice: str) -> None:
-        """Raise `BrokerRefused` if the messages of `name` are rows of a service's table. `action` names the command in
-        the error, and `advice` is the advice."""
+        """Raise `BrokerRefused` if the messages of `name` are rows of a service's table.
+
+        `action` names the command in the error, and `advice` says what to do instead.
+        """
         if (reader := self._routes.reader_of(name)) is not None:
             raise table_refusal(reader, action, advice)
 

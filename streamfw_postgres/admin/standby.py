@@ -1,4 +1,8 @@
-"""The state of the standby of ``log_host=``, for commands that also have to work while it is down."""
+"""Finds out how far the standby of the option ``log_host=`` is behind its primary, and why.
+
+With that option, the write-ahead log is read on the standby. Commands must also work while the standby is down, so its
+errors are returned instead of raised.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,7 @@ from streamfw.errors import BrokerError
 from streamfw_postgres.optional_facts import fetch_facts
 from streamfw_postgres.wal.plans import LogServer
 
+# Subtracting '0/0' turns a log position (LSN) into a number of bytes.
 _PRIMARY_POSITION_SQL: Final = "select (pg_current_wal_lsn() - '0/0')::bigint"
 _REPLAY_STATE_SQL: Final = """
 select (pg_last_wal_replay_lsn() - '0/0')::bigint, pg_is_wal_replay_paused(), exists (select from pg_stat_wal_receiver)
@@ -44,10 +49,12 @@ async def read_standby(server: LogServer) -> StandbyState:
     if not rows:  # it was promoted
         return StandbyState()
     ((replayed_lsn, is_paused, is_connected),) = rows
+    # None: the server refuses the function.
     if written_lsn is None or replayed_lsn is None or written_lsn <= replayed_lsn:
         return StandbyState(True)
     if is_paused:
         return StandbyState(True, written_lsn - replayed_lsn, f"{label} has paused its replay")
+    # If that view is refused, the connection's state is unknown.
     if is_connected or "pg_stat_wal_receiver" in server.reader.refused:
         return StandbyState(True, written_lsn - replayed_lsn)
     return StandbyState(True, written_lsn - replayed_lsn, f"{label} has no connection to its primary")

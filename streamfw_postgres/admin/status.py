@@ -13,6 +13,7 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from .queues import COUNTS_SQL
 from .vacuum_horizon import read_horizon
 
+# One row for each group. ``c`` is the group's row, and ``m`` its messages.
 QUEUES_SQL = f"""
 with {LOCKS_SQL}
 select c.queue, c.grp, {COUNTS_SQL},
@@ -25,6 +26,7 @@ select c.queue, c.grp, {COUNTS_SQL},
 from {{schema}}.consumer c left join {{schema}}.message m on m.consumer = c.id
 group by c.id order by c.queue, c.grp"""
 
+# One row with the fields of `TableStatus`, even if the table has no statistics.
 TABLE_SQL = """
 select (select max(version) from {schema}.migration) as version,
   pg_total_relation_size('{schema}.message'::regclass) as bytes,
@@ -44,6 +46,9 @@ class QueueStatus(msgspec.Struct, frozen=True):
     - `dead`: number of dead letters of the queue.
     - `owned`: whether an ordered subscriber is running.
     - `paused`: whether `streamfw postgres pause` has stopped it.
+
+    `ready`, `delayed` and `in_work` count the messages that are due, not yet due, and claimed. `retried` counts the
+    messages with more than one attempt, and `recovered` the messages that were claimed again after a lease had expired.
     """
 
     queue: str

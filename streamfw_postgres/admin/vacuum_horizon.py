@@ -19,6 +19,9 @@ from streamfw_postgres.optional_facts import fetch_facts
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 # A session without a database is the sender of a standby. Parallel workers share the snapshot of their leader.
+# ``holders`` has each id that may hold the horizon: the snapshots of this database and of standbys, all open writes,
+# and all prepared transactions. The query returns the age of the oldest id that concerns this database, and the name of
+# its holder. It prefers the transaction with that id to the snapshots that only refer to it.
 _OLDEST_TRANSACTION_SQL: Final = """
 with sessions as (
   select a.backend_xid, a.backend_xmin, a.xact_start, a.datname, a.leader_pid,
@@ -57,7 +60,9 @@ async def read_horizon(connection: DedicatedConnection) -> VacuumHorizon:
     rows = await fetch_facts(connection, _OLDEST_TRANSACTION_SQL)
     try:
         rows += await connection.fetch(_OLDEST_SLOT_SQL)
-    except BrokerError as error:  # not read by `fetch_facts`, because readers of the log cannot do without this view
+    # A refusal is ignored here. `fetch_facts` has no fallback for this view, because readers of the log cannot do
+    # without it.
+    except BrokerError as error:
         if not refuses_statement(error.__cause__):
             raise
     return max((VacuumHorizon(*row) for row in rows), key=lambda horizon: horizon.age, default=VacuumHorizon())

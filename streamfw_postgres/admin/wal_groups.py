@@ -1,4 +1,9 @@
-"""The status of the groups that read the write-ahead log, for ``status`` and the dashboard."""
+"""The status of the groups that read the write-ahead log, for ``status`` and the dashboard.
+
+Such a group has one replication slot for each of its shards. Its status has no count of messages, but the bytes of the
+log that it is behind, and three texts: a *fault* (a missing or lost slot), a *gap* (changes that it may have missed),
+and an *obstacle* (a standby that delays its changes).
+"""
 
 from __future__ import annotations
 
@@ -20,7 +25,10 @@ from .standby import read_standby
 async def read_wal_group_statuses(
     server: LogServer, subscriptions: Sequence[Subscription], gaps: Sequence[Gap]
 ) -> list[QueueStatus]:
-    """Return a status for each subscription to the log. Its worst shard counts. Raises `BrokerError`."""
+    """Return a status for each subscription to the log.
+
+    It shows the shard that is furthest behind. Raises `BrokerError`.
+    """
     standby = await read_standby(server)
     slots = {} if standby.error else {slot.name: slot for slot in await read_slots(server.reader)}
     statuses = []
@@ -54,7 +62,7 @@ async def read_wal_group_statuses(
 
 
 async def _slot_names(server: LogServer, source: LogSource, group: str) -> list[str]:
-    """Return the slots of a group's shards, and those of former shards that still have to be read."""
+    """Return the slots of a group's shards, and the slots that still have to be read after a change of ``shards=``."""
     names = [source.slot_of(group, shard) for shard in range(source.shard_count)]
     former = await read_former_slots(server, names[0])
     return names + [

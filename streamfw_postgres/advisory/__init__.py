@@ -1,1 +1,3 @@
-"""The advisory form: a session lock holds each claimed row, or each key."""
+"""Claims messages by advisory locks (``form="advisory"``): a lock of one session holds each claimed row, or
+each key.
+"""

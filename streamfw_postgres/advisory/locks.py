@@ -1,15 +1,15 @@
-"""The session that holds the advisory locks of one source, and sends the statements that they fence.
+"""The database session that holds the advisory locks of one source, for subscribers with ``form="advisory"``.
 
-Theory of operation
-    A claim locks rows or keys, and then reads the rows again, because their last owner may have settled them after the
-    snapshot of the first statement. It writes nothing, and leaves no transaction open. A lock is released once no
-    in-flight row needs it, which is after the commit of its outcome.
+A claim locks rows or keys, and then reads the rows again, because their last owner may have settled them after the
+snapshot of the first statement. It writes nothing, and leaves no transaction open. A lock is released once no in-flight
+row needs it, which is after the commit of the row's outcome.
 
-    The session is the fence: when it ends, all its rows are lost, and only their acknowledgements still count. The
-    server ends it after `idle` seconds without a statement, so a suspended process loses its rows as with a lease.
+Outcomes are written on the same session, so a write proves that the locks are still held. When the session ends, all
+its rows are *lost*: other processes may claim them, and only their acknowledgements still count. The server ends the
+session after `idle_seconds` without a statement, so a suspended process loses its rows as with a lease.
 
-    The locks of all sessions share ``max_locks_per_transaction * max_connections`` entries, by default 6,400. So a
-    source holds at most `MAX_LOCKS`, or two for each message that its workers can have.
+The locks of all sessions share ``max_locks_per_transaction * max_connections`` entries, by default 6,400. So a source
+holds at most `MAX_LOCKS`, or two for each message that its workers can have.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ from streamfw_postgres.sessions.shared import SessionPool
 MAX_LOCKS: Final = 256
 # How long a settlement waits for a locked row. It is short, because claims wait behind it.
 _LOCK_TIMEOUT_MS: Final = "100"
+# The first column is null, so that `AdvisoryLocks.take_locks` counts no new lock.
 _UNLOCK_SQL: Final = "select null, count(pg_catalog.pg_advisory_unlock(l)) from pg_catalog.unnest($1::bigint[]) l"
 
 
@@ -102,7 +103,7 @@ class AdvisoryLocks:
         self._notify_available: Callable[[], None] = lambda: owner.notify_available(source.name)
         await self.connection.connect()
         self._tasks = supervisor_of(source).child()
-        # An idle session would be ended.
+        # This task also pings the session, which the server would otherwise end as idle.
         self._tasks.repeat("releasing advisory locks", self._wait_and_unlock, retry=0.1)
 
     @property
@@ -141,7 +142,7 @@ class AdvisoryLocks:
             records = await self.connection.fetch(sql, *values)
         except BaseException as error:
             if not (isinstance(error, BrokerError) and is_lock_timeout(error)):
-                self.connection.terminate()  # it may have taken some
+                self.connection.terminate()  # it may have taken locks that we do not know
             raise
         self._lock_counts.update([record[0] for record in records if record[0] is not None])
         return records
@@ -158,12 +159,12 @@ class AdvisoryLocks:
         needed = set(self._needed_locks())
         kept = [lock for lock in self._lock_counts if lock in needed]
         surplus = [lock for lock in self._lock_counts if lock not in needed]
-        if self._lock_counts.total() > len(self._lock_counts):
+        if self._lock_counts.total() > len(self._lock_counts):  # some locks were taken more than once
             surplus += [lock for lock, count in self._lock_counts.items() for _ in range(count - 1)]
         if surplus or (ping and self._lock_counts):
             was_full = len(self._lock_counts) >= self._max_locks
             await self.take_locks(_UNLOCK_SQL, surplus)
-            # None, if the session has ended.
+            # If the session has ended meanwhile, `_lock_counts` is empty, and stays so.
             self._lock_counts = Counter([lock for lock in kept if lock in self._lock_counts])
             if was_full:
                 self.on_capacity_freed()
@@ -182,7 +183,7 @@ class AdvisoryLocks:
         try:
             await self._unlock_wanted.wait()
         finally:
-            is_ping_due = timer.when() <= asyncio.get_running_loop().time() + 0.01
+            is_ping_due = timer.when() <= asyncio.get_running_loop().time() + 0.01  # the timer has ended the wait
             timer.cancel()
         self._unlock_wanted.clear()
         with suppress(BrokerError):  # the session has ended, and its locks with it
@@ -192,7 +193,8 @@ class AdvisoryLocks:
     async def close(self) -> None:
         """Release all locks, and close the session. Never raises."""
         await self._tasks.close()
-        # The server would release them only after the client has gone on.
+        # Unlock explicitly. After a plain close, the server would release the locks a little later, when the caller has
+        # already gone on.
         if self._session is not None and self._lock_counts:
             with suppress(BrokerError):
                 await self.connection.fetch("select pg_catalog.pg_advisory_unlock_all()", timeout=1.0)
@@ -201,11 +203,11 @@ class AdvisoryLocks:
 
 
 class AdvisoryLockedTable(Generic[Row]):
-    """A `TableStatements` whose rows are claimed by advisory locks. It leaves out lost rows, and runs writes one at a
-    time.
+    """Adapts a table's statements (`TableStatements`) to claims by advisory locks.
 
-    `inner` has the statements, on the session of the locks. With `acks_lost_rows`, those also settle acknowledged rows
-    that were lost, because the table has no `remove_late_successes` for that.
+    `inner` has the statements, on the session of the locks. This wrapper runs one write at a time, and leaves out the
+    rows that were lost with an earlier session. With `acks_lost_rows`, acknowledgements of lost rows are still written,
+    for a table that cannot do that through `remove_late_successes`.
     """
 
     def __init__(self, inner: TableStatements[Row], locks: AdvisoryLocks, acks_lost_rows: bool) -> None:
@@ -234,7 +236,7 @@ class AdvisoryLockedTable(Generic[Row]):
             try:
                 return await self._inner.write(updates, timeout) if updates else ()
             finally:
-                self._locks.has_released_rows |= any(update.action == BACK for update in updates)
+                self._locks.has_released_rows |= any(update.action == BACK for update in updates)  # `BACK`: a release
                 self._locks.request_unlock()
 
     async def store_attempts(self, rows: Sequence[Row]) -> None:
@@ -243,7 +245,7 @@ class AdvisoryLockedTable(Generic[Row]):
                 await self._inner.store_attempts(rows)
 
     async def store_recovered(self, row: Row, recovered: int) -> None:
-        """Do nothing. A crash leaves no trace in this form, so there are no suspects."""
+        """Do nothing. With advisory locks, a crash leaves no trace in the row, so crashes are not counted."""
 
     async def remove_late_successes(self, rows: Mapping[RowId, Version]) -> tuple[int, Collection[RowId]]:
         return await self._inner.remove_late_successes(rows)

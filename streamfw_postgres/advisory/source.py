@@ -1,9 +1,14 @@
-"""Source for the advisory form on the standard table.
+"""`AdvisorySource`: claims rows of streamfw's queue table by advisory locks instead of leases.
+
+It extends `QueueSource`, and replaces how rows are claimed (`lock_and_read`). `AdvisoryLocks` has the session that
+holds the locks.
 
 With order by key, a claim locks the keys of the first rows, and continues with the keys that it has locked before. It
-skips a key that has many in-flight rows or waits for a retry, here or in ``held_key``. The table has no index by key,
-so it reads all waiting rows of such keys, and of those that other processes have. A claim that found nothing in this
-way is not repeated for a while.
+skips a *busy* key: one that has many in-flight rows or waits for a retry. It also skips a key that the table
+``held_key`` stops until its retry is due.
+
+The table has no index by key, so the claim must walk over all waiting rows of skipped keys, and of the keys that other
+processes have. Such a scan is expensive. If it has found nothing, it is not repeated for a while.
 """
 
 from __future__ import annotations
@@ -62,9 +67,9 @@ class AdvisorySource(QueueSource):
         self._update_holder()
 
     def _update_holder(self) -> None:
-        """Give the table the current consumer, for which it writes the holds of keys.
+        """Tell `_messages` the group's current id, under which it writes the rows of ``held_key``.
 
-        This form has no member, hence 0.
+        The second value would be the token of a shard's owner. This form has no shards, so it is 0.
         """
         if self._is_ordered:
             self._messages.holder = self._claimer.consumer, 0
@@ -74,8 +79,10 @@ class AdvisorySource(QueueSource):
         self._update_holder()
 
     def _new_table(self, lease: float) -> TableStatements[PostgresDelivery]:
-        role = self._locks.connection
-        self._messages = MessageTable(role, role, self._maintenance, self._sql, self.subscription, lease)
+        lock_connection = self._locks.connection
+        self._messages = MessageTable(
+            lock_connection, lock_connection, self._maintenance, self._sql, self.subscription, lease
+        )
         return AdvisoryLockedTable(self._messages, self._locks, acks_lost_rows=False)
 
     async def start(self) -> None:
@@ -115,6 +122,7 @@ class AdvisorySource(QueueSource):
         """
         started_at = time.monotonic()
         self._skipped_keys = self._busy_keys()
+        # The last scan has found nothing, and all keys in flight are still busy. So wait before the next scan.
         if (
             self._skipped_keys
             and started_at < self._next_scan_at
@@ -129,17 +137,19 @@ class AdvisorySource(QueueSource):
         ):
             if locked := self._record_locks(records):
                 return locked
+            # Other processes have all these keys and rows. Skip them too.
             skipped_keys |= {key for _, key, _ in records} - {None}
             skipped_ids |= {row_id for _, key, row_id in records if key is None}
-        # So fruitless scans take at most a twentieth of the time.
+        # Wait 20 times as long as this scan took, so that fruitless scans take at most a twentieth of the time.
         self._next_scan_at = started_at + 20 * (time.monotonic() - started_at)
         return []
 
     def _record_locks(self, records: Sequence[asyncpg.Record]) -> list[int]:
         """Record the locks of each row, and return the ids of the locked rows.
 
-        `records` has (lock, key, id) for each row, and the same without an id for each key. A key's rows count only up
-        to its first one that could not be locked.
+        `records` has (lock, key, id) for each row, and the same without an id for each key. The lock is None if another
+        session has it. A key's rows count only up to the first row that could not be locked, because later rows would
+        overtake it.
         """
         lock_by_key = {key: lock for lock, key, row_id in records if row_id is None}
         ids = []

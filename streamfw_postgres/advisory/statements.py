@@ -1,4 +1,10 @@
-"""SQL statements of the advisory form on the standard table. Its claims have the token 0, and write nothing."""
+"""The SQL by which `AdvisorySource` claims and settles rows of streamfw's queue table.
+
+A claim by lease writes its token into each row. A claim by advisory locks writes nothing, and has the token 0. It takes
+two statements: one locks rows or keys, and one reads the locked rows.
+
+A ``consumer`` is the id of a group. A *hold* is a row of ``held_key``, which stops a key until its retry is due.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +22,8 @@ _KEY_NOT_HELD = """(select false from {{schema}}.held_key h
 # $1 ids, $2 tokens. The condition on $2 lets these statements take the parameters of those for leases.
 _ROWS_BY_ID = "{schema}.message where id = any($1::bigint[]) and 0 = any($2::bigint[])"
 
-# $1 consumer, $2 limit, $3 ids to skip, $4..$6 the ranges. Returns lock, key and id. ``offset 0`` keeps the planner
-# from locking rows beyond the limit.
+# $1 consumer, $2 limit, $3 ids to skip, $4..$6 the ranges of the index to read (see `claim_cursors`). Returns lock, key
+# and id. ``offset 0`` keeps the planner from locking rows beyond the limit.
 _LOCK_ROWS_SQL = f"""
 select * from (
   select c.* from unnest($4::bigint[], $5::bigint[], $6::bigint[]) r (priority, low, until)
@@ -28,9 +34,10 @@ select * from (
     order by q.priority, q.id offset 0) c where {NOT_PAUSED} offset 0) x
 where pg_try_advisory_lock(lock) limit $2"""
 
-# $1..$3 as above, $4 keys to skip. Returns the keys of the first rows, without an id, and then these rows in their
-# order. The lock is null if another session has it. A row has its own lock too, which unique messages check. No member
-# ends the holds of this form, so the claim removes those that are over.
+# $1..$3 as above, $4 keys to skip. ``first`` has the first rows whose keys are not skipped or held, and ``keys`` tries
+# to lock their keys. The result has one line for each key, without an id, and then these rows in their order. The lock
+# is null if another session has it. A row gets its own lock too, which unique messages check. ``over`` deletes the
+# holds that have ended, because no other statement does that in this form.
 _LOCK_KEYS_SQL = f"""
 with first as materialized (
   select q.priority, q.id, q.key, q.tableoid from {{schema}}.message q
@@ -62,7 +69,7 @@ from {schema}.message m where m.id = any($1::bigint[]) and m.run_at is null"""
 
 
 class AdvisoryStatements(Statements):
-    """The statements of the lease form without its tokens, and those that lock and read rows."""
+    """The statements of `Statements`, changed to work without tokens, and the statements that lock and read rows."""
 
     uses_leases = False
 
@@ -71,7 +78,8 @@ class AdvisoryStatements(Statements):
         self.lock_rows, self.lock_keys, self.read = (
             with_schema(sql, schema) for sql in (_LOCK_ROWS_SQL, _LOCK_KEYS_SQL, _READ_SQL)
         )
-        # The last owner of a key may have released and held it after the snapshot in which it was locked.
+        # The hold is checked again, because the key's last owner may have written one after the snapshot of the
+        # statement that locked the key.
         self.read_ordered = with_schema(f"{_READ_SQL} and {_KEY_NOT_HELD.format(q='m')}", schema)
         self.release_and_hold = with_schema(RELEASE_AND_HOLD.replace("{ours}", "u.token = $2::bigint"), schema)
         self.ack = with_schema(delete_with_history(f"delete from {_ROWS_BY_ID}", history, "g.attempt + 1"), schema)

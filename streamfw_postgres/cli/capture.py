@@ -58,11 +58,12 @@ def capture(
 
 def _load_app(file: Path, create_app: Callable[..., App]) -> App:
     """Return the app of a file, whose options are the parameters of `create_app`."""
-    hints = get_type_hints(create_app) | {"tables": list[str]}
+    hints = get_type_hints(create_app) | {"tables": list[str]}  # in TOML, `tables` is a list
     option_types = {
         name: without_none(hint) for name, hint in hints.items() if name not in ("return", *_BROKER_OPTIONS)
     }
-    # The app reads the other variables, and would report these as unknown.
+    # Take STREAMFW_SOURCE and STREAMFW_TARGET, with their sub-options, out of the environment. The app reads the other
+    # variables, and would report these as unknown.
     broker_variables = [
         name
         for name in os.environ
@@ -76,7 +77,7 @@ def _load_app(file: Path, create_app: Callable[..., App]) -> App:
     if errors:
         raise ExceptionGroup(f"mistakes in {file}", errors)
     warn_of_placeholders({name: options[name] for name in _BROKER_OPTIONS})
-    # A bare URL keeps the options that streamfw.toml has for its broker.
+    # Pass a broker that has only a URL as plain text, so that it keeps the options that streamfw.toml has for it.
     options |= {name: options[name]["url"] for name in _BROKER_OPTIONS if len(options[name]) == 1}
     try:
         return create_app(**options)

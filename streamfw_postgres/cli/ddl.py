@@ -1,4 +1,4 @@
-"""``streamfw postgres ddl``: SQL for a service's own tables."""
+"""``streamfw postgres ddl``: prints the SQL that creates own tables, the tables of a service that serve as queues."""
 
 from __future__ import annotations
 
@@ -31,10 +31,12 @@ def ddl(
     wakes its subscribers. Nothing is executed."""
     if form is not None and (form not in get_args(Form) or name is None or app is not None):
         raise CommandError(f"--form is for a new TABLE without --app, and one of {', '.join(get_args(Form))}")
+    # `read` returns the configuration and its errors.
     configured_url = read()[0].brokers.get("default", {}).get("url", "")
     has_broker = broker is not None or app is not None or str(configured_url).startswith("postgres")
     targets = [target for target, _ in POSTGRES.places(broker, app)] if has_broker else []
     scripts = [] if form else [script for target in targets for script in _ddl_scripts(target, name)]
+    # No known table has this name, so design a new one, and show its declaration as a comment.
     if not scripts and name is not None and app is None:
         table = default_table(name, cast(Form, form or "lease"))
         for mistake in table.mistakes():

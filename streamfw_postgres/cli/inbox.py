@@ -1,4 +1,4 @@
-"""``streamfw postgres inbox``: the marks of handled messages."""
+"""``streamfw postgres inbox``: counts or prunes the inbox's *marks*, its records of handled messages."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def inbox(
             say(f"Marks removed: {number(removed)}.")
         return
     statuses = POSTGRES.on(target, lambda connection: connection.inbox())
-    if not needs_table(statuses, json, "The inbox is empty."):
+    if not needs_table(statuses, json, "The inbox is empty."):  # it prints the JSON, or the text for no rows
         return
     output = table(
         "name", "group", "handled", "in work", "oldest", title="Inbox", right=("handled", "in work", "oldest")

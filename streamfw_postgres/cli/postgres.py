@@ -1,4 +1,9 @@
-"""``streamfw postgres``: migrations of the schema, and the state of the queues."""
+"""``streamfw postgres``: the commands that migrate the schema, and that inspect and pause queues.
+
+The commands for the write-ahead log, the inbox and own tables are in other modules, and are registered here.
+`POSTGRES.broker` finds the broker that ``--broker`` and ``--app`` name, and `POSTGRES.on` runs a function on a
+connection to it.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +72,7 @@ def migrate(
         if len(places) > 1:
             print(one_line(f"-- broker {place.broker_name}: {target.describe()}"))
         steps = asyncio.run(migrate_schema(target, plan=plan))
-        if steps and steps[0].startswith(f"{QUEUES.name} 1: "):  # a new database
+        if steps and steps[0].startswith(f"{QUEUES.name} 1: "):  # the first migration: a new database
             say(f"created the tables in schema {target.schema!r}")
         else:
             show_steps(steps, plan, "applied", "\n\n")
@@ -154,6 +159,11 @@ def resume(name: QueueName, broker: BrokerUrl = None, app: AppOption = None, gro
 
 
 def _pause_or_resume(name: str, url: str | None, app: str | None, group: str | None, *, paused: bool) -> None:
+    """Pause or resume the groups of a name, and print which ones.
+
+    There are two kinds of pause. This command normally sets a flag of the group in the queue tables. ``streamfw pause``
+    writes a *stored pause* instead, which works for every broker. A resume ends both kinds.
+    """
     if app is not None and _needs_stored_pause(name, url, app):
         set_paused(name, url, app, group, paused=paused)
         return
@@ -161,14 +171,14 @@ def _pause_or_resume(name: str, url: str | None, app: str | None, group: str | N
 
     async def apply(connection: PostgresConnection) -> Sequence[str]:
         if group is not None and target.routes.reader_of(name) is None:
-            await resolve_subscription(connection, Place(target), name, group)
+            await resolve_subscription(connection, Place(target), name, group)  # raises for an unknown group
         groups = await (connection.pause if paused else connection.resume)(name, group)
         if not paused:
             groups = sorted({*groups, *await _remove_stored_pauses(connection, name, group)})
         if not groups and group is not None and await connection.logs(name):
             raise CommandError(f"{name!r} is a log, whose groups pause and resume together: leave out --group")
         if not groups:
-            await require_queue(connection, name)
+            await require_queue(connection, name)  # raises for an unknown queue
             raise CommandError(f"no group reads {name!r} yet")
         return groups
 
@@ -194,8 +204,10 @@ async def _remove_stored_pauses(connection: PostgresConnection, name: str, group
 
 
 def _needs_stored_pause(name: str, url: str | None, app: str) -> bool:
-    """Return whether the app reads a name where the standard table cannot stop it: on another kind of broker, as after
-    a move, or from the write-ahead log."""
+    """Return whether the app reads `name` where a flag in the queue tables cannot stop it.
+
+    That is so on another kind of broker, as after a move, and for the write-ahead log.
+    """
     built = built_of(url, app)
     for broker_name, broker in built.brokers.items():
         for subscription in subscriptions_of(built, broker_name):
@@ -224,7 +236,7 @@ def explain(
     target = POSTGRES.broker(broker, app, name)
 
     async def run_explain(connection: PostgresConnection) -> Sequence[Explained]:
-        connection.refuse_table(name, "explain its statements", "use auto_explain")
+        connection.refuse_table(name, "explain its statements", "use auto_explain")  # raises for an own table
         return await connection.explain(
             name, (await resolve_subscription(connection, Place(target), name, group)).group
         )

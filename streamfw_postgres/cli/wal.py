@@ -1,4 +1,8 @@
-"""``streamfw postgres wal|slots|copy``: what subscribers to the changes of tables need on the server."""
+"""``streamfw postgres wal|reshard|slots|copy``: the commands for subscribers that read the write-ahead log.
+
+They manage replication slots and publications. A *gap* records that the subscribers of a slot may have missed changes.
+It is reported until an operator accepts it. `POSTGRES.on` runs a function on a connection to a broker.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +45,10 @@ PlanOption = Annotated[bool, typer.Option("--plan", help="Print the SQL that wou
 
 
 def show_steps(steps: Sequence[str], plan: bool, verb: str, separator: str) -> None:
-    """Print the steps that were done, or those of a plan as SQL."""
+    """Print the steps that were done, or those of a plan as SQL.
+
+    `verb` goes before each step that was done. `separator` joins the steps of a plan.
+    """
     if plan:
         sql = separator.join(steps) or "-- up to date: nothing to do"
         print(printable(sql) if sys.stdout.isatty() else sql)  # psql needs the exact names
@@ -120,6 +127,7 @@ def slots(
         return
     listing = POSTGRES.on(target, lambda connection: connection.slot_listing())
     where = " on the primary" if listing.standby.error else ""
+    # It prints the JSON, or the text for no rows.
     if needs_table(listing.slots, json, f"There are no replication slots{where}."):
         detail = slot_detail(listing)
         output = table(*detail.columns, title=detail.title, right=("held back", "behind"))
@@ -145,8 +153,7 @@ def _print_problems(listing: SlotListing) -> None:
             flags = ["--on-primary"] if slot.server == "primary" else []
             say(
                 f"Nobody reads {slot.name}, and the server keeps {format_mebibytes(slot.retained)} of its log for it. "
-                "If it is "
-                f"no longer used: `{suggest_command('postgres', 'slots', '--drop', slot.name, *flags)}`.",
+                f"If it is no longer used: `{suggest_command('postgres', 'slots', '--drop', slot.name, *flags)}`.",
                 "yellow",
             )
 

@@ -1,36 +1,35 @@
-"""The cursors from which claims read the index, one per priority.
+"""`ClaimCursors`: remembers where in the index the next claim of a source should start, for each priority.
 
-Theory of operation
-    A claim reads the index ``(consumer, priority, id)``. Finished rows stay there as dead entries until vacuum, and as
-    long as any transaction is open. If each claim read from the beginning, it would walk over all rows that were ever
-    finished, and the cost would be quadratic. So a claim starts at a *cursor*: behind the last id that is known to be
-    taken, for each priority.
+A claim reads the index ``(consumer, priority, id)``. Finished rows stay there as dead entries until vacuum, and as long
+as any transaction is open. If each claim read from the beginning, it would walk over all rows that were ever finished,
+and the cost would be quadratic. So a claim starts at a *cursor*: behind the last id that is known to be taken, for each
+priority.
 
-    Rows can still appear before a cursor: ids commit out of order, leases end, and retries come back. Once a second, a
-    statement called the *tick* reads the index from its beginning and returns the lowest available id of each priority.
-    The cursor moves back to it. So such a row waits for one tick at most. Order by key needs more: see `keyed_cursors`.
+Rows can still appear before a cursor: ids commit out of order, leases end, and retries come back. Once a second, a
+statement called the *tick* reads the index from its beginning and returns the lowest available id of each priority. The
+cursor moves back to it. So such a row waits for one tick at most. Order by key needs more: see `keyed_starts`.
 
-    A claim gets *ranges*: ``(priority, after id, up to priority)``. The first range starts below all priorities and the
-    last one is open, so new priorities are found at once.
+A claim gets the cursors as *ranges*: ``(priority, after id, below priority)``. With cursors at id 70 for priority 0 and
+at id 40 for priority 5, the ranges are ``(lowest, 0, 0)``, ``(0, 70, 5)`` and ``(5, 40, highest)``. They cover all
+priorities, so new priorities are found at once. A claim is *full* if it gets as many rows as it asked for.
 
-    Late commits are common when many processes publish, and a second is long for an almost empty queue. So while claims
-    return less than they asked for, the cursors of 0.1 to 0.2 seconds ago are used. Such a queue is short, so this
-    costs little. While claims are full, the newest cursors are used, because a late row would have to wait for the
-    others anyway.
+There are four refinements:
 
-    If several processes work off a queue, each claim finds the rows that the others have taken since its last one. With
-    eight processes, those are seven times as many as it claims. So it jumps ahead, to a little before the row where
-    they ended last time. If it skips some rows, the next tick finds them. That tick comes at once when a claim is not
-    full. Only full claims jump, and only if there are other processes (`neighbours`), because a single one keeps the
-    order of the messages.
-
-    Ranges are read one after another, so a claim that is full after the first ranges takes nothing from the others. One
-    claim in ten starts with another priority, in rotation. So an urgent backlog delays other messages, but never keeps
-    them out.
-
-    In a fair queue (`schema.fair`), a row's priority is its *turn*. All turns are one range, because there may be
-    millions of them. Its cursor is a turn and an id in one number. New messages may get a turn before those that were
-    just claimed, so a short claim starts at the turn that publishers know.
+- Late commits are common when many processes publish, and a second is long for an almost empty queue. So while claims
+  are not full, the cursors of 0.1 to 0.2 seconds ago are used. Such a queue is short, so this costs little. While
+  claims are full, the newest cursors are used, because a late row would have to wait for the others anyway.
+- If several processes work off a queue, each claim walks over the rows that the others have taken since its last claim.
+  With eight processes, those are seven times as many as it claims. So it jumps ahead by 90 % of the distance that the
+  others covered last time. If it skips some rows, the next tick finds them. That tick comes at once when a claim is not
+  full. Only full claims jump, and only if there are other processes (`neighbours`), because a single process keeps the
+  order of the messages.
+- Ranges are read one after another, so a claim that is full after the first ranges takes nothing from the others. One
+  claim in ten starts with another priority, in rotation. So an urgent backlog delays other messages, but never keeps
+  them out.
+- In a fair queue (`schema.fair`), a row's priority is its *turn*, the round in which its key is served, from
+  `FIRST_TURN` on. All turns are one range, because there may be millions of them. Its cursor is a turn and an id in one
+  number. New messages may get a turn before the rows that were just claimed, so a claim that is not full starts at the
+  turn that publishers know.
 """
 
 from __future__ import annotations
@@ -100,15 +99,18 @@ class ClaimCursors:
             return [_BELOW_ALL_PRIORITIES], [0], [ABOVE_ALL_PRIORITIES]
         priorities = sorted(cursors)
         positions = [cursors[priority] for priority in priorities]
+        # Jump over most of the rows that other processes have probably taken.
         if self.has_neighbours and self.last_was_full and len(positions) == 1 and self._taken_by_others:
             positions[0] += int(_JUMP_SHARE * self._taken_by_others)
             self.may_have_skipped_rows = True
         ranges = [_BELOW_ALL_PRIORITIES, *priorities], [0, *positions], [*priorities, ABOVE_ALL_PRIORITIES]
+        # The last range is that of the turns. After a short claim, start no later than behind `fair_time`.
         if priorities[-1] == FIRST_TURN:
             end_of_stored_turn = (self.fair_time + 1 - FIRST_TURN << _ID_BITS) - 1
             position = positions[-1] if self.last_was_full else min(positions[-1], end_of_stored_turn)
             ranges[0][-1] = FIRST_TURN + (position >> _ID_BITS)  # Split the position into the turn and the id.
             ranges[1][-1] = position & (1 << _ID_BITS) - 1
+        # Move the range of another priority to the front. The 1 skips the range below all priorities.
         if (first_priority := self.other_priority(priorities)) is not None:
             index = priorities.index(first_priority) + 1
             for column in ranges:
@@ -116,7 +118,10 @@ class ClaimCursors:
         return ranges
 
     def other_priority(self, priorities: Sequence[int] = ()) -> int | None:
-        """Count a claim. If it starts with another priority, return one of `priorities`, or else of all known ones."""
+        """Count a claim, and return the priority with which it should start, or None for the usual order.
+
+        Every tenth claim gets one of `priorities`, in rotation. Their default is all priorities that have a cursor.
+        """
         priorities = priorities or sorted(self._current)
         self._claim_count += 1
         if len(priorities) > 1 and self._claim_count % _ROTATE_EVERY == 0:
@@ -148,7 +153,7 @@ class ClaimCursors:
     def apply_tick(self, priorities: Sequence[int], lowest_ids: Sequence[int]) -> None:
         """Set the cursors before the lowest available id of each priority, which a tick has found."""
         self.may_have_skipped_rows = False
-        # From the last one, because the lowest turn counts.
+        # In reverse order, so that the lowest turn is applied last, and wins.
         for priority, position in map(range_and_position, reversed(priorities), reversed(lowest_ids)):
             if self._may_track(priority):
                 if position <= self._current.get(priority, 0):

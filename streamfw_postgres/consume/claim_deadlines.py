@@ -1,12 +1,14 @@
-"""Keeps a claim that an outage has delayed from taking the leases that have ended meanwhile.
+"""Keeps a claim that an outage has delayed from taking over the leases that have ended meanwhile.
 
-Theory of operation
-    A claim may wait for a connection, or the network may deliver it long after its process has given up. It then comes
-    before the renewals of all owners, and no grace period can stop it. So a claim has a deadline by the server's clock,
-    half a lease term after it was made. After that, it fails if it meets an ended lease.
+During an outage, no process can renew its leases. Afterwards, processes wait for a grace period before they claim, so
+that the owners can renew first. But a claim from before the outage may still wait for a connection, or the network may
+deliver it late. It would arrive before the renewals, and take rows whose handlers still run.
 
-    The deadline assumes that both clocks agree. If a quick claim fails, they do not, and the server's time is queried
-    once.
+So a claim has a deadline by the server's clock, half a lease's duration after it was made. After that, it fails if it
+meets an ended lease.
+
+The deadline assumes that both clocks agree. If a claim fails, the server's time is queried to correct the offset, and a
+claim that was in fact quick is sent again.
 """
 
 from __future__ import annotations

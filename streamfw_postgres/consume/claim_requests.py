@@ -1,4 +1,6 @@
-"""A claim as a value, so that the lease form can batch those of several queues."""
+"""`ClaimRequest`: the parameters of a claim as a value, so that the claims of several queues can share
+one statement.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,8 @@ class ClaimRequest(NamedTuple):
     - `token`, `lease`: what the claim writes into its rows, and for how many seconds.
     - `max_inline_bytes`: the largest body, in bytes, that is returned with its row.
     - `open_tokens`: the tokens of the source's in-flight rows.
-    - `shards`, `member`: only for a source with shards.
+    - `shards`, `member`: only for a source that owns some of the keys: its shards, one bit each, and the token of its
+      membership; see `shards`.
     - `deadline`: only for the other sources; see `claim_deadlines`.
     """
 
@@ -34,7 +37,10 @@ class ClaimRequest(NamedTuple):
 
 
 class BatchedClaims(Protocol):
-    """A queue whose claims can be sent together with those of other queues. `BatchedQueue` implements it."""
+    """A queue whose claims can be sent together with those of other queues. `BatchedQueue` implements it.
+
+    `claim` returns the claimed rows, or None if the caller must send the claim alone.
+    """
 
     @property
     def is_open(self) -> bool: ...

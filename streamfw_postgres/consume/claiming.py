@@ -1,8 +1,12 @@
-"""Claims rows of the standard table by lease, and moves the cursors from which the next claims start.
+"""`Claimer`: claims rows of streamfw's queue table by lease, and turns them into deliveries.
 
-`QueueSource` has one `Claimer`, from which the other forms derive theirs. A *tick* is a regular statement that makes
-due rows available and finds the rows before the cursors; see `timing`. In a fair queue, a row's priority is its *turn*;
-see `schema.fair`.
+`QueueSource` has one `Claimer`. The sources that claim by row locks or advisory locks use subclasses. A claim writes
+its token and an expiry into the rows. It is sent in one of three ways (`_send_claim`): by `KeyedClaims` if each key
+belongs to one process, together with the claims of other queues, or alone.
+
+Claims do not read the queue from its beginning, but from *cursors*, which this class moves forward; see
+`claim_cursors`. A *tick* is a regular statement that makes due rows available and finds the rows before the cursors;
+see `timing`. In a fair queue, a row's priority is its *turn*, the round in which its key is served; see `schema.fair`.
 """
 
 from __future__ import annotations
@@ -38,7 +42,8 @@ __all__ = ["Claimer", "by_priority"]
 
 _by_id = attrgetter("id")
 by_priority = attrgetter("priority", "id")
-# From here on, an empty queue starts again from the first turn. After the last one, a queue is not fair any more.
+# Above this turn, an empty queue starts again from the first turn, because a queue that has used up all turns is not
+# fair any more.
 _RESTART_TURNS_ABOVE = FIRST_TURN + 2**28
 
 
@@ -95,7 +100,8 @@ class Claimer(Claims[PostgresDelivery]):
         return await self.keyed_claims.send_tick(connection, keyed_sql)
 
     async def apply_tick(self, row: asyncpg.Record) -> TickFindings:
-        """Correct the cursors by the result of `scan` or `due_count`, and return the findings for the timing."""
+        """Correct the cursors by the result of `scan` or `release_due_rows`, and return the findings for the timing."""
+        # The extra columns depend on the statement: one for a journal of claims, or two for `KeyedClaims.apply_tick`.
         priorities, lowest_ids, due_count, next_due, is_paused, fair_time, *extra_columns = row
         if extra_columns and self.fold_journal is not None and extra_columns[0]:  # the journal has abandoned claims
             await self.fold_journal()
@@ -106,6 +112,7 @@ class Claimer(Claims[PostgresDelivery]):
         keys_need_claim = self.keyed_claims is not None and await self.keyed_claims.apply_tick(
             priorities, *extra_columns
         )
+        # Whether an empty tick shows that a claim would be empty too.
         replaces_claim = self.keyed_claims is None and not self.in_crash_recovery
         # A tick makes at most 1,000 rows available, so there may be more.
         return TickFindings(
@@ -120,7 +127,7 @@ class Claimer(Claims[PostgresDelivery]):
     async def _store_turn(self, stored_turn: int, is_empty: bool) -> None:
         """In a fair queue, store the turn of the last claimed row, from which publishers count.
 
-        They know `stored_turn` so far.
+        `stored_turn` is the turn that the database has so far.
         """
         turn = self.last_turn
         self.last_turn = FIRST_TURN
@@ -190,7 +197,7 @@ class Claimer(Claims[PostgresDelivery]):
         return self._cursors.other_priority()
 
     async def _release_unseen(self, claim: Claim) -> int:
-        """Release the rows of a claim whose reply was lost, and return their number."""
+        """Release the rows that a claim has leased although its reply was lost, and return their number."""
         if not self._sql.uses_leases:
             return 0
         rows = await self._connection.fetch(
@@ -208,12 +215,15 @@ class Claimer(Claims[PostgresDelivery]):
         return batch
 
     def claimed(self, batch: list[PostgresDelivery], priorities: set[int], full: bool) -> None:
-        """Move the cursors behind the claimed rows. `batch` is sorted, and `priorities` has those of its rows."""
+        """Move the cursors behind the claimed rows.
+
+        `batch` is sorted, and `priorities` has the priorities of its rows.
+        """
         if batch[-1].priority >= FIRST_TURN:
             self.last_turn = batch[-1].priority
         if self.keyed_claims is not None:  # it has already moved the cursors
             return
-        if batch[-1].priority >= FIRST_TURN:
+        if batch[-1].priority >= FIRST_TURN:  # all turns share one cursor
             self._cursors.claimed(self.last_turn, batch[-1].id, full)
         for priority in priorities:
             if priority < FIRST_TURN:
@@ -231,12 +241,13 @@ class Claimer(Claims[PostgresDelivery]):
             member = self.keyed_claims.member_token
             result = await self.keyed_claims.claim_rows(request, rows_to_skip, batched)
             if self.keyed_claims.member_token != member:  # the shards were lost, so the reply was dropped
-                self.in_doubt.record(claim)
+                self.in_doubt.record(claim)  # it may have leased rows, which must be released
             return result
         if batched is not None:
             deadline = time.time() + self._deadlines.deadline_offset
+            # The same five fields, and two more.
             request = ClaimRequest(*request[:5], self._in_flight.tokens(), deadline=deadline)
-            if (rows := await batched.claim(request)) is not None:
+            if (rows := await batched.claim(request)) is not None:  # None: send it alone
                 return rows, False
             if claim.until - time.monotonic() < self._lease / 2:  # Sent alone, this old claim would get a new deadline.
                 return [], True

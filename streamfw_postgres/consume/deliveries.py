@@ -1,4 +1,4 @@
-"""`PostgresDelivery`: a claimed row of the standard table, as a source hands it to the pump."""
+"""`PostgresDelivery`: a claimed row of streamfw's queue table, as a source hands it to the subscriber."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Measures how many messages wait for a source, as long as its metrics are read."""
+"""Measures how many messages wait for a source, as long as its metrics are read.
+
+The count costs a query, so it is made only while someone reads the metrics, and at most every five seconds.
+`DepthGauge.read` never waits. It returns the last result, and wakes a background task that measures again.
+"""
 
 from __future__ import annotations
 
@@ -20,12 +24,12 @@ class DepthGauge:
     """The depth of one consumer's queue. `read` returns the last measurement, and requests further ones."""
 
     def __init__(self, maintenance: SourceMaintenance, owner: Supervisor) -> None:
-        self.consumer = 0  # the id of the group; set by the source
+        self.consumer = 0  # the id of the group's row; set by the source
         self._maintenance = maintenance
         self._loop = asyncio.get_running_loop()
         self._is_wanted = asyncio.Event()  # set while the metrics are read
         self._wake_from_thread = LoopCall(self._is_wanted.set)
-        self._pace = MeasurementPace()
+        self._pace = MeasurementPace()  # remembers whether the metrics were read lately
         self._gauges: Mapping[str, float] = {}
         self._tasks = owner.child()
 

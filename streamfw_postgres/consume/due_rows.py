@@ -1,6 +1,10 @@
-"""Reads the due rows of one group in the standard table, without claiming them or using the state of its claims.
+"""Reads the rows that a source should have claimed by now, without claiming them.
 
-`QueueSource` supplies this as its `DueRowReader`.
+Health uses them to detect a stalled subscriber. So the query does not use the cursors or any other state of the claims.
+`QueueSource` supplies `DueMessages` as its `DueRowReader`.
+
+A ``consumer`` is the id of a group. *Shards* are the shares of the keys that this process owns, one bit each. A row of
+``held_key`` stops a key until its retry is due.
 """
 
 from __future__ import annotations
@@ -24,6 +28,7 @@ _IS_CLAIMABLE: Final = f"""q.consumer = $1 and q.lease_until < now() and {in_sha
 _SELECT_CLAIMABLE: Final = (
     f"select q.id, q.key, q.attempt, q.tableoid as place from {{schema}}.message q where {_IS_CLAIMABLE}"
 )
+# The first claimable rows of each of the two partial indexes: the ready rows, and the delayed rows that are due.
 _FROM_DUE: Final = f"""from (
   ({_SELECT_CLAIMABLE} and q.run_at is null order by q.priority, q.id limit {MAX_DUE_ROWS})
   union all
@@ -54,7 +59,8 @@ class DueMessages:
     async def due_rows(self, skipped_keys: Collection[str]) -> Sequence[DueRow]:
         """Return the due rows that a claim could take, except those of the keys in `skipped_keys`.
 
-        Empty queues share one statement.
+        A count comes first, because the counts of several queues share one statement. So an empty queue costs no query
+        of its own.
         """
         consumer, shards = self._consumer_and_shards()
         waiting, delayed, _ = await self._host.upkeep.measure_depth(consumer, 1)
@@ -65,6 +71,7 @@ class DueMessages:
             (DueRow(row_id, key if self._by_key else None, attempts), is_taken)
             for row_id, key, attempts, is_taken in records
         ]
+        # Keys of which another process has a row.
         busy_lanes = {row.lane for row, is_taken in rows if is_taken} - {None}
         return [row for row, is_taken in rows if not is_taken and row.lane not in busy_lanes]
 

@@ -1,4 +1,7 @@
-"""The parts of a `PostgresConnection` that its sources use, as protocols, because it imports the sources."""
+"""Protocols for the parts of a `PostgresConnection` that its sources use.
+
+The sources cannot import the connection's class, because it imports them.
+"""
 
 from __future__ import annotations
 
@@ -50,8 +53,8 @@ class SourceHost(SourceOwner, Protocol):
     pool: HandlerPool  # for transactional handlers
     sessions: SessionPool  # for claims and settlements
     lookup_trouble: SharedConnection  # for statements that read whole queues
-    poller: Poller
-    upkeep: SourceMaintenance
+    poller: Poller  # checks idle queues for messages
+    upkeep: SourceMaintenance  # renews leases, and measures queues
     address: int
     """Names the channel that only this connection listens to."""
 

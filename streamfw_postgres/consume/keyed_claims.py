@@ -1,11 +1,16 @@
-"""Claims of a source that owns its keys: no other process claims their rows. See `shards`.
+"""Sends the claims of a source that *owns* its keys, so that no other process claims their rows.
 
-One key must not stop the others, so claims skip a key
+That is how an order or a limit by key is kept. The keys are hashed into *shards*, and each process, a *member*, owns
+some shards; see `shards`.
+
+One key must not stop the others, so claims skip a key:
 
 - while it is *hot*: many of its messages are in flight, because it has a backlog or waits for a retry;
 - until the next *tick*, the source's regular check of its queue, if another transaction has locked one of its rows;
-- while a handler still runs with a row of it that was lost;
+- while a handler still runs with a row of it whose claim was lost;
 - while it is *held*: a row of the table ``held_key`` stops it until its retry is due (`Statements.release_and_hold`).
+
+In a fair queue, a row's priority is its *turn*, the round in which its key is served.
 """
 
 from __future__ import annotations
@@ -75,12 +80,13 @@ class KeyedClaims:
         skipped_keys = self._hot_keys | self._locked_keys | {key for key in rows_to_skip.values() if key is not None}
         consumer, member = self._shards.member
         shards = self._shards.claimable
-        # The cursors stay where they are, and remain valid for their old snapshot.
+        # Try to share a statement with other queues. The cursors then stay where they are, and remain valid for their
+        # old snapshot.
         if batched is not None and not skipped_keys:
             batched_rows = await batched.claim(
                 ClaimRequest(consumer, *request[1:5], self._in_flight.tokens(), shards, member)
             )
-            if self._shards.token != member:
+            if self._shards.token != member:  # the shards were lost meanwhile
                 return [], False
             if batched_rows is not None:
                 self._cursors.last_was_full = len(batched_rows) == limit
@@ -105,11 +111,11 @@ class KeyedClaims:
         self._cursors.after_claim(report, [(row[3], row[0]) for row in rows], is_full)  # (priority, id)
         self._locked_keys.update(key for _, _, key in report.skipped if key is not None)
         if not is_full:
-            self._next_hold_end_at = 0.0
+            self._next_hold_end_at = 0.0  # the end of the queue is reached, so holds may end at once
         return rows, is_full or self.has_cooled_key
 
     async def mend_misplaced_turns(self, batch: Sequence[PostgresDelivery]) -> bool:
-        """Return whether rows were about to overtake earlier ones of their key that have later turns, and mend that.
+        """Correct the turns of rows that would overtake earlier rows of their key, and return whether there were any.
 
         Such rows were published with an old snapshot, while the queue became fair, or after it ceased to be.
         """
@@ -127,8 +133,11 @@ class KeyedClaims:
     ) -> bool:
         """Apply the result of a tick, between two claims. Return whether to claim, even if it has found no rows."""
         self.has_turns = self.has_turns or any(priority >= FIRST_TURN for priority in priorities)
+        # Or the table has new rows.
         should_claim = bool(self._locked_keys) or newest_id not in (None, self._cursors.newest_id)
         self._locked_keys.clear()
+        # A hold is over. Delete it, and start from the beginning of the queue, where that key's rows are. Restarts are
+        # spaced apart, so that claims can reach the end of the queue in between.
         if has_expired_hold and time.monotonic() >= self._next_hold_end_at:
             self._next_hold_end_at = time.monotonic() + _MAX_HOLD_OVERRUN_SECONDS
             self._cursors.clear()

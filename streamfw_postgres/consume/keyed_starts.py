@@ -1,16 +1,23 @@
-"""Claim cursors that never lie behind an available row with a key, so that no message overtakes one of its key.
+"""`KeyedCursors`: claim cursors that never pass an available row with a key, so that no message overtakes one of its
+key.
 
-Theory of operation
-    A *cursor* is the position in the index from which claims read one range of priorities; see `claim_cursors`. Plain
-    cursors are hints, which a later scan (a *tick*) corrects. Here that would be too late. These cursors are exact for
-    the snapshot of the last claim. Each row names its transaction, so the next claim finds the rows that were committed
-    since, in an index, and starts before them. It reads each of them once, however long any transaction stays open.
+A *cursor* is the position in the index from which claims read one *range*, which is one priority or all turns of a fair
+queue; see `claim_cursors`. A row can appear before a cursor, because ids commit out of order. Plain cursors leave it to
+a later scan (a *tick*). With order by key, that would be too late.
 
-    Only a claim moves a cursor forward. Everything that moves one back takes effect when the next claim starts, so the
-    reply to a claim that is under way cannot undo it.
+So these cursors are exact for the snapshot of the last claim. Each row stores the id of its transaction. The next claim
+finds the rows that were committed since that snapshot in an index, and starts before them. It reads each of them once,
+however long any transaction stays open.
 
-    Claims skip some keys. For each, we keep where the cursors were before, and go back there afterwards. We also keep
-    how far they came, so that claims do not walk over the same backlog each time its key is skipped again.
+Only a claim moves a cursor forward. Everything that moves one back takes effect when the next claim starts, so the
+reply to a claim that is under way cannot undo it.
+
+Claims skip some keys, and the cursors then pass their rows. So for each skipped key, we keep where the cursors were
+before, and go back there afterwards. We also keep how far they came, so that claims do not walk over the same backlog
+each time its key is skipped again.
+
+*Shards* are the shares of the keys that this process owns. `_current`, `_recent` and `_lagged` are the cursors of the
+base class and their older copies.
 """
 
 from __future__ import annotations
@@ -79,6 +86,7 @@ class KeyedCursors(ClaimCursors):
         self._record_skipped(skipped_keys)
         if skipped_keys:
             self.last_was_full = True  # an older cursor would walk over their backlog again
+            # All keys that were skipped on the way to `_furthest` are skipped again, so jump there.
             if skipped_keys >= self._furthest_skipped_keys:
                 self._current.update(
                     {
@@ -97,12 +105,16 @@ class KeyedCursors(ClaimCursors):
         """Move the cursors behind what a claim has seen. `taken` has the priority and id of each of its rows."""
         self.snapshot = report.snapshot
         self.last_was_full = is_full
+        # Go back before the newly committed rows.
         self._rewind(dict(range_and_position(priority, row_id - 1) for priority, row_id in report.arrived))
         self._record_skipped(key for _, _, key in report.skipped if key is not None)
+        # Go behind the highest id that the claim has seen in each priority.
         for priority, last_id in dict(sorted(taken + [row[:2] for row in report.skipped])).items():
             self.claimed(priority, last_id, is_full)
         if is_full:
             return
+        # A claim that is not full has read to the end, so the cursors may go up to `newest_id`. The cursor of the turns
+        # does so only while keys are skipped.
         for range_key in self._current:
             if range_key < FIRST_TURN or self._cursors_before_skip:
                 self.claimed(range_key if range_key < FIRST_TURN else LAST_TURN, self.newest_id, is_full)

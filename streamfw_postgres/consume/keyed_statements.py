@@ -4,7 +4,8 @@ Such a process is a *member*, and owns the *shards* into which the keys are hash
 are available to it unless it has them in flight itself (``token <> all(..)``), whatever lease another process has left
 on them. A *hold* is a row of the table ``held_key``, which stops a key until its retry is due.
 
-``{m}``, ``{n}`` and ``{k}`` stand for the numbers of the parameters with the tokens, the shards and the keys to skip.
+``$1`` is the ``consumer``, the id of the group. ``{m}``, ``{n}`` and ``{k}`` stand for the numbers of the parameters
+with the tokens, the shards and the keys to skip.
 """
 
 from __future__ import annotations
@@ -34,6 +35,9 @@ IS_CLAIMABLE = f"""q.token <> all(${{m}}::bigint[]){AND_IN_SHARDS}
 # - `arrived`: the first row of each range that was committed since the last claim. The range begins there at the
 #   latest. ``offset 0`` keeps the planner from choosing another index.
 # - A row that another transaction has locked is skipped, together with the later ones of its key.
+# The steps: `commits` has the transaction ids that have ended since the last snapshot. `found` reads the first
+# claimable rows of the ranges. `got` locks them, and `locked` has those that it could not lock. `taken` leases all that
+# are not `skipped`.
 CLAIM = f"""
 with member as materialized (
   select o.consumer from {{schema}}.member o where o.consumer = $1 and o.token = $12 and o.until > now() for key share),
@@ -77,7 +81,8 @@ select null, null, null, null, null, json_build_object(
   'arrived', array(select to_json(place) from arrived),
   'skipped', array(select json_build_array(priority, id, key) from skipped))::text, null, null, null"""
 
-# The hold ``h`` is over, and its key is in one of our shards, of which there are 60.
+# The hold ``h`` is over, and its key is in one of our shards, of which there are 60. The mask clears the sign bit of
+# the hash.
 _HOLD_HAS_EXPIRED = """h.consumer = $1 and h.until <= now()
   and (1::bigint << ((h.key_hash & 9223372036854775807) % 60)::int) & ${n}::bigint <> 0"""
 # More columns of a tick: the newest id (null without the right to read the sequence), and whether a hold is over.
@@ -104,6 +109,7 @@ held as (
   select $1::int, hashtextextended(key, 0), now() + max(after) * interval '1 s' from back where holds group by 2
   on conflict (consumer, key_hash) do update set until = excluded.until)
 select array(select id from back)""".replace("{returned}", requeued_mark_sql("u.after", "now()"))
+# The row is still ours: it has our token, and the member $2 still exists.
 IS_OWNED_BY_MEMBER = (
     "m.token = u.token and exists (select from {schema}.member o where o.consumer = $1 and o.token = $2)"
 )

@@ -1,7 +1,9 @@
 """Sends the regular statements of all sources of a process: renewals of leases and members, and measurements.
 
-Calls that meet are combined into one statement (`Combined`). Renewals have a session of their own. A *member* is a
-process that owns some keys of a subscription; see `shards`.
+A process may have many sources. So they time their calls alike (`next_aligned_time`), and `Combined` merges concurrent
+calls into one statement. Renewals have a session of their own, so that no slow statement delays them.
+
+A *member* is a process that owns some keys of a subscription; see `shards`. A ``consumer`` is the id of a group.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ class SourceMaintenance:
         self._pool = renewal_pool
         self._sql = statements
         self.connection = SharedConnection("renewing", renewal_pool, lock_wait=0.0)
-        self._phase = random.random()  # so that processes do not meet at the same rows
+        self._phase = random.random()  # a random part of a period, so that processes do not meet at the same rows
         # One `Combined` for each duration of a lease, here and in `_share_calls`.
         self._renew_calls = cache(lambda lease: Combined(partial(self._renew, lease)))
         self._share_calls = cache(
@@ -49,7 +51,11 @@ class SourceMaintenance:
         self._depth_calls = Combined(partial(_send_calls, scan_connection, statements.depth, None))
 
     def next_aligned_time(self, now: float, period: float) -> float:
-        """Return a time within about `period` seconds that is the same for all sources, so they are combined."""
+        """Return the next point of a time grid that has this `period`, and is the same for all sources.
+
+        A point less than 2 % of a period away is skipped, so that a timer that fires early does not get the same point
+        again.
+        """
         return ((now / period + 0.02 - self._phase) // 1 + 1 + self._phase) * period
 
     def _timeout_for(self, lease: float) -> float:
@@ -82,7 +88,7 @@ class SourceMaintenance:
             row = await self._send_alone_if_locked(
                 self._share_calls(lease), self._sql.share_keys, arguments, self._timeout_for(lease)
             )
-            if row["free"] or not row["known"]:
+            if row["free"] or not row["known"]:  # `free`: the group's row was not locked. `known`: it exists.
                 return row if row["free"] else None
             if time.monotonic() >= deadline:
                 raise BrokerUnavailable("Postgres: another session has locked the group's row in the table consumer")

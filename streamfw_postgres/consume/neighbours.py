@@ -1,4 +1,6 @@
-"""Finds out whether other processes work off the same queue, which changes where claims start.
+"""Finds out whether other processes, the *neighbours*, work off the same queue.
+
+If so, claims jump over the rows that those have probably taken; see `claim_cursors`.
 
 Each process that finds a backlog takes a shared advisory lock. While another process has it, an exclusive lock is
 refused. The server releases the lock when the process ends. Behind a pooler of transactions, no source checks.

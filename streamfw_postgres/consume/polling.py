@@ -1,11 +1,15 @@
-"""Polls all idle queues of a process with one statement.
+"""`Poller`: checks all idle queues of a process with one statement, and wakes the sources that have work.
 
-The poller may report too many, because a source's own claim and its own check of the queue (a *tick*) decide; see
-`timing`.
+A poll is only a hint, and may report too many queues. The source's own claim and its own check of the queue (a *tick*)
+decide; see `timing`.
 
-In a *burst* of commits, most are silent: they send no notification (``07_wakes.sql``). The server then sends the
-notification ``p=``, and polls take the place of the others. They follow each other closely for as long as they find
-*news*: rows that no notification has announced.
+Regular polls find what notifications have missed. Extra polls serve a *burst* of commits, in which most commits are
+*silent*: they send no notification (``07_wakes.sql``). The server then sends the notification ``p=``, and polls take
+the place of the others. They follow each other closely for as long as they find *news*: rows that no notification has
+announced.
+
+With order by key, the keys are hashed into *shards*, which the processes (*members*) divide. All of them poll, so each
+polls less often. Without shards, one process is the *leader*, and the others *stand by*.
 """
 
 from __future__ import annotations
@@ -33,10 +37,11 @@ _QUIET_DELAY_PER_MEMBER = 0.016  # the same while they do not
 _MIN_NEWS_TO_CONTINUE = 0.5  # from this mean of news per poll on, an empty poll is followed by another
 STANDS_BY = -1  # in place of shards: leave rows to the leader until they are a quarter of a poll old
 
-# $1 consumers, $2 their shards, null or `STANDS_BY`, $3 whether they are known as paused, $4 seconds until the next
-# poll, $5 tokens of in-flight rows. The last column: whether there is more to do than a claim. That includes a queue
-# whose dead rows take long, so that its source scans by itself.
-# The delete fails on a standby server. The subqueries hide the number of queues, so that the server keeps its plan.
+# $1 consumers (the ids of groups), $2 their shards, null or `STANDS_BY`, $3 whether they are known as paused, $4
+# seconds until the next poll, $5 tokens of in-flight rows. For each queue with a finding, it returns the index, whether
+# rows are ready, and whether a tick is needed. A tick is needed if the pause has changed, a delayed row is due soon, or
+# the check was slow because of dead rows, so that the source should scan by itself. The empty delete fails on a standby
+# server. The subqueries hide the number of queues, so that the server keeps its plan.
 _POLL_SQL = f"""
 with writable as (delete from {{schema}}.message where false),
 looked as materialized (
@@ -84,7 +89,7 @@ class PolledSource(Protocol):
     def on_poll_result(self, has_ready_rows: bool, needs_tick: bool, sent_at: float) -> bool:
         """Record a finding of the poll that was sent at the monotonic time `sent_at`.
 
-        Return whether the rows are news, and one claim is all that they cost.
+        Return True if the rows are news, and one claim without a tick will fetch them.
         """
 
 
@@ -101,7 +106,10 @@ class BurstTimer:
         self._first_call_is_pending = False
 
     def restart(self, members: float = 1.0) -> None:
-        """Restart with the shortest delay, unless that one is running. Delays grow with the number of `members`."""
+        """Restart with the shortest delay, unless a call with that delay is already pending.
+
+        Delays grow with the number of `members`.
+        """
         if not self._first_call_is_pending:
             self._members = members
             self._schedule(members * _FIRST_BURST_DELAY)
@@ -121,6 +129,7 @@ class BurstTimer:
         self.stop()
         self._callback()
         if delay < self._max_delay:
+            # Grow fast during the burst, and then double.
             self._schedule(delay * (4 if delay < BURST_SECONDS * self._members else 2))
 
     def stop(self) -> None:
@@ -160,8 +169,11 @@ class Poller:
         self._sources.discard(source)
 
     def poll_soon(self) -> None:
-        """Poll for all sources that wait for messages, as soon as that takes at most a fifth of the time, or half
-        while polls find much. Processes that divide the keys also divide that time."""
+        """Request an extra poll, for all sources that wait for messages.
+
+        It comes as soon as polls take at most a fifth of the time, or half while they find much. Processes that divide
+        the keys also divide that time.
+        """
         # A source that becomes busy before that poll is left out of it, and ticks by `next_at` instead.
         self._wants_extra = True
         self.next_at = 0.0
@@ -219,7 +231,7 @@ class Poller:
         queues = {source: queue for source in self._sources if (queue := source.poll_request(is_extra))}
         if not (sources := list(queues)):
             return
-        *columns, open_tokens = zip(*queues.values(), strict=True)
+        *columns, open_tokens = zip(*queues.values(), strict=True)  # columns: consumers, shards, paused
         shard_counts = [(shards or ALL_SHARDS).bit_count() for shards in columns[1] if shards != STANDS_BY]
         # Shards are divided evenly, so our share says how many processes there are.
         self.members = ALL_SHARDS.bit_count() / max(shard_counts) if shard_counts else 1.0
@@ -232,10 +244,11 @@ class Poller:
                 source.record_shared_request(sent_at, got_reply=False)
                 source.on_poll_result(has_ready_rows=False, needs_tick=True, sent_at=sent_at)
             return
+        # Tell the sources of a slow poll, which may mean an outage.
         if time.monotonic() - sent_at > MIN_LEASE_SECONDS / 2:
             for source in sources:
                 source.record_shared_request(sent_at, got_reply=True)
         news = sum([sources[index].on_poll_result(ready, needs_tick, sent_at) for index, ready, needs_tick in rows])
-        self._mean_news = 0.75 * self._mean_news + 0.25 * news
+        self._mean_news = 0.75 * self._mean_news + 0.25 * news  # a moving average
         if self.in_burst and (news or self._mean_news >= _MIN_NEWS_TO_CONTINUE):
             self._poll_for_silent_commits()

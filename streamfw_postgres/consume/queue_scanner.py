@@ -1,9 +1,12 @@
-"""Sends the *ticks* of a source, its regular checks of the queue, when `timing` says so.
+"""`QueueScanner`: sends the *ticks* of a source, its regular checks of the queue, when `timing` says so.
 
-A tick makes due rows available, and scans the queue from its start for rows that claims have missed. So it passes the
-dead rows. There are many while a transaction is open for long somewhere on the server. If scans take long, they move to
-another connection, where they get at most a twentieth of the time, and claims do not wait for them. The tick itself
-then only checks for due rows and new ones, which is always fast.
+A tick makes due rows available, and scans the queue from its start for rows that claims have missed. That scan walks
+over the dead rows that vacuum has not removed. There are many while a transaction is open for long somewhere on the
+server.
+
+If scans take long, they move to another connection, where they get at most a twentieth of the time, and claims do not
+wait for them. The tick itself then only checks for due rows and new ones, which is always fast. When a scan is fast
+again, it moves back.
 """
 
 from __future__ import annotations
@@ -65,7 +68,10 @@ class QueueScanner:
         return self._slowness < _MAX_SLOWNESS
 
     def record_short_scan(self) -> None:
-        """Record that a claim has met few dead rows. So slow ticks were those of a busy machine."""
+        """Record that a claim has met few dead rows.
+
+        So any slow ticks were due to a busy machine, and scans may stay in the tick.
+        """
         self._slowness = 0
 
     async def tick_if_due(self) -> bool:
@@ -113,6 +119,7 @@ class QueueScanner:
             self._trouble.failed(error)
             self._last_scan_duration = 0.0
         duration = self._background.last_duration
+        # Pause 20 times as long as the faster of the last two scans took, but at least `poll`.
         self._next_scan_at = loop.time() + max(
             self._poll, min(20 * duration, 20 * self._last_scan_duration, _MAX_SCAN_GAP_SECONDS)
         )

@@ -1,8 +1,15 @@
-"""`QueueSource`: the source for a queue of the standard table, and the base of all three forms of claims.
+"""`QueueSource`: fetches and settles the messages of one subscription to streamfw's queue table.
 
-It joins the parts of this package to the core's `TableSource`. `timing` decides when it claims, and explains *ticks*
-and *polls*, the regular checks of a queue. With an order or a limit by key, `shards` divides the keys among the
-processes. A `consumer` is the id of the group's row in the table ``consumer``.
+It is the base class of all three *forms* of claims: by lease, row lock and advisory lock. The core's `TableSource` has
+the fetch loop, and calls the hooks here: `_may_claim` before each claim, and `_after_claim` after it. This class mostly
+connects the parts of this package.
+
+- A `consumer` is the id of the group's row in the table ``consumer``.
+- A *tick* is the source's own regular check of its queue. A *poll* checks all idle queues of the process at once.
+- With an order or a limit by key, the keys are hashed into *shards*, which the processes (*members*) divide. The
+  *permits* of a limit are divided in the same way.
+- In a fair queue, a row's priority is its *turn*, the round in which its key is served.
+- The *pump* is the subscriber's loop, which runs the handlers.
 
 The source has no sessions of its own: claims and settlements each borrow a shared one, and `SourceMaintenance` renews
 the leases.
@@ -61,7 +68,17 @@ _SEEN_INTERVAL_SECONDS = 60.0
 
 
 class QueueSource(TableSource[PostgresDelivery]):
-    """One subscription to a queue of the standard table. Each form derives from this class."""
+    """One subscription to a queue of the standard table. Each form derives from this class.
+
+    Its parts are:
+
+    - `_timing` decides when to claim and to tick, and `_scanner` sends the ticks.
+    - `_claimer` sends the claims. They start at `_cursors`, which depend on whether there are `_neighbours`, other
+      processes with a backlog.
+    - `_messages` renews and settles rows.
+    - `_shards` holds this process's shards and permits. It is None if there are none to divide.
+    - `_depth` and `_due_reader` serve the metrics and the detection of stalls.
+    """
 
     knows_backlog = True
     _claimer: Claimer
@@ -96,7 +113,7 @@ class QueueSource(TableSource[PostgresDelivery]):
         self._maintenance = maintenance
         permits = subscription.permits
         orders_by_shards = subscription.ordered_by is not None and self._orders_by_shards
-        # Each key belongs to one process.
+        # Whether each key belongs to one process.
         self._owns_keys = orders_by_shards or (permits is not None and permits.by_key)
         self._cursors = KeyedCursors() if self._owns_keys else ClaimCursors()
         self._neighbours = NeighbourCheck(maintenance.connection, sql)
@@ -127,7 +144,7 @@ class QueueSource(TableSource[PostgresDelivery]):
             self._wakeup.set,
             self._background_tasks,
         )
-        # By the loop's clock; see `_record_seen`.
+        # When `_record_seen` is due, by the loop's clock.
         self._record_seen_at = maintenance.next_aligned_time(clock(), _SEEN_INTERVAL_SECONDS)
 
     def _new_table(self, lease: float) -> TableStatements[PostgresDelivery]:
@@ -179,11 +196,12 @@ class QueueSource(TableSource[PostgresDelivery]):
     async def _may_claim(self) -> bool:
         """Return whether to claim now.
 
-        Otherwise, first wait until that may have changed. Sends a tick if one is due.
+        Before returning False, wait until the answer may have changed. Sends a tick if one is due.
         """
-        if (delay := self._timing.no_claim_before - time.monotonic()) > 0.001:
+        if (delay := self._timing.no_claim_before - time.monotonic()) > 0.001:  # a busy outbox relay spaces its claims
             await asyncio.sleep(delay)
             return False
+        # Without shards or permits, stand by.
         if self._shards is not None and not self._shards.may_claim:
             await self._record_seen()  # a group that was removed has no shards to gain
             if not self._shards.may_claim:
@@ -195,10 +213,12 @@ class QueueSource(TableSource[PostgresDelivery]):
             self._cursors.record_empty_claim()
             await self._on_queue_empty()
         if not self._timing.claim_is_due:
+            # Rows whose claims were lost still need ticks.
             if self._outcomes.late_successes or self._lost_rows.maybe_running:
                 self._timing.stop_idling()
             await self._wait_for_wakeup(min(self._timing.tick_at, self._record_seen_at))
             return False
+        # In a backlog, find out whether the cursors may jump over the rows of other processes.
         if self._cursors.last_was_full and self._shards is None and not self._connection.pooled:
             await self._neighbours.check(self._claimer.consumer)
             self._cursors.has_neighbours = self._neighbours.has_neighbours
@@ -220,7 +240,7 @@ class QueueSource(TableSource[PostgresDelivery]):
         self._cursors.rewind_to(priority, cast(int, row_id))
 
     async def _on_queue_empty(self) -> None:
-        """Release what was kept for the next claim. Forms that keep something override this."""
+        """Release any resources that were kept for the next claim. A hook for subclasses."""
 
     def poll_request(self, is_extra: bool) -> PollRequest | None:
         """See `PolledSource.poll_request`."""
@@ -231,6 +251,7 @@ class QueueSource(TableSource[PostgresDelivery]):
         if self._owns_keys and self._shards is not None:
             shards = self._shards.claimable
             return PollRequest(consumer, shards, paused, self.in_flight.tokens()) if shards else None
+        # Another process is the leader.
         is_standby = self.candidate is not None and self in self.candidate.standby_sources
         return PollRequest(consumer, STANDS_BY if is_standby else None, paused)
 
@@ -273,7 +294,7 @@ class QueueSource(TableSource[PostgresDelivery]):
         """Claim from the new shards, from the beginning of the queue."""
         assert self._shards is not None
         if self._shards.owns_keys:
-            self._messages.member = self._messages.holder = self._shards.member
+            self._messages.member = self._messages.holder = self._shards.member  # settlements check this membership
             self._cursors.clear()
         self._timing.start_over()
 
@@ -304,8 +325,8 @@ class QueueSource(TableSource[PostgresDelivery]):
     def _check_leases(self) -> None:
         """Treat the rows whose lease or shards have expired as lost.
 
-        With keys, the shards count instead of the leases, because no other process claims from them, and a row that was
-        lost alone would be overtaken.
+        A source that owns its keys checks only the expiry of its shards, because no other process claims from them. And
+        if a single row were given up, later rows of its key would overtake it.
         """
         self._renewer.warn_if_late(self.subscription)
         if (shards := self._shards) is not None and shards.valid_until < time.monotonic():
@@ -316,7 +337,9 @@ class QueueSource(TableSource[PostgresDelivery]):
     # ---------------------------------------------------------------- settle
 
     def _after_settling(self) -> None:
-        """Also check whether a hot key has so few messages left that its next ones can be claimed."""
+        """Also check whether a key that claims have skipped now has so few messages in flight that its next ones can be
+        claimed.
+        """
         super()._after_settling()
         if self._claimer.keyed_claims is not None and self._claimer.keyed_claims.has_cooled_key:
             self.wake()
@@ -373,6 +396,7 @@ class QueueSource(TableSource[PostgresDelivery]):
         self._claimer.consumer = consumer
         self._depth.consumer = consumer
         if self.forgot is not None and is_broadcast(name):
+            # Tells the app that broadcasts were missed.
             self.forgot(BrokerUnavailable("its group had to be registered again"))
         await self._store_fairness()
         if self._shards is not None:
@@ -390,6 +414,8 @@ class QueueSource(TableSource[PostgresDelivery]):
         is_fair = isinstance(source, Queue) and source.fair
         if is_fair and self._claimer.keyed_claims is not None:
             self._claimer.keyed_claims.has_turns = True
+        # The statement ends the fairness of a queue that should not be fair. It returns true if the queue has to be
+        # made fair.
         if await self._claim_connection.value(self._sql.usual_priority, self._claimer.consumer, is_fair):
             slow_connection = self._connection.shared(f"making {self.name!r} fair", _MAKE_FAIR_TIMEOUT_SECONDS)
             await slow_connection.fetch(self._sql.make_fair, self._claimer.consumer)

@@ -1,7 +1,11 @@
-"""`MessageTable`: sends the statements by which a source renews and settles rows of the standard table.
+"""`MessageTable`: sends the statements by which a source renews and settles rows of streamfw's queue table.
 
-The core's `TableSource` calls it through the protocol `Table`, which describes the methods. An `RowUpdate` says how one
-row is settled.
+The core's `TableSource` calls it through the protocol `TableStatements`, which describes the methods. A `RowUpdate`
+says how one row is settled. Each statement checks the *token* that the claim has written into the row, so a row that
+another process has taken over is not changed. A row with our token is *ours*.
+
+An ordered source is a *member*, which owns some keys. When it releases a row that waits for a retry, it *holds* the
+key: a row of ``held_key`` stops the key until the retry is due.
 """
 
 from __future__ import annotations
@@ -34,7 +38,7 @@ After that, the other rows are settled without it.
 
 
 class MessageTable:
-    """The `Table` of one source. `connection` settles, and `claim_connection` reads large bodies.
+    """The `TableStatements` of one source. `connection` settles, and `claim_connection` reads large bodies.
 
     `member` has the consumer id and the token of an ordered source, which each settlement checks.
     """
@@ -55,14 +59,17 @@ class MessageTable:
         self._maintenance = maintenance
         self._sql = statements
         self._lease = lease
-        maintenance.connection.register_lease(lease)
+        maintenance.connection.register_lease(lease)  # the renewal session adapts its timeouts to it
         self._group = subscription.group
         self._dead_letter = subscription.dead_letter
         self.member: tuple[int, int] | None = None
         self.holder: tuple[int, int] | None = None
         """The first arguments of `Statements.release_and_hold`, for a source that holds keys."""
         self.batched_ack: Callable[[Sequence[PostgresDelivery], tuple[int, ...]], Awaitable[int | None]] | None = None
-        """Takes acknowledgements along with claims, while the source has no backlog."""
+        """Sends acknowledgements together with claims, while the source has no backlog.
+
+        It returns None if it cannot.
+        """
 
     async def renew(self, rows: Sequence[PostgresDelivery]) -> Collection[RowId]:
         return await self._maintenance.renew(rows, self._lease)
@@ -74,6 +81,7 @@ class MessageTable:
         }
 
     async def store_recovered(self, row: PostgresDelivery, recovered: int) -> None:
+        """Store the row's count of crashes, with its level; see `streamfw.brokerkit.suspects`."""
         await self._connection.count(self._sql.mark, row.id, row.claim.token, recovered)
 
     async def store_attempts(self, rows: Sequence[PostgresDelivery]) -> None:
@@ -83,6 +91,10 @@ class MessageTable:
         )
 
     async def remove_late_successes(self, rows: Mapping[RowId, Version]) -> tuple[int, Collection[RowId]]:
+        """Delete rows that were handled after their lease had ended.
+
+        Return their number, and the ids of locked rows.
+        """
         settled_count, locked_ids = await self._connection.row(
             self._sql.end_late, list(rows), *zip(*rows.values(), strict=True)
         )
@@ -115,7 +127,7 @@ class MessageTable:
         return written
 
     async def _release_and_hold(
-        self, holder: tuple[int, int], endings: Sequence[RowUpdate[PostgresDelivery]], timeout: float | None
+        self, holder: tuple[int, int], updates: Sequence[RowUpdate[PostgresDelivery]], timeout: float | None
     ) -> set[int]:
         """Release rows, and hold the keys of those that have a delay. Return the ids of the rows that were ours."""
         rows = [
@@ -124,25 +136,27 @@ class MessageTable:
                 update.row.claim.token,
                 update.row.attempt,
                 _delay_value(update),
-                update.delay > 0 and update.row.lane is not None,
+                update.delay > 0 and update.row.lane is not None,  # whether its key waits too
             )
-            for update in endings
+            for update in updates
         ]
-        columns = *zip(*rows, strict=True), list(map(retry_headers, endings))
+        columns = *zip(*rows, strict=True), list(map(retry_headers, updates))
         return set(await self._connection.value(self._sql.release_and_hold, *holder, *columns, timeout=timeout))
 
-    async def _write_outcomes(self, endings: Sequence[RowUpdate[PostgresDelivery]], timeout: float | None) -> set[int]:
+    async def _write_outcomes(self, updates: Sequence[RowUpdate[PostgresDelivery]], timeout: float | None) -> set[int]:
         rows = [
             (update.row.id, update.row.claim.token, update.action, _delay_value(update), self.headers_column(update))
-            for update in endings
+            for update in updates
         ]
         sql = self._sql.settle_others if self.member is None else self._sql.settle_others_ordered
         columns = zip(*rows, strict=True)
         return set(await self._connection.value(sql, *columns, self._dead_letter, *self.member or (), timeout=timeout))
 
     def headers_column(self, ending: RowUpdate[PostgresDelivery]) -> bytes | None:
-        """Return the last column of SETTLE_OTHERS: the headers of a dead letter or a retry, or a mark for
-        the history.
+        """Return a row's value for the parameter $5 of `SETTLE_OTHERS`.
+
+        That is the headers of a dead letter or a retry. For an acknowledgement it is ``ack``, by which the history
+        tells it from a drop.
         """
         if ending.action == DEAD:
             return headers.encode(dead_letter_headers_of(ending.row, ending.outcome, self._group, self._dead_letter))
@@ -176,7 +190,11 @@ class MessageTable:
 
 
 def _delay_value(ending: RowUpdate[PostgresDelivery]) -> float:
-    """Return the value for `requeued_mark_sql`: a retry's delay, or for a released row its `due_since`, negated."""
+    """Return the value for `requeued_mark_sql`: a retry's delay, or for a released row its `due_since`, negated.
+
+    One number serves both: a positive value is a delay in seconds, and a negative value is the time since which the row
+    has been due, so that it keeps its age.
+    """
     return -due_since(ending.row) if ending.action == BACK else ending.delay
 
 

@@ -1,23 +1,26 @@
-"""Divides the keys of a subscription, the permits of its limit, or both, among its processes.
+"""`ShardMembership`: divides the keys of a subscription, the permits of its limit, or both, among its processes.
 
-Theory of operation
-    The keys are divided into 60 shards by their hash, and each shard belongs to one *member*: a source in some process.
-    So one process handles all messages of a key. A member has a row with its shards and an expiry, which it renews. The
-    expiry is by the database's clock. By its own clock, a member counts from before its request, so it gives up before
-    others can have its shards.
+Order by key needs one process to handle all messages of a key. So the keys are divided into 60 *shards* by their hash,
+and each shard belongs to one *member*: a source in some process. A member has a row in the table ``member``, with a
+token, its shards and an expiry, which it renews. The expiry is by the database's clock. By its own clock, a member
+counts from before its request, so it gives up before others can have its shards.
 
-    Every member takes free shards up to its fair share. A member that has too many gives some up: it stops claiming
-    from them, releases their messages that have not started or wait for a retry, and waits for those that run. Then it
-    gives up the shard, so no message has overtaken another. That work waits for claims and uses their sessions, whose
-    time limits may be longer than a lease. So it has a task of its own, and a renewal never waits for it.
+Every member takes free shards up to its fair share. A member that has too many *hands* some *over*:
 
-    A new member needs no clean-up. Its claims take all rows of its shards that it does not have itself, whatever lease
-    a former member has left. The settlements of a former member are refused, because they check its row. A claim locks
-    this row until it commits, so a member cannot end during a claim.
+1. It marks them as *leaving*, and stops claiming from them.
+2. It releases their messages that have not started or wait for a retry, and waits for those that run.
+3. The next renewal gives up each shard that has no message in flight. So no message overtakes another.
 
-    The permits of a `Limit` are divided in the same way. A member that has too many gives up those that it does not
-    need any more. So the limit holds at every moment, also while members come and go. If the member is killed, its
-    permits are free when its row expires.
+The first two steps wait for claims and use their sessions, whose time limits may be longer than a lease. So they have a
+task of their own, and a renewal never waits for them.
+
+A new member needs no clean-up. Its claims take all rows of its shards that it does not have itself, whatever lease a
+former member has left. The settlements of a former member are refused, because they check its row. A claim locks this
+row until it commits, so a member cannot end during a claim.
+
+A *permit* is the right to run one handler under a `Limit`. Permits are divided in the same way. A member that has too
+many gives up those that it does not need any more. So the limit holds at every moment, also while members come and go.
+If the member is killed, its permits are free when its row expires.
 """
 
 from __future__ import annotations
@@ -52,7 +55,7 @@ class ShardMembership:
 
     - `lease`, `poll`: in seconds.
     - `owns_keys`: each key belongs to one process. Otherwise only permits are shared.
-    - `address`: of the connection that notifications about its keys go to, or 0; see ``07_wakes.sql``.
+    - `address`: the number of the connection that notifications about its keys go to, or 0; see ``07_wakes.sql``.
     - `on_gained`: called when there are new shards.
     - `on_lost`: called when all shards are lost, with all rows that are in flight.
     - `release_rows`: releases those of the rows with these ids whose handlers do not run.
@@ -99,7 +102,7 @@ class ShardMembership:
         self._has_left = False  # `leave` has succeeded
         self._rejoin_at = 0.0  # by the loop's clock, after `leave_temporarily`; 0 while it takes part
         self.claim_lock = asyncio.Lock()
-        """Held by a claim, from reading `claimable` until the pump gets its rows, and while rows are released."""
+        """Held by a claim, from reading `claimable` until the subscriber gets its rows, and while rows are released."""
         self.trouble = Trouble(log, "renewing this process's share of a subscription")
         self._owned = 0  # the shards that the server has given us, also the leaving ones
         self._fair_shard_count = 0  # how many shards we should have
@@ -113,7 +116,11 @@ class ShardMembership:
         self._tasks = Supervisor()  # replaced in `start`
 
     def _new_token(self) -> int:
-        """Return a token for a new row. A negative one has the `address` in its upper half, for notifications."""
+        """Return a token for a new row in the table ``member``.
+
+        With an `address`, the token is negative and has the address in its upper half. The server can then notify just
+        the connection that owns a key.
+        """
         return -(self._address << 32 | new_token() >> 30) if self._address else new_token()
 
     @property
@@ -213,10 +220,11 @@ class ShardMembership:
         loop = asyncio.get_running_loop()
         await sleep_or_wake(self._earliest_renewal_at - loop.time())
         self._renew_now.clear()
-        if 0 < self._rejoin_at <= loop.time():
+        if 0 < self._rejoin_at <= loop.time():  # the time of `leave_temporarily` is over
             self._rejoin_at = 0.0
             if self.token:
                 self._on_gained()
+        # We are leaving, and the last row is finished.
         if self._rejoin_at and not self._in_flight.rows and not self.claim_lock.locked():
             await self._end_membership()
             return self._rejoin_at - loop.time()
@@ -239,7 +247,7 @@ class ShardMembership:
         """Renew our row, give up the leaving shards that have no rows in flight, and take free shards and permits."""
         loop = asyncio.get_running_loop()
         emptied = self._emptied_shards()
-        kept = self._owned & ~_bit_mask(emptied)
+        kept_shards = self._owned & ~_bit_mask(emptied)
         old_token = self.token
         sent_at = loop.time()
         token = old_token or self._requested_token
@@ -250,13 +258,15 @@ class ShardMembership:
             total_permits = self._permits.total
             kept_permits = max(self._permits.in_use, self._fair_permits)
         reply = await self._maintenance.renew_member(
-            self._lease, self.consumer, token, self._lease, kept, total_permits, kept_permits
+            self._lease, self.consumer, token, self._lease, kept_shards, total_permits, kept_permits
         )
         if self.token != old_token:  # it was lost by our clock meanwhile
             return
         if reply is None:  # the group was removed; a group of this name exists again when a subscriber opens it
             self._renew_at = sent_at + self._poll
             return
+        # `owned` is a set of shards, `allowed` a number of permits, and `next_expiry_in` the seconds until another
+        # member expires.
         owned, fair_shard_count, allowed, fair_permits, next_expiry_in = reply[:5]
         if fair_shard_count is None:  # others have our shards, or a process with an older release has all of them
             self._renew_at = sent_at + self._poll
@@ -264,8 +274,9 @@ class ShardMembership:
                 self.lose_all()
                 self._on_lost()
             return
+        # New shards, more permits, or shards that had expired by our clock and are valid again.
         has_gained = (
-            owned & ~kept or allowed > self._allowed_permits or (owned and time.monotonic() >= self._valid_until)
+            owned & ~kept_shards or allowed > self._allowed_permits or (owned and time.monotonic() >= self._valid_until)
         )
         has_returned_permits = allowed < kept_permits and old_token
         self._set_permits(allowed, fair_permits)
@@ -276,7 +287,7 @@ class ShardMembership:
         self.token = token
         if has_gained:
             self._on_gained()
-        if emptied or has_returned_permits or not old_token:
+        if emptied or has_returned_permits or not old_token:  # we have freed something, or have just joined
             self._notify_members()
         self._fair_shard_count = fair_shard_count
         self._plan_next_renewal(

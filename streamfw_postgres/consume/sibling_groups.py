@@ -1,7 +1,8 @@
 """Registers the groups that an app has for one queue together.
 
-Messages that are published before a queue has any group are *kept* for its first group. If the app's groups were
-registered one by one, only the first would get them. So they are copied to the others in the same transaction.
+Messages that are published before a queue has any group are *kept* for its first group. They belong to a row of the
+table ``consumer`` with an empty group name, which the first group takes over. If the app's groups were registered one
+by one, only the first would get these messages. So they are copied to the other groups in the same transaction.
 """
 
 from __future__ import annotations
@@ -28,8 +29,10 @@ _ENSURE_QUEUE_SQL: Final = "select {schema}.ensure_queue($1)"
 _KEEPING_CONSUMER_SQL: Final = "select id from {schema}.consumer where queue = $1 and grp = ''"
 _REGISTER_GROUPS_SQL: Final = "select {schema}.register_group($1, g) from unnest($2::text[]) g"
 _MAY_UPDATE_UNIQUE_KEYS_SQL: Final = "select has_table_privilege(to_regclass('{schema}.unique_key'), 'update')"
+# A priority from `FIRST_TURN` on is a position in one group's fair queue, which a copy does not keep.
 _PRIORITY_WITHOUT_TURN: Final = f"case when priority < {FIRST_TURN} then priority else 0 end"
-# $1 the consumer that has the messages, $2 the others, $3 the queue. Each state has its own partial index.
+# $1 the consumer that has the messages, $2 the others, $3 the queue. Ready and delayed rows are read separately,
+# because each kind has its own partial index.
 _COPY_KEPT_CTE: Final = f"""
 with kept as materialized (
   select * from {{schema}}.message where consumer = $1 and run_at is null
@@ -58,7 +61,7 @@ async def register_siblings(
         if subscription.source is None or isinstance(subscription.source, Queue)
     ]
     for subscription in subscriptions:
-        # A log is one group of its queue.
+        # A log table gets its messages through one group of its queue, the intake.
         if isinstance(subscription.source, Shared) and isinstance(subscription.source.log, Log):
             readers.append(Subscription(subscription.source.log.name, INTAKE))
     for name, groups in sibling_groups(readers).items():
@@ -78,6 +81,6 @@ async def _register_and_copy(connection: asyncpg.Connection, schema: str, name: 
     final_sql = (
         _ADD_COPIES_TO_UNIQUE_KEYS_SQL
         if await connection.fetchval(with_schema(_MAY_UPDATE_UNIQUE_KEYS_SQL, schema))
-        else "select $3::text"
+        else "select $3::text"  # only uses the parameter
     )
     await connection.execute(with_schema(_COPY_KEPT_CTE + final_sql, schema), first_consumer, other_consumers, name)

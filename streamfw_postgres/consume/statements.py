@@ -1,4 +1,5 @@
-"""SQL statements for claims by lease on the standard table. The other forms reuse some of them.
+"""SQL statements for claims by lease on streamfw's queue table. Claims by row locks and advisory locks reuse some of
+them.
 
 Rules for all of them:
 
@@ -10,6 +11,13 @@ Rules for all of them:
 `Statements` fills in the ``{placeholders}``. The parts of the ordered variants are in `keyed_statements`. A
 ``consumer`` is the id of a group. A *tick* is a source's regular check of its queue (`timing`), a *member* is a process
 that owns some keys (`shards`), and a *turn* is the priority of a row in a fair queue (`schema.fair`).
+
+The main columns of the table ``message`` are:
+
+- ``run_at``: when a delayed row is due. It is null for an available row. Each of the two kinds has a partial index.
+- ``token`` and ``lease_until``: the claim that has the row (0: none), and when its lease ends.
+- ``recovered``: how often the row was claimed again after a lease had expired, which suggests a crash. Multiples of 100
+  are flags; see `streamfw.brokerkit.suspects`.
 """
 
 from __future__ import annotations
@@ -68,8 +76,8 @@ _SET_LEASE = """token = $3, attempt = m.attempt + 1,
 _CLAIMED_COLUMNS = """m.id, m.attempt, m.recovered, m.priority, date_part('epoch', m.created_at), m.message_id, m.key,
   m.headers, case when octet_length(m.body) <= $5 then m.body end"""
 
-# For a queue with locks; see `WaiterStatements`. $1 consumer, $2 and $3 the priority and id before the first row.
-# $4 limit.
+# Lists the next rows of a queue whose handlers take locks by key; see `WaiterStatements`. $1 consumer, $2 and $3 the
+# priority and id before the first row, $4 limit. The last column says whether the row is leased.
 _ENTRIES = f"""
 select q.priority, q.id, q.key, q.lease_until >= now() from {{schema}}.message q
 where q.consumer = $1 and q.run_at is null and (q.priority, q.id) > ($2::bigint, $3::bigint) and {NOT_PAUSED}
@@ -121,15 +129,17 @@ select array(select priority from low order by priority), array(select id from l
 from (select 1) x left join {schema}.consumer c on c.id = $1""".replace("{turns}", str(FIRST_TURN))
 _TICK = _TICK.replace("{mark}", due_mark_sql("run_at"))
 
-# Whether the transaction of the claim in journal `j` has ended without deleting it. A transaction id beyond our
-# snapshot comes from another server, whose dump was restored here, and asking for its status would be an error.
+# Claims by row locks may record themselves in the table ``claim_journal``. This says whether the transaction of the
+# entry `j` has ended without deleting it. A transaction id beyond our snapshot comes from another server, whose dump
+# was restored here, and asking for its status would be an error.
 ABANDONED = """case when j.xid < pg_snapshot_xmax(pg_current_snapshot())
   then pg_xact_status(j.xid) is distinct from 'in progress' else true end"""
-# With a journal, the tick also returns whether it has entries to fold.
+# With a journal, the tick also returns whether there are such abandoned entries, whose attempts must be counted.
 _HAS_ABANDONED_CLAIMS = f""",
   exists (select from {{schema}}.claim_journal j where j.consumer = $1 and {ABANDONED})"""
 
-# $1 consumer, $2 the session that has the lock. The exclusive lock ends with this statement.
+# Returns whether another process has the group's shared lock, and takes that lock unless this session has it; see
+# `neighbours`. $1 consumer, $2 the pid of the session that has taken it. The exclusive lock ends with this statement.
 _NEIGHBOURS = """
 select not pg_try_advisory_xact_lock(hashtext('{schema}.message'), $1::int),
   case when $2 <> pg_backend_pid() then pg_advisory_lock_shared(hashtext('{schema}.message'), $1::int)::text end,
@@ -143,12 +153,15 @@ _LEASE_IS_FREE = "q.lease_until < now()"
 # again.
 _ACK = """delete from {schema}.message where id = any((select $1::bigint[])::bigint[])
   and token = any($2::bigint[]){fence}"""
+# A *fence*: the statement has an effect only while this process is still a member.
 _MEMBER_FENCE = " and exists (select from {schema}.member o where o.consumer = ${n} and o.token = ${m})"
 
-# Settles with other outcomes than a plain acknowledgement. $1 ids, $2 tokens, $3 `Ending.kind` (1 retry, 2 release, 3
-# done, 4 dead letter, 5 defer), $4 see `requeued_mark_sql`, $5 new headers or null, $6 dead letters. Returns our ids.
-# If a suspect is released, it did not die, so only its number of recoveries stays (% 100). A dead letter whose queue is
-# unknown stays unchanged and is not returned. The caller registers the queue and tries again.
+# Settles with other outcomes than a plain acknowledgement. $1 ids, $2 tokens, $3 `RowUpdate.action` (1 retry, 2
+# release, 3 done, 4 dead letter, 5 defer), $4 see `requeued_mark_sql`, $5 new headers or null, $6 the queue of dead
+# letters. ``back`` returns rows to the queue, ``gone`` deletes rows, and ``dead`` inserts their dead letters. Returns
+# the ids of the rows that were ours. A released row has not crashed its process, so ``% 100`` clears the flags of
+# ``recovered``. A dead letter whose queue is unknown stays unchanged and is not returned. The caller registers the
+# queue and tries again.
 _SETTLE_OTHERS_TEMPLATE = """
 with u as materialized (
   select * from unnest($1::bigint[], $2::bigint[], $3::int[], $4::float8[], $5::bytea[])
@@ -203,8 +216,8 @@ where token = $2 and id = any(array(
 returning priority, id"""
 
 # For rows that were handled after their lease had expired. $1 ids, $2 message ids, $3 timestamps. Removes those that
-# are not locked. Returns their number, and the ids of locked ones. The version is compared again under the lock,
-# because a unique message may have changed meanwhile.
+# are not locked. Returns their number, and the ids of locked ones. The version (the row's creation time) is compared
+# again under the lock, because a unique message may have changed meanwhile.
 _DELETE_LATE = """
 with done as materialized (
   select m.id, m.created_at from unnest($1::bigint[], $2::text[], $3::float8[]) d (id, message_id, at)
@@ -251,8 +264,7 @@ where run_at is null and consumer = any(array(select id from {schema}.consumer))
   and lease_until > now() + $1::float8 * interval '1 s'"""
 
 
-# The following statements are for `SourceMaintenance`. They take an array per argument, and return a row per element.
-# $1 consumers, $2 where counting stops.
+# $1 consumers, $2 where counting stops. Returns the columns for `queue_counts`.
 _FROM_UNCLAIMED = f"from {{schema}}.message m where m.consumer = c.id and m.run_at is null and not {IS_CLAIMED_SQL}"
 _FROM_DUE_DELAYED = "from {schema}.message m where m.consumer = c.id and m.run_at <= now()"
 _DEPTH_SINCE = f"""least(r.since, (select {DUE_SINCE_SQL} {_FROM_UNCLAIMED} order by m.priority, m.id limit 1),
@@ -287,7 +299,7 @@ left join unnest(array(
   select c.id from {schema}.consumer c where c.id = any($1::int[]) for no key update skip locked)) f (id) on f.id = u.id
 left join lateral {schema}.share_keys(f.id, u.token, u.lease, u.kept, u.total, u.used) s on true order by u.n"""
 
-# Removes members. $1 consumers, $2 tokens.
+# Removes members. $1 consumers, $2 tokens. After a group's last member, it also marks the group as having no owner.
 _LEAVE = """
 with gone as (delete from {schema}.member where consumer = any($1::int[]) and token = any($2::bigint[])),
 unowned as (
@@ -331,7 +343,7 @@ class Statements:
         self.neighbours = build(_NEIGHBOURS)
         self.unlock_neighbours = build("select pg_advisory_unlock_shared(hashtext('{schema}.message'), $1::int)")
         self.tick = build(_TICK, free=_LEASE_IS_FREE, keys="", more="")
-        # The same without the lowest available ids, which is always fast. Only due rows are returned.
+        # The tick without its scan for the lowest available ids, so it is always fast. Only due rows are returned.
         self.due = build(_TICK, free="false", keys="", more="")
         self.due_ordered = build(
             _TICK, free=keyed.IS_CLAIMABLE + " and false", keys=keyed.AND_IN_SHARDS, more="", m="2", n="3", k="4"
@@ -362,22 +374,23 @@ class Statements:
         )
         self.remove_orphans = build(_REMOVE_ORPHANS)
         self.shorten_leases = build(_SHORTEN_LEASES)
-        self.usual_priority = build(CHECK_FAIRNESS_SQL)
+        self.usual_priority = build(CHECK_FAIRNESS_SQL)  # ends a queue's fairness, or says that it must begin
         self.make_fair = build(MAKE_FAIR_SQL)
         self.join_turns = build(JOIN_TURNS_SQL)
         self.move_turn = build(ADVANCE_TURN_SQL)
         self.restart_turns = build(RESTART_TURNS_SQL)
         self.register_group = build("select {schema}.register_group($1, $2)")
-        # The same with $3, the queue of its dead letters or null.
+        # `register_group` with $3, the queue of its dead letters or null.
         self.subscribe = self.register_group + build(", (select {schema}.ensure_queue($3) where $3::text is not null)")
         self.end_late = build(_DELETE_LATE, kept=history_cte(history, DONE_OUTCOME))
         # $1 ids. Returns those that are not locked.
         self.unlocked = build("select id from {schema}.message where id = any($1::bigint[]) for update skip locked")
         # $1 ids. Returns those that exist, to report what was lost.
         self.existing_ids = build("select id from {schema}.message where id = any($1::bigint[])")
-        # $1 ids, $2 tokens. Returns those that belong to us and are only locked.
+        # $1 ids, $2 tokens. Returns the ids of the rows that still have one of our tokens.
         from_our_rows = "from {schema}.message where id = any($1::bigint[]) and token = any($2::bigint[])"
         self.ours = build(f"select id {from_our_rows}")
+        # $1 id, $2 token, $3 the new value of ``recovered``.
         self.mark = build("update {schema}.message set recovered = $3 where id = $1 and token = $2")
         # $1 ids, $2 tokens. Sizes of bodies that were too large for the claim.
         self.sizes = build(f"select id, octet_length(body) {from_our_rows}")

@@ -1,30 +1,30 @@
-"""Decides when a source of the standard table claims. The source, its scanner and the poller report events here, and
-read what is due.
+"""`QueueTiming`: decides when a source of streamfw's queue table claims, and when it checks its queue.
 
-Who claims a new message
-    Processes with the same subscriptions elect a *leader* (`sessions.election`), and only its sources react to a
-    notification. The others *stand by*. Without a leader all react to it, and the first claim wins. A process that
-    publishes also wakes its own sources. Subscriptions with an order or a shared limit have no leader. If they have
-    keys, the owner of a key claims its messages (`shards`). In the advisory form, any process may lock a free key.
+It does no I/O. The source, its scanner and the poller report events here, and read what is due.
 
-When
-    A notification causes a claim at once. Claims repeat until one is empty, and from then on one claim per notification
-    is enough. Notifications are only hints, so each queue is also checked every 1 to 1.3 times `poll`:
+Which process claims a new message? Processes with the same subscriptions elect a *leader* (`sessions.election`), and
+only its sources react to a notification. The others *stand by*. Without a leader all react to it, and the first claim
+wins. A process that publishes also wakes its own sources. Subscriptions with an order or a shared limit have no leader.
+If they have keys, the owner of a key claims its messages (`shards`). With advisory locks, any process may lock a free
+key.
 
-    - A busy source sends a *tick* (`queue_scanner`). It makes due rows available, and finds rows that lie before the
-      cursors from which claims read. A known due time brings the tick forward.
-    - After a tick that finds nothing, the source is *idle*, and sends nothing. One *poll* (`polling`) checks all idle
-      queues of the process. A finding causes a tick and a claim. A batched claim (`lease.batching`) needs no tick,
-      because it reads its queue from the start.
+When does it claim? A notification causes a claim at once. Claims repeat until one is empty, and from then on one claim
+per notification is enough. Notifications are only hints, so each queue is also checked every 1 to 1.3 times `poll`:
 
-    Two rules delay a claim, so that it gets more rows. In a *burst* of commits, most send no notification, and frequent
-    polls start the claims. And a busy relay of the outbox claims only every `RELAY_SPACING_SECONDS` seconds.
+- A busy source sends a *tick* (`queue_scanner`). It makes due rows available, and finds rows that lie before the
+  cursors from which claims read. A known due time brings the tick forward.
+- After a tick that finds nothing, the source is *idle*, and sends nothing. One *poll* (`polling`) checks all idle
+  queues of the process. A finding causes a tick and a claim. A *batched* claim (`lease.batching`), which shares a
+  statement with other queues, needs no tick, because it reads its queue from the start.
 
-If that process is frozen
-    A frozen leader stays elected until the server ends its session, after 15 s. But the others go on polling, and claim
-    each row that is a quarter of `poll` old. So a message waits at most 1.6 times `poll`, plus the time of the
-    statements. Rows and keys that the frozen process already has are free when their lease or their session ends. The
-    next tick or poll finds them.
+Two rules delay a claim, so that it gets more rows. In a *burst* of commits, most send no notification, and frequent
+polls start the claims. And a busy *relay*, which forwards an outbox's messages, claims only every
+`RELAY_SPACING_SECONDS` seconds.
+
+What if the leader is frozen? It stays elected until the server ends its session, after 15 s. But the others go on
+polling, and claim each row that is a quarter of `poll` old. So a message waits at most 1.6 times `poll`, plus the time
+of the statements. Rows and keys that the frozen process already has are free when their lease or their session ends.
+The next tick or poll finds them.
 """
 
 from __future__ import annotations
@@ -84,6 +84,9 @@ class QueueTiming(ClaimState):
 
     `on_change` interrupts the source's wait. `tick_at` is by `clock`, the event loop's. Times of claims, polls and
     bursts are monotonic, because uvloop's clock is too coarse to order them.
+
+    The base class `ClaimState` has `wants_claim`, the time of the last claim (`claimed_at`), and `load`, which
+    classifies the result of the last claims, such as "empty", "steady" or "backlog".
     """
 
     def __init__(
@@ -157,10 +160,11 @@ class QueueTiming(ClaimState):
         if not is_last and self.load != "empty":
             self.stop_idling()
             if row_count and not was_full and self._poller.in_burst:
-                self._tick_within(2 * BURST_SECONDS)  # claims of single rows would take the server from the committers
+                # Wait for the burst's polls, because claims of single rows would slow the committers down.
+                self._tick_within(2 * BURST_SECONDS)
             else:
                 self.want_claim()
-        if skipped_rows and not was_full:
+        if skipped_rows and not was_full:  # the skipped rows may be all that is left
             self.want_claim()
             self._tick_within(0.0)
         return is_last
@@ -180,7 +184,10 @@ class QueueTiming(ClaimState):
     # -- ticks
 
     def start_tick(self) -> RunningTick | None:
-        """Return a tick if one is due. A wake-up from here on may be too late for it, and counts afterwards."""
+        """Return a tick if one is due.
+
+        The tick may miss the rows of a later wake-up, so such a wake-up takes effect after the tick.
+        """
         now = self._clock()
         if now < self.tick_at:
             return None
@@ -206,7 +213,7 @@ class QueueTiming(ClaimState):
 
         due_in = math.inf if findings.next_due is None else findings.next_due
         has_work = not findings.is_paused and (findings.has_ready_rows or due_in < 2 * poll)
-        was_woken = self.tick_at < math.inf
+        was_woken = self.tick_at < math.inf  # during the tick
         if findings.more_are_due:
             self.tick_at = now
         elif has_work or was_woken or not may_idle:
@@ -241,7 +248,7 @@ class QueueTiming(ClaimState):
             return False
         if scans_quickly or self.batches_claim(can_batch):
             return True
-        self.woken()  # its dead rows would slow down the poll of all queues
+        self.woken()  # Claim instead, because its dead rows would slow down the poll of all queues.
         return False
 
     def on_poll_result(
@@ -256,6 +263,7 @@ class QueueTiming(ClaimState):
         in_burst = self._poller.in_burst
         is_busy = in_burst or not self.is_idle
         self._tick_within(_BUSY_TICK_DELAY if has_ready_rows and is_busy else 0.0)
+        # A claim has already run since the burst's last sign.
         was_notified = in_burst and self.claimed_at > self._poller.burst_at
         if has_ready_rows and not was_notified:
             self.want_claim()

@@ -1,13 +1,20 @@
-"""Transactions of handlers on this broker, which also settle their messages.
+"""`HandlerTransaction`: the transaction of a transactional handler, whose commit also acknowledges its messages.
 
-The first statement deletes the rows and checks their token, which proves the leases. From then on the open transaction
-replaces the lease, because no other session can lock the rows, however long the handler takes. A shared transaction
-knows its rows only at the end, so it deletes them with the commit.
+The first statement deletes the messages' rows and checks their token, which proves that the leases are still ours. From
+then on the open transaction replaces the lease, because no other session can lock the rows, however long the handler
+takes. A *shared* transaction, which serves several handler calls, knows its rows only at the end, so it deletes them
+with the commit.
 
-With a backlog, a commit also begins the transaction of the worker's next message, which leaves one round trip each. One
-statement then deletes that row and inserts its mark for the inbox. The reply to the commit must not wait for a handler
-that has a copy of that message, so the statement waits only briefly for locks. Unless the mark is new, that transaction
-is rolled back, and the message begins its own. A *mark* is the record by which the inbox knows a handled message.
+If the subscriber has an inbox, the transaction also inserts a *mark*, the record by which the inbox knows a handled
+message.
+
+With a backlog, a commit is *chained*: it also begins the transaction of the worker's next message, which leaves one
+round trip per message. One statement then deletes that row and inserts its mark. The reply to the commit must not wait
+for a handler that has a duplicate of that message, so the statement waits only briefly for locks. Unless the mark is
+new, the chained transaction is rolled back, and the message begins its own.
+
+A *script* is a list of statements that are sent in one round trip. The base class `PooledTransaction` has the
+connection (`link`) and the steps that need no queue.
 """
 
 from __future__ import annotations
@@ -55,7 +62,8 @@ class _ChainedTransaction(NamedTuple):
     marks_statement: Statement | None
 
 
-# By the id of a delivery object, until the next iteration of the event loop.
+# The transactions that wait for their handlers, by the `id()` of the delivery. Each waits only until the next iteration
+# of the event loop.
 _chained_transactions: dict[int, _ChainedTransaction] = {}
 
 
@@ -73,7 +81,8 @@ def handler_ack_sql(
     """Return `Statements.ack` for a handler's session. It runs under the user's ``search_path``, so its operators are
     qualified, and it restores ``enable_seqscan``.
 
-    - `fenced`: $3 and $4 are the member of an ordered queue.
+    - `fenced`: it also checks that this process still owns its keys of an ordered queue. $3 is the group's id, and $4
+      the token of the membership.
     - `single`: it takes one id and token, which saves the server a fifth of a transaction's work.
     - `guarded`: it fails unless it removes every row, so the rest of its script does not run.
     - `by_ctid`: it reads no index, but the ctids that `_store_ctids_script` has stored.
@@ -82,11 +91,12 @@ def handler_ack_sql(
     """
     ids, tokens = ("$1::bigint", "$2::bigint") if single else ("any($1::bigint[])", "any($2::bigint[])")
     token, attempt = ("token", "g.attempt") if leased else ("0", "g.attempt operator(pg_catalog.+) 1")
+    # The first condition is always true. Its side effect undoes `_FORCE_INDEX_SQL` for the handler.
     conditions = ["pg_catalog.set_config('enable_seqscan', null, true) is not null", f"{token} {_EQUALS} {tokens}"]
     if by_ctid:
         conditions += [
             f"ctid {_EQUALS} any(pg_catalog.current_setting('{_CTIDS_SETTING}')::tid[])",
-            f"(id {_EQUALS} {ids}) is true",
+            f"(id {_EQUALS} {ids}) is true",  # "is true" keeps the planner from the index
         ]
     else:
         conditions.append(f"id {_EQUALS} {ids}")
@@ -110,7 +120,8 @@ def handler_ack_sql(
 def _store_ctids_script(schema: str, ids: list[int]) -> list[Statement]:
     """Return a transaction that stores the ctids of rows in a setting of the session.
 
-    A serializable one that read the index would lock its page, and conflict with every publish into that page.
+    A ctid is a row's physical location. The handler's serializable transaction then deletes by ctid. If it read the
+    index, it would take a predicate lock on the index page, and conflict with every publish into that page.
     """
     ctids = f"array(select ctid from {{schema}}.message where id {_EQUALS} any($1::bigint[]))::text"
     store = with_schema(f"select pg_catalog.set_config('{_CTIDS_SETTING}', {ctids}, false)", schema)
@@ -166,6 +177,7 @@ class HandlerTransaction(PooledTransaction):
         if chained.marks_statement != (None if marks is None else marks.statement):
             await self._discard(chained.connection)  # for example, another worker has started a copy meanwhile
             return await super().__aenter__()
+        # Take the chained transaction over. It has already deleted the row and inserted the marks.
         if marks is not None:
             marks.note_inserted()
         self._adopt_connection(chained.connection)
@@ -220,6 +232,7 @@ class HandlerTransaction(PooledTransaction):
     async def _run_and_delete_rows(self, script: list[Statement], by_ctid: bool = False) -> bool:
         """Run `script`, delete the rows, and write the inbox marks if there are any. Return False if a row was lost."""
         marks = cast("TransactionMarks | None", self.terms.marks)
+        # Then one statement deletes and marks.
         is_plain = len(self._deliveries) == 1 and not by_ctid and not self._queue.fence()
         try:
             if marks is not None and is_plain:
@@ -231,7 +244,7 @@ class HandlerTransaction(PooledTransaction):
                 await self._run_with_marks(script + self._ack_script(True, by_ctid))
                 return True
             status = await run_script(self.link, script + self._ack_script(False, by_ctid), self._prepared)
-        except asyncpg.InvalidTextRepresentationError as error:
+        except asyncpg.InvalidTextRepresentationError as error:  # the guard of `handler_ack_sql` fails in this way
             if LEASE_LOST not in str(error):
                 raise
             return False
@@ -248,6 +261,7 @@ class HandlerTransaction(PooledTransaction):
             await self.link.execute("rollback")  # a renewal may have moved a row
         if await self._run_and_delete_rows(script):
             return
+        # A row was lost. In a batch, find out which rows are still ours.
         source = self._source
         owned_ids = set()
         if len(self._ids) > 1:
@@ -269,13 +283,14 @@ class HandlerTransaction(PooledTransaction):
 
     def _commit(self) -> Awaitable[str]:
         """Commit, and if possible begin the transaction of the worker's next message in the same round trip."""
-        # Behind a pooler, a chain would never give its server process back. Nor would it yield to a waiting task.
+        # Do not chain behind a pooler (`_prepared` is None), because the server process would never be given back. Nor
+        # while another task waits for a connection, which would never get this one.
         may_chain = (
             self._prepared is not None and self._pool.isolation != "serializable" and not self._pool.has_waiters()
         )
         if (
             may_chain
-            and self.loan is None
+            and self.loan is None  # no ORM has the connection
             and isinstance(self.following, PostgresDelivery)
             and self._marks_allow_chain()
         ):
@@ -285,7 +300,8 @@ class HandlerTransaction(PooledTransaction):
     def _marks_allow_chain(self) -> bool:
         """Return whether the inbox marks allow the commit to begin the next transaction.
 
-        Duplicates often come in a row. An error in removing unused marks would look like one after the commit.
+        After a duplicate there is no chain, because duplicates often come in a row. Nor is there one if unused marks
+        must be removed first, because an error in that statement would look like an error after the commit.
         """
         marks = cast("TransactionMarks | None", self.terms.marks)
         return marks is None or (marks.are_new and not marks.unused() and not self._queue.fence())
@@ -293,7 +309,8 @@ class HandlerTransaction(PooledTransaction):
     async def _commit_and_begin(self, following: PostgresDelivery) -> str:
         """Commit, begin the transaction of `following`, and delete its row, all in one round trip.
 
-        Return the status of the commit. If only the begin fails, `following` will meet the error by itself.
+        Return the status of the commit. An error may come from before or after the commit. If only the new transaction
+        has failed, the commit counts, and `following` will meet the error by itself.
         """
         begin = f"begin isolation level {self._pool.isolation.replace('_', ' ')}"
         chain = ";".join([CLOSE_GUARD, "commit", begin, *self._guard_statements()])
@@ -305,15 +322,16 @@ class HandlerTransaction(PooledTransaction):
         try:
             status = await run_script(self.link, script, self._prepared)
         except (asyncpg.InFailedSQLTransactionError, asyncpg.InvalidCursorNameError):
-            return "ROLLBACK"
+            return "ROLLBACK"  # the handler's transaction had failed or ended
         except asyncpg.PostgresError as error:
+            # No new transaction, so the commit may have failed.
             if self.link.is_closed() or not self.link.is_in_transaction():
                 raise
             if isinstance(error, asyncpg.QueryCanceledError) and await self._rows_remain():
                 raise  # the cancel has come before the commit
             if not isinstance(error, asyncpg.LockNotAvailableError | asyncpg.SerializationError):
                 return "COMMIT"  # the pool ends the connection, with its open transaction
-            status = ""
+            status = ""  # committed; only the new transaction has met a lock or a conflict
         if status.endswith(" 1"):  # the next row was deleted, so the new transaction is kept
             _chained_transactions[id(following)] = _ChainedTransaction(
                 with_new_proxy(self.connection), None if marks is None else marks.statement

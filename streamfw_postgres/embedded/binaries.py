@@ -159,6 +159,7 @@ def _ensure_cache_directory(cache: Path) -> None:
         cache.mkdir(mode=0o755)
     except FileExistsError:
         info = cache.lstat()
+        # 0o022: group or others may write.
         if not cache.is_dir() or cache.is_symlink() or info.st_uid != os.geteuid() or info.st_mode & 0o022:
             raise PermissionError("it is not ours alone: remove it") from None
     else:
@@ -179,7 +180,7 @@ def _copy_package(package: Path, destination: Path) -> None:
                 os.chmod(os.path.join(parent, directory), 0o755)
             for file in files:
                 path = os.path.join(parent, file)
-                os.chmod(path, 0o755 if os.stat(path).st_mode & 0o100 else 0o644)
+                os.chmod(path, 0o755 if os.stat(path).st_mode & 0o100 else 0o644)  # keep executables executable
         unfinished.chmod(0o755)
         try:
             unfinished.rename(destination)

@@ -18,6 +18,8 @@ PATH is created with mode 0700 (0711 for root, whose server runs as another acco
 fsync stays on. Root runs the server as the owner of `data`, and a new one as `user`, else ``postgres``, else
 ``nobody``. That account need not be able to enter PATH (see `server`). The modes of existing directories are never
 changed. Works only on POSIX systems and local file systems.
+
+*Steps* are generators that yield the seconds to wait, so the same code serves threads and event loops; see `steps`.
 """
 
 from __future__ import annotations
@@ -243,10 +245,11 @@ def _ensure_home(home: Path) -> None:
                 f"{home} belongs to the account {Account.of(info.st_uid).name!r}: use the server as that account, "
                 "or another directory"
             ) from None
-        if info.st_mode & 0o002:
+        if info.st_mode & 0o002:  # others may write
             raise EmbeddedError(
                 f"everybody may write into {home}: take that away (chmod o-w), or use another"
             ) from None
+        # A directory without ``start.lock`` was never used by an embedded server, so it must be empty.
         if not (home / "start.lock").exists() and any(home.iterdir()):
             # Checked again, because another first user may have been faster.
             if (home / "start.lock").exists():
@@ -267,7 +270,7 @@ def _choose_account(home: Path, name: str | None) -> Account:
         return unprivileged_account(name)
     if name is not None and owner.name != name:
         raise EmbeddedError(f"{home}/data belongs to the account {owner.name!r}: the server cannot run as {name!r}")
-    if os.geteuid() != 0 or owner.uid == 0:
+    if os.geteuid() != 0 or owner.uid == 0:  # only root can run the server as the owner
         return unprivileged_account()
     return owner
 
@@ -281,7 +284,7 @@ def _ensure_password(home: Path) -> str:
         if (home / "data").exists():
             raise EmbeddedError(f"{file} is missing, and {home}/data knows its password: bring the file back") from None
         return _write_new_password(file)
-    if info.st_mode & 0o077:
+    if info.st_mode & 0o077:  # group or others have access
         raise EmbeddedError(f"{file} can be read by others (mode {info.st_mode & 0o777:04o}): chmod 600 it")
     password = file.read_text(encoding="ascii", errors="replace").strip()
     if not password:
@@ -290,6 +293,7 @@ def _ensure_password(home: Path) -> str:
 
 
 def _write_new_password(file: Path) -> str:
+    """Create a random password, and store it under a temporary name first, so that the file is never incomplete."""
     password = secrets.token_urlsafe(32)
     unfinished = file.with_name(f"password.new.{secrets.token_hex(4)}")
     fd = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)

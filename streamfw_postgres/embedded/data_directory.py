@@ -2,6 +2,8 @@
 
 `initdb` works in ``data.new.*``, which is renamed when it is complete. The next start deletes unfinished ones. The
 caller holds the server's lock, and `initdb` inherits it, so a next start waits for an `initdb` that is still running.
+
+The functions return `Steps`: generators that yield the seconds to wait (see `steps`).
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ def ensure_data_directory(
 ) -> Steps:
     """Create the data directory with `user` as its superuser, or check that the existing one can be used.
 
-    `sync`: wait until it is on the disk.
+    With `sync`, wait until it is on the disk. `lock_fd` is the descriptor of the server's lock.
     """
     for unfinished in data.parent.glob(f"{data.name}.new.*"):
         shutil.rmtree(unfinished, ignore_errors=True)
@@ -46,7 +48,7 @@ def ensure_data_directory(
 
 def _remove_unfinished(unfinished: Path) -> None:
     """Delete what a killed `initdb` has left. Its processes may still write a last file."""
-    for _ in range(100):
+    for _ in range(100):  # half a second at most
         shutil.rmtree(unfinished, ignore_errors=True)
         if not unfinished.exists():
             return

@@ -1,4 +1,8 @@
-"""Runs the programs of a Postgres server as its account, and inspects processes."""
+"""Runs the programs of a Postgres server as its account, and inspects processes.
+
+The server may run as another account than this process, because Postgres refuses to run as root.
+`ServerPrograms.execute` returns `Steps`: a generator that yields the seconds to wait (see `steps`).
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,7 @@ class ServerPrograms:
             check=False,
             **self.account.run_as(),
         ).stdout
-        number = output.partition("PostgreSQL) ")[2].partition(".")[0]
+        number = output.partition("PostgreSQL) ")[2].partition(".")[0]  # "postgres (PostgreSQL) 18.1"
         if not number.isdecimal():
             raise EmbeddedError(f"{self.binaries}/postgres does not run: it told no version ({output.strip()!r})")
         return int(number)
@@ -96,7 +100,7 @@ class ServerPrograms:
         """Return the last lines of the log, for an error message."""
         try:
             with self.log.open("rb") as file:
-                file.seek(max(0, file.seek(0, os.SEEK_END) - 8192))
+                file.seek(max(0, file.seek(0, os.SEEK_END) - 8192))  # the last 8 KiB
                 tail = "\n".join(file.read().decode(errors="replace").splitlines()[-line_count:])
         except FileNotFoundError:
             return f"{self.log} does not exist"
@@ -118,9 +122,10 @@ def is_alive(pid: int) -> bool:
     except PermissionError:
         pass  # a process of another account
     try:
+        # The state follows the program's name, which is in parentheses. Z is a zombie, and X a dead process.
         return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()[0] not in "ZX"
     except (FileNotFoundError, IndexError, ProcessLookupError):
-        return not WORKING_DIRECTORY.exists()
+        return not WORKING_DIRECTORY.exists()  # without /proc, trust `os.kill`
 
 
 def has_working_directory(pid: int, directory: Path) -> bool:

@@ -1,9 +1,11 @@
 """Creates, starts and stops one private Postgres server. The embedded broker and this project's tests use it.
 
-Theory of operation
+``pg_ctl`` detaches the server, so any process can stop it later. The server inherits a file lock on ``server.lock``,
+which shows whether any of its processes runs. Its file ``postmaster.pid`` then says whether it is starting, ready or
+stopping.
 
-``pg_ctl`` detaches the server, so any process can stop it later. The server inherits a lock on ``server.lock``, which
-shows whether any of its processes runs.
+The methods that wait are *steps*: generators that yield the seconds to wait, so that both a thread and an event loop
+can run them.
 
 If the server's account cannot reach ``home`` (for example ``/root/app/db``), the server is started *in* the data
 directory, with ``/proc/self/cwd`` as its name. So no mode has to be changed. Without ``/proc`` this is an error.
@@ -135,6 +137,7 @@ class PostgresServer:
     def start_steps(self) -> Steps:
         """Return when the server accepts connections. Creates the data directory and starts the server if necessary."""
         deadline = time.monotonic() + self._start_timeout
+        # Another server is running, starting or stopping. Wait until it is ready or gone.
         while (state := self.state()) is not ServerState.STOPPED:
             if state is ServerState.READY:
                 return
@@ -155,7 +158,7 @@ class PostgresServer:
 
     def stop_steps(self) -> Steps:
         """Stop the server: first a fast shutdown, and a harder one after each `stop_timeout`."""
-        for signal_number in (signal.SIGINT, signal.SIGQUIT, signal.SIGKILL):
+        for signal_number in (signal.SIGINT, signal.SIGQUIT, signal.SIGKILL):  # fast, immediate, and killed
             if (yield from self._signal_and_wait(signal_number, self._stop_timeout)):
                 self._remove_socket_directory()
                 return
@@ -202,11 +205,13 @@ class PostgresServer:
             **self.settings,
         }
         options = shlex.join(part for name, value in settings.items() for part in ("-c", f"{name}={value}"))
+        # -W: do not wait; -s: silent.
         yield from self._programs.execute("pg_ctl", ["start", "-W", "-s", "-o", options], self.data, lock=lock_fd)
 
     # -- the lock and the pid file
 
     def _lock_is_held(self) -> bool:
+        """Return whether any process holds ``server.lock`` exclusively, which means that the server runs."""
         try:
             fd = open_lock_file(self.home / "server.lock")
         except FileNotFoundError:
@@ -236,7 +241,7 @@ class PostgresServer:
         except (FileNotFoundError, NotADirectoryError):
             return None, ""
         pid = int(lines[0]) if lines and lines[0].strip().isdecimal() else None
-        return pid, lines[7].strip() if len(lines) > 7 else ""
+        return pid, lines[7].strip() if len(lines) > 7 else ""  # the status is the eighth line
 
     def _remove_stale_pid_file(self) -> None:
         """Delete the pid file of a killed server. Its pid may belong to another process by now, and Postgres would
@@ -247,7 +252,7 @@ class PostgresServer:
         """
         pid, _ = self._read_pid_file()
         if pid is not None and is_alive(pid):
-            if not WORKING_DIRECTORY.exists():
+            if not WORKING_DIRECTORY.exists():  # there is no /proc
                 return  # we cannot check this pid, so Postgres decides
             if has_working_directory(pid, self.data):
                 raise EmbeddedError(

@@ -1,8 +1,8 @@
-"""Shares one server between processes. The first user starts it, and the last one stops it.
+"""Shares one embedded server between processes. The first user starts it, and the last one stops it.
 
-Theory of operation
+Two file locks (flock) in the server's directory coordinate the users:
 
-- ``start.lock`` is held exclusively while a user joins or leaves, so that nobody joins a server that is being stopped.
+- ``start.lock`` is held exclusively while a user joins or leaves, so that no user joins a server that is being stopped.
   It contains the pid of its holder, for messages.
 - ``users.lock`` is shared by all users. A user that leaves tries to get it exclusively. If that works, it was the last
   one and stops the server. Killed users hold no lock.
@@ -12,6 +12,8 @@ running. The next user joins it, and stops it if it is the last one.
 
 After a fork without exec, the child has a copy of the lock and counts as the same user. It must join by itself if it
 wants to continue after its parent has left. The directory must be on a local file system.
+
+The methods that wait return `Steps`: generators that yield the seconds to wait, and that the caller must run.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Reads the facts about a table that Debezium's events contain and the write-ahead log lacks."""
+"""Reads the facts about a table that Debezium's events contain and the write-ahead log lacks.
+
+The log describes each table by a `Relation`, which has only the columns' names and types. Debezium's schemas also need
+``not null``, defaults, the key's order, and the details of each type. `capture` reads those from the catalog when it
+builds the encoder for a table.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +35,11 @@ order by indisprimary desc, indexrelid::regclass::text"""
 
 
 class SqlType(NamedTuple):
-    """A row of ``pg_type``. `base`, `modifier`: of a domain. `element`: of an array. `labels`: of an enum."""
+    """A row of ``pg_type``.
+
+    `base` and `modifier` are the base type of a domain. `element` is the element type of an array. `labels` are the
+    values of an enum, joined by commas.
+    """
 
     name: str
     base: int = 0
@@ -59,14 +68,14 @@ class TableFacts(NamedTuple):
 async def read_table_facts(connection: DedicatedConnection, relation: Relation) -> TableFacts:
     """Read the facts about a table from the catalog. Raises `BrokerError`."""
     types = await connection.fetch(_TYPES_SQL, [column.type_oid for column in relation.columns])
-    # By the column's current name.
+    # The name that each column has in the log, by its current name. They differ after a rename.
     logged_names = {current_name: name for name, current_name in relation.current_names.items()}
     columns = [
         (logged_names[name], *rest)
         for name, *rest in await connection.fetch(_COLUMNS_SQL, relation.oid)
         if name in logged_names
     ]
-    # A key is of use only if the log has it for deletes.
+    # A unique index can serve as the key only if the log has all its columns for deletes.
     logged_key_columns = set(relation.key) or {column.name for column in relation.columns}
     keys = [
         [logged_names.get(name, "") for name in names]

@@ -1,4 +1,13 @@
-"""The envelope ``debezium``: keys, headers and events as from Debezium 3.7 with Kafka Connect's JSON converter."""
+"""Encodes the changes of a table for `capture` in the format of Debezium (``envelope="debezium"``).
+
+Keys, headers and events are those of Debezium 3.7 with Kafka Connect's JSON converter, so that its consumers work
+unchanged. An event looks like ``{"before": null, "after": {"id": 1}, "source": {..}, "op": "c",
+..}``. Its ``op`` is ``c`` for an insert, ``r`` for a row of a snapshot, ``u`` for an update, ``d`` for a delete and
+``t`` for a truncation.
+
+A `Writer` is a function that turns the server's text of a value into JSON. `debezium_types` has one for each type. The
+functions at the end adapt writers to Java's spelling, for keys and headers.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +33,7 @@ from .debezium_types import STRING, Decimals, Schema, connect_type, default_of, 
 from .encoders import INSERT_OPERATIONS, MessageContent
 
 _encode: Final = msgspec.json.encode
-_RUN_ID: Final = str(uuid.uuid4())
+_RUN_ID: Final = str(uuid.uuid4())  # identifies this process in the headers
 _TEXT_SCHEMA = schema("string")
 _LONG_SCHEMA = schema("int64")
 _OPTIONAL_TEXT = schema("string", True)
@@ -88,6 +97,8 @@ class DebeziumEncoder:
 
     For speed, an event is joined from pieces of JSON that are prepared once per table or transaction. An *image* is the
     list of a row's values before or after a change.
+
+    `relation` describes the table as the write-ahead log does, and `facts` adds what only the catalog has.
     """
 
     def __init__(self, relation: Relation, facts: TableFacts, options: DebeziumOptions) -> None:
@@ -135,6 +146,8 @@ class DebeziumEncoder:
                 if not options.unknown_types and name not in facts.key:
                     self.omitted_columns.append(name)
                     continue
+                # Send a column of an unknown type as text if there are schemas, and otherwise as the other envelopes
+                # do.
                 column_type = STRING if options.schemas else STRING._replace(write=relation.types[index].json)
             default = default_of(column_type, facts.defaults.get(name))
             is_required = name in facts.required
@@ -145,6 +158,8 @@ class DebeziumEncoder:
                 self._field_schemas[name]["default"] = msgspec.Raw(default)
             null_json = default if default and options.null_as_default else b"null"
             columns[name] = JsonColumn(index, _encode(name), column_type.write, null_json, column_type.unchanged_json)
+            # If the log has only the key of an old row, Debezium fills each other column with its default, or with a
+            # zero value if it is ``not null``.
             self._key_only_columns.append(
                 columns[name]._replace(null=default or (column_type.zero_json if is_required else b"null"))
             )
@@ -166,10 +181,10 @@ class DebeziumEncoder:
         key = struct_of(**{column: self._field_schemas[column] for column in self._key_names}) | {"name": f"{name}.Key"}
         self._head = b'{"schema":%b,"payload":{"before":' % _encode(event)
         self._tail = b"}"
-        self._key_template = b'{"schema":%b,"payload":%%b}' % json_literal(key)
+        self._key_template = b'{"schema":%b,"payload":%%b}' % json_literal(key)  # %%b leaves a placeholder for the key
 
     def encode(self, row: ChangedRow, change: Message) -> Sequence[MessageContent]:
-        """Return the messages of a change. A new key becomes a delete and an insert."""
+        """Return the messages of a change. An update that changes the row's key becomes a delete and an insert."""
         if row.transaction is not self._transaction:
             self._prepare_transaction(row)
         headers = self._headers
@@ -183,7 +198,7 @@ class DebeziumEncoder:
             )
         old_image, new_image = row.images()
         before = json_object(self._json.columns if row.has_old_row else self._key_only_columns, old_image)
-        if new_image is None:
+        if new_image is None:  # a delete
             return self._delete_messages(row, self._encode_key(row, old_image), before, headers)
         after = json_object(self._json.columns, new_image)
         new_key = self._encode_key(row, new_image)
@@ -215,13 +230,19 @@ class DebeziumEncoder:
         return Headers.of(((f"__debezium.{header}", json_object(columns, image)), *self._headers.pairs))
 
     def _prepare_transaction(self, row: ChangedRow) -> None:
-        """Write the pieces that the events of a transaction share."""
+        """Prepare the four pieces of JSON that all events of a transaction share.
+
+        `_encode_event` joins them with the values that differ: the log position (LSN) after the first piece and again
+        after the second, and the operation's code after the third.
+        """
         transaction = row.transaction
         self._transaction = transaction
         prefix, database, namespace, table = self._encoded_names
         committed_micros = round(transaction.committed_at * 10**6)
         now_nanos = time.time_ns()
         is_snapshot = row.operation == "snapshot"
+        # ``sequence`` is a JSON array inside a string: the end of the previous transaction, and this change's position.
+        # So its quotes are escaped.
         previous = b'\\"%d\\"' % transaction.previous_end if transaction.previous_end and not is_snapshot else b"null"
         self._transaction_pieces = (
             b',"source":{"version":"3.7.0.Final","connector":"postgresql","name":%b,"ts_ms":%d,"snapshot":"%b",'
@@ -247,7 +268,10 @@ _JAVA_ESCAPE_PATTERN: Final = re.compile(rb"\\\\|\\u....|[\xf0-\xf4]...")
 
 
 def _jackson_writer(write: Writer, field: Schema) -> Writer:
-    """Return a writer with the spelling of Jackson, because the bytes of a key decide its partition."""
+    """Return a writer that spells strings and floats as Jackson, Java's JSON library, does.
+
+    The bytes of a key decide its Kafka partition, so they must equal Debezium's exactly.
+    """
     if field["type"] == "string" and field.get("name") != "io.debezium.data.Uuid":
         return lambda raw: _JAVA_ESCAPE_PATTERN.sub(_java_escape, write(raw))
     return (lambda raw: _java_float(write(raw))) if field["type"] in ("float", "double") else write
@@ -261,6 +285,7 @@ def _java_escape(match: re.Match[bytes]) -> bytes:
 
 def _java_float(text: bytes) -> bytes:
     """Return a number as Java prints it: with an exponent below 0.001 and from 10,000,000 on."""
+    # Such as "NaN", zero, or no exponent.
     if text.startswith(b'"') or not float(text) or 1e-3 <= abs(float(text)) < 1e7:
         return text
     digits, _, exponent = f"{Decimal(text.decode()).normalize():E}".partition("E")
@@ -275,7 +300,7 @@ def _header_writer(write: Writer, field: Schema) -> Writer:
         value = msgspec.json.decode(text := write(raw))
         if not isinstance(value, str):
             return text
-        if isinstance(parameters, dict) and "scale" in parameters:
+        if isinstance(parameters, dict) and "scale" in parameters:  # a decimal, which is written as a number
             return decimal_text(value, int(parameters["scale"])).encode()
         return b'"%b"' % value.replace("\\", "\\\\").replace('"', '\\"').encode()
 

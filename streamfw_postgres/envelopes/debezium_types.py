@@ -1,7 +1,14 @@
-"""The schema and the JSON that Debezium 3.7 gives to each type, as recorded from it (``tests/debezium``).
+"""Maps each Postgres type to the schema and the JSON that Debezium 3.7 gives it.
+
+The rules were recorded from Debezium itself (``tests/debezium``), so odd constants and special cases here copy its
+behaviour.
 
 `connect_type` is the entry. It returns the type's schema in Kafka Connect, and a `Writer`: a function that turns the
-server's text of a value (``raw``) into JSON. A type's ``modifier`` is Postgres's ``typmod``, such as a precision.
+server's text of a value (``raw``) into JSON. For example, the date ``1970-01-03`` becomes ``2``. A type's ``modifier``
+is Postgres's ``typmod``, such as a precision, or -1 for none. `default_of` returns the default that Debezium puts into
+a column's schema.
+
+The writers come first, then the table `_TYPES_BY_NAME`, and then the functions that choose a type.
 """
 
 from __future__ import annotations
@@ -46,7 +53,7 @@ class ConnectType(NamedTuple):
     """A type in Kafka Connect.
 
     - `zero_json`: the JSON of a ``not null`` column in an old row that has only its key.
-    - `unchanged_json`: the JSON of a large value that the log lacks.
+    - `unchanged_json`: the placeholder for an unchanged TOAST value, which the log omits from an update.
     - `computed_default`: the server's text that stands for a default such as ``now()``. None: the schema has no
       defaults.
     """
@@ -59,7 +66,9 @@ class ConnectType(NamedTuple):
 
 
 def schema(type_name: str, optional: bool = False, **attributes: object) -> Schema:
-    """Return a schema. Its order is that of Connect, because the bytes of a key decide its partition."""
+    """Return a schema. Its entries are in Connect's order, because a message key may contain its schema, and the key's
+    bytes decide its partition.
+    """
     return {"type": type_name, **attributes, "optional": optional}
 
 
@@ -84,7 +93,7 @@ def logical_type(base: str | Schema, name: str, **attributes: object) -> Schema:
 def _days_since_epoch(raw: bytes) -> int:
     """Return the days since 1970 of any year. The calendar repeats after 400 years."""
     year, month, day = map(int, raw.partition(b" ")[0].split(b"-"))
-    cycles, year = divmod(1 - year if raw.endswith(b"BC") else year, 400)
+    cycles, year = divmod(1 - year if raw.endswith(b"BC") else year, 400)  # 1 BC is the year 0
     # 400 years have 146,097 days, and 719,163 is the ordinal of 1970-01-01.
     return dt.date(year + 400, month, day).toordinal() + (cycles - 1) * 146_097 - 719_163
 
@@ -105,9 +114,11 @@ def _write_int64(value: int) -> bytes:
 
 
 def _write_timestamp(microseconds_per_unit: int, raw: bytes) -> bytes:
+    """Write a timestamp as the microseconds or milliseconds since 1970."""
     try:
         return b"%d" % ((dt.datetime.fromisoformat(raw.decode()) - _EPOCH) // _MICROSECOND // microseconds_per_unit)
     except ValueError:  # infinite, or a year that Python cannot represent
+        # In milliseconds, the infinities are the constants that Debezium sends.
         if raw == b"infinity":
             return _write_int64(_MAX_INT64 if microseconds_per_unit == 1 else 9223372036825200000)
         if raw == b"-infinity":
@@ -119,17 +130,21 @@ def _write_timestamp(microseconds_per_unit: int, raw: bytes) -> bytes:
 
 
 def _write_zoned_timestamp(fraction_digits: int, raw: bytes) -> bytes:
+    """Write a UTC timestamp such as ``2024-05-01 12:00:00.5+00`` as ``"2024-05-01T12:00:00.500000Z"``."""
     if raw.endswith(b"y"):  # infinity or -infinity
         return b'"%b"' % raw
     day, time, *era = raw.split()
     if era or len(day) > 10:  # before Christ, or after the year 9999
-        year = 1 - int(day[:-6]) if era else int(day[:-6])
+        year = 1 - int(day[:-6]) if era else int(day[:-6])  # the last 6 characters are "-MM-DD"
         day = (b"%+05d" % year if year else b"0000") + day[-6:]
+    # `time[:8]` is "HH:MM:SS", and `time[9:-3]` is the fraction between the dot and "+00".
     return b'"%bT%b%bZ"' % (day, time[:8], b"." + time[9:-3].ljust(fraction_digits, b"0") if fraction_digits else b"")
 
 
 def _write_zoned_time(raw: bytes) -> bytes:
+    """Write a time with an offset, such as ``12:00:00+02``, in UTC: ``"10:00:00Z"``."""
     clock, sign, zone = re.split(b"([+-])", raw)
+    # The offset may lack its minutes and seconds, so it is padded to "HH:MM:SS".
     utc_microseconds = _clock_microseconds(clock) - int(sign + b"1") * _clock_microseconds((zone + b":00:00")[:8])
     if raw == b"24:00:00+00":
         return b'"24:00:00Z"'
@@ -165,6 +180,7 @@ def _write_precise_decimal(scale: int | None, raw: bytes) -> bytes:
     fraction = fraction.rstrip(b"0") if scale is None else fraction.ljust(scale, b"0")[:scale]
     digits = whole + fraction
     unscaled = int(digits) if len(digits) < 600 else int(Decimal(digits.decode()))  # `int` limits the length of texts
+    # The fewest bytes that hold the number and its sign bit.
     text = b64encode(unscaled.to_bytes((~unscaled if unscaled < 0 else unscaled).bit_length() // 8 + 1, signed=True))
     return b'{"scale":%d,"value":"%b"}' % (len(fraction), text) if scale is None else b'"%b"' % text
 
@@ -179,6 +195,7 @@ def _write_double(raw: bytes) -> bytes:
 
 
 def _decimal_type(decimals: Decimals, scale: int | None, precision: int | None = None) -> ConnectType:
+    """Return the type of a decimal in the mode `decimals`. `scale` is None if each value has its own."""
     write: Writer = partial(_write_precise_decimal, scale)
     if decimals == "double":
         type_schema = schema("double")
@@ -199,6 +216,7 @@ def _decimal_type(decimals: Decimals, scale: int | None, precision: int | None =
 
 
 def _write_bits(raw: bytes) -> bytes:
+    """Write a bit string as little-endian bytes in Base64."""
     number = int(raw or b"0", 2)
     return _encode(number.to_bytes((number.bit_length() + 7) // 8, "little"))
 
@@ -242,6 +260,7 @@ def _write_shape(type_name: str, raw: bytes) -> bytes:
 
 def _write_postgis(raw: bytes) -> bytes:
     binary = bytes.fromhex(raw.decode())
+    # The first byte gives the byte order.
     type_flags, srid = struct.unpack_from("<II" if binary[0] else ">II", binary, 1)
     # The flag says that an SRID follows.
     return _encode({"wkb": binary, "srid": srid if type_flags & 0x2000_0000 else None, "extensions": None})
@@ -252,12 +271,14 @@ def _write_vector(raw: bytes) -> bytes:
 
 
 def _write_sparse_vector(raw: bytes) -> bytes:
+    """Write pgvector's ``{1:0.5,3:2}/5`` as its number of dimensions and its pairs of index and value."""
     *parts, size = _find_numbers(raw)
     pairs = [(int(index), float(value)) for index, value in zip(parts[::2], parts[1::2], strict=True)]
     return _encode({"dimensions": int(size), "vector": pairs})
 
 
 def _geometry_type(type_schema: Schema, write: Writer, zero_text: bytes) -> ConnectType:
+    """Return a geometric type. `zero_text` is the server's text of the value that stands in for a missing one."""
     return ConnectType(type_schema | {"optional": True}, write, write(zero_text))
 
 
@@ -288,6 +309,7 @@ _TYPES_BY_NAME: Final = {
     **dict.fromkeys(_STRING_TYPE_NAMES.split(), STRING),
     **dict.fromkeys(("text", "varchar", "bpchar"), STRING._replace(computed_default=b"")),
     **dict.fromkeys(("json", "jsonb"), _string_type("data.Json", b"{}")),
+    # An integer's text is already JSON, so its writer is `bytes`.
     **{f"int{size}": ConnectType(schema(f"int{8 * size}"), bytes, b"0", computed_default=b"0") for size in (2, 4, 8)},
     **{
         type_name: _geometry_type(_SHAPE_SCHEMA, partial(_write_shape, type_name), zero)
@@ -340,6 +362,7 @@ _TYPES_BY_NAME: Final = {
         _write_line,
         b"0,1,0",
     ),
+    # The zero value is an empty geometry collection, in hex.
     "geometry": _geometry_type(_SHAPE_SCHEMA, _write_postgis, b"010700000000000000"),
     "geography": _geometry_type(
         logical_type(_WKB_SCHEMA, "data.geometry.Geography", doc="Geography"), _write_postgis, b"010700000000000000"
@@ -356,16 +379,17 @@ _TYPES_BY_NAME: Final = {
         _write_sparse_vector(b"0"),
     ),
 }
+# Debezium does not know arrays of these.
 _UNKNOWN_IN_ARRAYS: Final = ("money", "interval", "point", "name", "bit", "varbit")
 
 
 def connect_type(types: Mapping[int, SqlType], oid: int, modifier: int, decimals: Decimals) -> ConnectType | None:
     """Return the type of a column, or None if Debezium does not know it."""
     sql_type = types.get(oid, SqlType("text"))  # it may have been dropped since the change
-    if sql_type.base:
+    if sql_type.base:  # a domain
         base = connect_type(types, sql_type.base, sql_type.modifier, decimals)
         return base and base._replace(computed_default=None)
-    if sql_type.element:
+    if sql_type.element:  # an array
         element = types[sql_type.element]
         element_type = connect_type(types, sql_type.element, modifier, decimals)
         return (
@@ -373,12 +397,13 @@ def connect_type(types: Mapping[int, SqlType], oid: int, modifier: int, decimals
             if element_type is None or element.base or element.name in _UNKNOWN_IN_ARRAYS
             else _array_type(element, element_type)
         )
-    if sql_type.labels is not None:
+    if sql_type.labels is not None:  # an enum
         return _string_type("data.Enum", b"", parameters={"allowed": sql_type.labels})
     return None if sql_type.composite else _scalar_type(sql_type.name, modifier, decimals)
 
 
 def _array_type(sql_element: SqlType, element: ConnectType) -> ConnectType:
+    # Debezium's placeholder for an unchanged TOASTed array depends on the element type.
     unchanged = b"null" if element.unchanged_json == b"null" or sql_element.labels else b"[%b]" % element.unchanged_json
     if sql_element.name in ("int4", "int8", "date", "uuid"):
         unchanged = _encode([PLACEHOLDER_UUID] if sql_element.name == "uuid" else list(PLACEHOLDER.encode()))
@@ -393,6 +418,7 @@ def _array_type(sql_element: SqlType, element: ConnectType) -> ConnectType:
 
 def _scalar_type(name: str, modifier: int, decimals: Decimals) -> ConnectType | None:
     # A precision of up to three digits is sent in milliseconds.
+    # Microseconds per unit, and the prefix of the type's name.
     unit, micro = (1000, "") if 0 <= modifier <= 3 else (1, "Micro")
     if name == "timestamp":
         return ConnectType(
@@ -410,6 +436,7 @@ def _scalar_type(name: str, modifier: int, decimals: Decimals) -> ConnectType | 
         type_schema = logical_type("string", "time.ZonedTimestamp")
         write = partial(_write_zoned_timestamp, 6 if modifier < 0 else modifier)
         return ConnectType(type_schema, write, b'"1970-01-01T00:00:00Z"', computed_default=b"1970-01-01 00:00:00+00")
+    # The modifier of a numeric is `(precision << 16 | scale) + 4`.
     if name == "numeric":  # Debezium reads a negative scale as a large one
         return (
             _decimal_type(decimals, None)
@@ -420,6 +447,7 @@ def _scalar_type(name: str, modifier: int, decimals: Decimals) -> ConnectType | 
         decimal = _decimal_type(decimals, 2)
         return decimal._replace(write=lambda raw: decimal.write(str(parse_money(raw)).encode()), computed_default=None)
     if name in ("bit", "varbit"):
+        # No length (-1) becomes 2**31 - 1.
         type_schema = logical_type("bytes", "data.Bits", parameters={"length": str(modifier % 2**31)})
         return _TYPES_BY_NAME["bool"] if modifier == 1 else ConnectType(type_schema, _write_bits, computed_default=b"0")
     return _TYPES_BY_NAME.get(name)
@@ -429,11 +457,15 @@ def _scalar_type(name: str, modifier: int, decimals: Decimals) -> ConnectType | 
 _CONSTANT_PATTERN: Final = re.compile(
     r"""\(*(?:'((?:[^']|'')*)'|([\d.]+|true|false))(?:\)*::[\w ."]+(?:\([\d,]+\))?[\w ]*)*"""
 )
+# A function call, or a keyword such as CURRENT_TIMESTAMP.
 _CALL_PATTERN: Final = re.compile(r"\(*[\w.]+\(|CURRENT_|LOCALTIME")
 
 
 def default_of(column_type: ConnectType, sql: str | None) -> bytes | None:
-    """Return the JSON of a column's default in the schema. Debezium reads constants, and evaluates nothing."""
+    """Return the JSON of a column's default in the schema. Debezium reads constants, and evaluates nothing.
+
+    `sql` is the default's expression. For a function call such as ``now()``, the type's `computed_default` stands in.
+    """
     if sql is None or column_type.computed_default is None:
         return None
     if constant := _CONSTANT_PATTERN.fullmatch(sql):
@@ -442,5 +474,6 @@ def default_of(column_type: ConnectType, sql: str | None) -> bytes | None:
             value = msgspec.json.decode(default)
         except (ValueError, msgspec.DecodeError):  # a constant of another type, which the server casts
             return None
+        # An integer column's default must be an integer.
         return None if value is None or (column_type.write is bytes and type(value) is not int) else default
     return column_type.write(column_type.computed_default) if _CALL_PATTERN.match(sql) else None

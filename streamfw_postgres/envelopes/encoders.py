@@ -2,6 +2,9 @@
 
 An *envelope* is the format in which `capture` sends a change. An *image* is the list of a row's values before or after
 a change.
+
+A `ChangedRow` is a change as the write-ahead log has it. Most changes are inserts, so these have a fast path, which
+writes JSON straight from the log's bytes.
 """
 
 from __future__ import annotations
@@ -30,9 +33,10 @@ _encode: Final = msgspec.json.encode
 
 
 def id_suffix(row: ChangedRow) -> str:
-    """Return the suffix for a change's message id: the time of its commit, because a restored server reuses positions.
+    """Return the suffix for a change's message id: the time of its commit, in hex.
 
-    A row of a snapshot has none, so it keeps its id if it is copied again.
+    The id is a position in the log, and a restored server uses positions again. A row of a snapshot gets no suffix, so
+    it keeps its id if it is copied again.
     """
     return "" if row.operation == "snapshot" else f"@{round(row.transaction.committed_at * 10**6):x}"
 
@@ -40,7 +44,7 @@ def id_suffix(row: ChangedRow) -> str:
 class PlainEncoders:
     """The encoders that write values as `Change` does, for one table.
 
-    `has_tombstones` says whether the target has them.
+    `has_tombstones` says whether the target broker has tombstones, the messages without a body that stand for a delete.
     """
 
     def __init__(self, relation: Relation, has_tombstones: bool) -> None:
@@ -48,7 +52,7 @@ class PlainEncoders:
         self._encode_inserted = self._json.insert_reader  # returns the JSON of an inserted row and of its key
         self._delete_body = TOMBSTONE if has_tombstones else b"null"
         self._transaction: Transaction | None = None  # the one that `_template` was made for
-        self._template = b""
+        self._template = b""  # the JSON that the inserts of a transaction share
 
     def change(self, row: ChangedRow, change: Message) -> Sequence[MessageContent]:
         """Return the message of the envelope ``change``: the JSON of a `Change`."""
@@ -58,18 +62,19 @@ class PlainEncoders:
             self._transaction = row.transaction
             self._template = self._json.template(row)
         after, key = self._encode_inserted(row.data)
-        return ((change.key, self._template % (after, b"null", key), NO_HEADERS),)
+        return ((change.key, self._template % (after, b"null", key), NO_HEADERS),)  # the new row, the old row, the key
 
     def row(self, row: ChangedRow, change: Message) -> Sequence[MessageContent]:
         """Return the messages of the envelope ``row``: only the new row.
 
-        A new key becomes a delete and an insert, because consumers know the old one.
+        An update that changes the row's key becomes a delete and an insert, because consumers know the row by its old
+        key.
         """
         headers = _HEADERS_BY_OPERATION[row.operation]
         if row.operation in INSERT_OPERATIONS:
             return ((change.key, self._encode_inserted(row.data)[0], headers),)
         old_image, new_image = row.images()
-        if new_image is None:
+        if new_image is None:  # a delete, or a truncation, which sends nothing
             return () if old_image is None else ((change.key, self._delete_body, headers),)
         after = json_object(self._json.columns, new_image)
         if old_image is not None and (old_key := key_of(row, old_image)) != change.key:

@@ -1,6 +1,7 @@
 """The table of finished messages, for queues that keep a history, and the SQL that writes to it.
 
-A statement that removes messages names its deleted rows ``gone``. The SQL from here copies them into the history.
+A statement that removes messages names its deleted rows ``gone`` in a ``with`` clause. The SQL from here copies them
+into the history.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ DONE: Final = "'done'"  # the outcome of an acknowledged message, as an SQL lite
 
 HISTORY: Final = MigrationSeries.read("history")
 
+# Creates the history's next partitions, for messages that are kept for $1 days, and drops the expired partitions.
 KEEP_HISTORY_SQL: Final = "select {schema}.keep_history($1)"
 # $1 queue, $2 message id or null, $3 key or null, $4 limit.
 READ_HISTORY_SQL: Final = """
@@ -26,7 +28,8 @@ from {schema}.history h
 where h.queue = $1::text and ($2::text is null or h.message_id = $2) and ($3::text is null or h.key = $3)
 order by h.finished_at desc limit $4"""
 
-# Inserts the rows ``g`` that were just removed.
+# Inserts the rows ``g`` that were just removed. The operators are qualified, because this may run under the
+# ``search_path`` of a handler.
 _INSERT_SQL = """insert into {schema}.history
   (queue, grp, message_id, key, outcome, attempt, worker, published_at, expires)
 select c.queue, c.grp, g.message_id, g.key, {outcome}, {attempt}, '{worker}', g.created_at,

@@ -1,8 +1,12 @@
-"""Inbox marks that are written with ``BEGIN``, before the inbox requests them.
+"""Inbox marks that are inserted in the same round trip as ``BEGIN``, before the inbox asks for them.
 
-A *mark* records that a subscriber has handled a message. Early marks are only inserted, so deleting them restores the
-table. That happens with the commit if the inbox never requested them: because middleware further out did not call it,
-or a shared transaction ended early.
+A *mark* records that a subscriber has handled a message. The inbox, a middleware, inserts it in the handler's
+transaction, which would cost a round trip of its own. So the transaction inserts the marks *early*, and remembers which
+ones were new. When the inbox then asks, `known_results` answers without a statement.
+
+The inbox may never ask: middleware further out may not call it, or a shared transaction may end early. Early marks are
+only inserted and never updated, so deleting them restores the table. `unused` returns that statement, which runs with
+the commit.
 """
 
 from __future__ import annotations
@@ -14,13 +18,18 @@ from streamfw_postgres.sessions.settings import Pooled
 from streamfw_postgres.store.scripts import Statement
 
 MarkRow: TypeAlias = tuple[str, str, int, int | None, int | None, float, float | None, str, float, int | None]
-"""One row of the parameters of `InboxStatements`. It starts with the consumer, the message id and the tag."""
+"""The parameters of `InboxStatements` for one message.
+
+They are the consumer, the message id, `tag`, `content`, `copy_of`, `published`, `keep`, the owner, the lease and
+`former`. `MarkId` explains the named ones.
+"""
 
 
 class EarlyMarks:
     """The marks of one consumer in one transaction.
 
-    `rows` have different message ids, and no former tag. `statement` inserts them.
+    `rows` have different message ids, and their `former` is None. `statement` inserts them. `sql` has the statements by
+    name.
     """
 
     def __init__(self, sql: Mapping[str, str], rows: Sequence[MarkRow]) -> None:
@@ -43,7 +52,12 @@ class EarlyMarks:
         return (self._sql["EARLY_PLAIN"], self.statement[1]) if len(self._rows) == 1 else self.statement
 
     async def written(self, status: str, link: Pooled) -> None:
-        """Record which marks are new, from the command tag (`status`) of `statement`. If only some are, query which."""
+        """Record which marks are new, from the command tag (`status`) of `statement`, which ends with a number of rows.
+
+        - As many rows as marks: all are new.
+        - More rows than marks: this is the statement's signal that all messages are duplicates.
+        - Fewer rows: a query finds out which marks are new. The result of the others stays unknown.
+        """
         count = int(status.rpartition(" ")[2])
         rows = self._rows
         if count == len(rows):
@@ -55,7 +69,11 @@ class EarlyMarks:
             self._is_new_by_row = {row: True for row in rows if row[1] in inserted_ids}
 
     def after_ack(self, chained: bool) -> tuple[str, Sequence[object]]:
-        """Return `InboxStatements.AFTER_ACK` if `chained`, or else `WITH_ACK`, with the values for a single mark."""
+        """Return the SQL and the values that insert the single mark in the statement that deletes its message.
+
+        `chained` says that the previous commit begins this transaction. The SQL is then `InboxStatements.AFTER_ACK`,
+        and otherwise `WITH_ACK`.
+        """
         [(consumer, message_id, tag, content, _copy_of, _published, keep, *_)] = self._rows
         return self._sql["AFTER_ACK" if chained else "WITH_ACK"], (consumer, message_id, tag, content, keep)
 
@@ -75,7 +93,8 @@ class EarlyMarks:
         Return whether they are new, for those that need no further statement.
         """
         self._requested_ids.update([row[1] for row in rows])
-        # Middleware may have replaced the body since, and with it `copy_of`. A statement would then find our own mark.
+        # Compare only the consumer, the message id and the tag. Middleware may have replaced the body since, and with
+        # it `copy_of`. A statement would then find our own mark, and take the message for a duplicate.
         by_tag = {row[:3]: is_new for row, is_new in self._is_new_by_row.items()}
         return {row: by_tag[row[:3]] for row in rows if row[:3] in by_tag}
 

@@ -2,6 +2,10 @@
 
 A *mark* is a row that says that a consumer, which is one subscriber, has handled a message. A *claim* is a mark of
 unfinished work. It has an owner, and expires unless that owner renews it. The SQL is in `InboxStatements`.
+
+A consumer's mark for a message id has *tags*, which tell several uses of that id apart; the ids that the methods get
+are `MarkId` objects with these tags. *Early* marks are inserted together with a transaction's ``BEGIN``; see
+`early_marks`. A `unit` is a handler's transaction.
 """
 
 from __future__ import annotations
@@ -46,7 +50,7 @@ class PostgresMarks(Marks):
     - `require_table`: checks the table before the first statement.
     """
 
-    tagged = True
+    tagged = True  # this store understands `MarkId`
 
     def __init__(
         self,
@@ -72,7 +76,7 @@ class PostgresMarks(Marks):
         return self._combined[statement_name, consumer]
 
     async def add(self, consumer: str, ids: Sequence[str], unit: UnitOfWork | None = None) -> Collection[str]:
-        """See `Marks.add`."""
+        """Mark messages as handled, and return the ids that were new; see `Marks.add`."""
         await self._require_table()
         unique_ids = list(dict.fromkeys(ids))
         if unit is None:
@@ -90,14 +94,17 @@ class PostgresMarks(Marks):
         return [message_id for message_id, is_new in zip(unique_ids, added, strict=True) if is_new]
 
     def early(self, consumer: str, ids: Sequence[str]) -> EarlyMarks | None:
-        """See `Marks.early`. An id that the table might refuse is left to `add`, where it fails only its message."""
+        """Return marks for a transaction to insert as it begins; see `Marks.early`.
+
+        An id that the table might refuse is left to `add`, where it fails only its message.
+        """
         safe_ids = [
             message_id
             for message_id in ids
             if message_id.isascii() and "\0" not in message_id and len(consumer) + len(message_id) <= _MAX_KEY_LENGTH
         ]
         rows = _parameter_rows(consumer, safe_ids)
-        rows = [row for row in rows if row[-1] is None]  # the early statements write no former tag
+        rows = [row for row in rows if row[-1] is None]  # the early statements cannot write `MarkId.former`
         return EarlyMarks(self._sql, rows) if rows else None
 
     def keep_early(self, marks: object) -> bool:
@@ -105,7 +112,7 @@ class PostgresMarks(Marks):
         return isinstance(marks, EarlyMarks) and marks.keep_if_new()
 
     async def known(self, consumer: str, ids: Sequence[str]) -> Collection[str]:
-        """See `Marks.known`."""
+        """Return the ids of the messages that are handled; see `Marks.known`."""
         await self._require_table()
         unique_ids = list(dict.fromkeys(ids))
         results = await self._combined_statement("KNOWN", consumer)(_parameter_rows(consumer, unique_ids))
@@ -132,7 +139,10 @@ class PostgresMarks(Marks):
         return {message_id for message_id, is_handled in zip(ids, results, strict=True) if is_handled}
 
     async def taken(self, consumer: str, owner: str, ids: Sequence[str]) -> Mapping[str, float]:
-        """See `Marks.taken`."""
+        """Return the messages that `owner` could not claim, without claiming any; see `Marks.taken`.
+
+        Each value is 0 for a handled message, or the seconds until another owner's claim expires.
+        """
         await self._require_table()
         unique_ids = list(dict.fromkeys(ids))
         results = await self._combined_statement("TAKEN", consumer)(_parameter_rows(consumer, unique_ids, owner))
@@ -146,7 +156,10 @@ class PostgresMarks(Marks):
         await self._new_connection().fetch(self._sql["OWN"], owner)
 
     async def claim(self, consumer: str, ids: Sequence[str], owner: str, lease: float) -> Mapping[str, float]:
-        """See `Marks.claim`."""
+        """Claim messages for `lease` seconds.
+
+        Return those that could not be claimed, as `taken` does; see `Marks.claim`.
+        """
         self._renewal_connection.register_lease(lease)
         await self._require_table()
         unique_ids = list(dict.fromkeys(ids))
@@ -214,6 +227,8 @@ async def _fetch_results(
     separate statements.
     """
     results = known_results or {}
+    # One row for each mark (`row[:2]` is the consumer and the message id). With `reversed`, the first row of a mark
+    # wins.
     while batch := {row[:2]: row for row in reversed(rows) if row not in results}:
         by_mark = {
             (record[0], record[1]): record[2]

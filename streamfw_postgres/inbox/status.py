@@ -12,7 +12,8 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 __all__ = ["InboxStatus", "read_inbox_status"]
 
-# A row without a consumer belongs to an owner that keeps its name.
+# The column ``consumer`` is "group/name". A row with an empty consumer is no mark: it records the newest process of an
+# owner that keeps its name over restarts.
 _STATUS: Final = """
 select split_part(consumer, '/', 1), substr(consumer, strpos(consumer, '/') + 1), count(*) filter (where owner is null),
   count(*) filter (where until > now()), extract(epoch from now() - min(marked_at))::float8

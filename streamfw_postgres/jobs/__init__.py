@@ -1,1 +1,1 @@
-"""The records of jobs."""
+"""Stores the records of jobs, which hold their state, progress and result, in Postgres."""

@@ -3,6 +3,10 @@
 `PostgresRecords` runs the statements: on the store's connections, in a handler's transaction, or in a caller's
 transaction. Each write is one statement. The *details* of a record are its history and input, which Django's tasks
 need.
+
+A `Record` belongs to a job or to a *set* of jobs, whose members share a *tag*. `Records` describes each operation, and
+`tables` has the SQL by name. Tables and indexes are created on demand, each by its own *migration series*: `JOBS`,
+`JOB_DETAILS`, `JOB_LISTS` and `JOB_TASKS`.
 """
 
 from __future__ import annotations
@@ -38,6 +42,7 @@ _PROBLEM_BY_SQLSTATE: Final = {
     **dict.fromkeys(("42703", "42883"), "the table of jobs lacks `history` and `input`"),  # column, function
 }
 _WRITTEN_FIELD_COUNT: Final = 12  # a write stores this many leading fields of a record
+# The fields of a `Record` in their order, without `progress`, `value`, `history` and `input`, which are bytes.
 _FIELDS_DECODER: Final = msgspec.json.Decoder(
     tuple[str, str, JobState, int, str, int, str, float | None, str | None, float | None, float, float, float]
 )
@@ -52,17 +57,25 @@ def _statements_for(schema: str, has_details: bool) -> Mapping[str, str]:
 
 
 def _decode_records(value: Sequence[bytes | None]) -> list[Record]:
-    """Decode the records that a statement has packed into one array, with five elements per record."""
+    """Decode the records that a statement has packed into one array, with five elements per record.
+
+    A transaction's statements can return only one value, hence the array. The first element is JSON with the scalar
+    fields, and the other four are the fields that are bytes.
+    """
     records = []
     for start in range(0, len(value), 5):
         fields, progress, result, history, body = value[start : start + 5]
         scalars = _FIELDS_DECODER.decode(fields or b"")
+        # `progress` and `value` follow the first 7 fields.
         records.append(Record(*scalars[:7], progress, result, *scalars[7:], history, body))
     return records
 
 
 def _to_array(column: Sequence[object]) -> list[object]:
-    """Return the array for a column. ``unnest`` pads an empty one with nulls, which asyncpg is slow to encode."""
+    """Return the array for a column, or an empty one if all its values are None.
+
+    ``unnest`` pads an empty array with nulls, and asyncpg is slow to encode nulls.
+    """
     if column.count(None) == len(column):
         return []
     return list(column)
@@ -77,7 +90,7 @@ class PostgresRecords(Records):
     - `has_details`: the statements also store and read history and input.
     """
 
-    seals = True
+    seals = True  # it has `seal` and `release`
 
     def __init__(
         self, schema: str, write: Fetch, get_reader: _GetReader | None = None, has_details: bool = False
@@ -107,9 +120,13 @@ class PostgresRecords(Records):
         return self._get_reader(migrations)
 
     def _to_columns(self, records: Sequence[Record]) -> list[list[object]]:
-        """Return one array per written field. The records are sorted by key, which is the order of the locks."""
+        """Return one array per written field.
+
+        The records are sorted by key, so that concurrent writes lock their rows in the same order.
+        """
         rows = map(msgspec.structs.astuple, sorted(records, key=attrgetter("key")))
         columns = [_to_array(column) for column in zip(*rows, strict=True)]
+        # The last two fields are `history` and `input`.
         return columns[:_WRITTEN_FIELD_COUNT] + columns[-2:] if self._has_details else columns[:_WRITTEN_FIELD_COUNT]
 
     async def add(self, records: Sequence[Record]) -> Collection[str]:
@@ -117,7 +134,11 @@ class PostgresRecords(Records):
         return set(await self._write(self._sql["add"], self._to_columns(records)))
 
     async def claim(self, record: Record) -> tuple[str, bool]:
-        """See `Records.claim`. The second statement sees the commit that the first has waited for."""
+        """Add a record unless its key is stored. Return the key's tag, and whether the key is new; see `Records.claim`.
+
+        Reading the tag needs a second statement, because only a new snapshot sees a commit that the insert has waited
+        for. If the record is gone by then, the insert is tried again.
+        """
         while not await self.add([record]):
             if (tag := await self._write(self._sql["tag"], [record.key])) is not None:
                 return str(tag), False
@@ -181,6 +202,7 @@ class PostgresRecords(Records):
     async def tagged(self, tag: str) -> Mapping[str, JobState]:
         """See `Records.tagged`."""
         if self._get_reader is None:
+            # Each entry is "STATE KEY".
             pairs = [entry.split(" ", 1) for entry in await self._write(self._sql["tagged as value"], [tag])]
             return {key: state for state, key in pairs}
         return {row[0]: row[1] for row in await (await self._require_reader(JOBS)).fetch(self._sql["tagged"], tag)}
@@ -192,7 +214,7 @@ class PostgresRecords(Records):
     async def positions(self, name: str | None, state: JobState, before: Position, limit: int) -> Sequence[Position]:
         """See `Records.positions`."""
         rows = await self._fetch_page("_positions", name, state, before, limit)
-        return [(round(row[0] * 1_000_000), row[1]) for row in rows]
+        return [(round(row[0] * 1_000_000), row[1]) for row in rows]  # microseconds, and the key
 
     async def task_positions(self, task: bytes, state: JobState, before: Position, limit: int) -> Sequence[Position]:
         """See `Records.task_positions`."""
@@ -247,6 +269,7 @@ class CallerWithJobs(CallerTransaction):
         try:
             return await self._fetch(sql, values)
         except Exception as error:  # of the caller's driver
+            # SQLAlchemy wraps the driver's error, and has it in `orig`.
             if (
                 problem := _PROBLEM_BY_SQLSTATE.get(getattr(getattr(error, "orig", error), "sqlstate", ""))
             ) is not None:
@@ -255,7 +278,10 @@ class CallerWithJobs(CallerTransaction):
             raise
 
     async def _publish_job(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
-        """Store the message of a job with details and its record in one statement."""
+        """Publish messages.
+
+        If they are just the message of a job with details, store it and its record in one statement.
+        """
         if (record := self.record_with(messages)) is None:
             return await self._publish(messages)
         message = messages[0]

@@ -1,8 +1,15 @@
-"""The migrations and the SQL of the table of jobs. `PostgresRecords` looks the statements up by name. For what each
-does, see `streamfw.contracts.store.jobs.Records`.
+"""The migrations and the SQL of the table `job`, which stores the state and the result of each background job.
 
-A statement that may run in a transaction returns a single value, so that it runs on any driver of a caller. A write
-locks rows in the order of their ids.
+`PostgresRecords` looks the statements up by name. Most have the name of the method of
+`streamfw.contracts.store.jobs.Records` that they implement. The statements rely on these terms:
+- A *record* is a row of the table. It describes a job or a *set*, which is a group of jobs. A set has the owner `SET`,
+  and its members have the set's id as their `tag`. A record whose id starts with a space is auxiliary.
+- A record is *open* while its state is in `OPEN`, so its job has not ended.
+- A record is *retained* while `expires` is null. "prune" never deletes it.
+- `round` rises when a job goes on after its end, as a requeued dead letter does.
+
+A statement that may run in a transaction returns a single value, so that it runs on any driver of a caller. Writes lock
+rows in the order of their ids, so that they cannot deadlock.
 """
 
 from __future__ import annotations
@@ -13,8 +20,9 @@ from streamfw.contracts.store.jobs import OPEN, SET
 from streamfw_postgres.schema.content import CONTENT_COLUMNS, content_params
 from streamfw_postgres.schema.migrations import MigrationSeries
 
-# For each list of jobs: the columns that it filters by, and the condition on its rows. The conditions are spelled
-# differently, so that a query can use only its own index.
+# For each list of jobs: the columns that it filters by, and the condition on its rows. Every condition leaves out
+# auxiliary records (a leading space, ASCII 32) and sets, but a list by state includes all that are running. The
+# conditions are spelled differently on purpose, so that each query matches only its own partial index.
 _LISTS: Final = {
     "list": ((), f"ascii(id) <> 32 and owner <> '{SET}'"),
     "list_name": (("name",), f"left(id, 1) <> ' ' and owner <> '{SET}'"),
@@ -23,21 +31,25 @@ _LISTS: Final = {
 }
 
 JOBS: Final = MigrationSeries.read("jobs")
-JOB_LISTS: Final = MigrationSeries.read("jobs_lists")  # a series of its own, which only the list needs
-JOB_DETAILS: Final = MigrationSeries.read("jobs_details")  # likewise, for Django's tasks
-JOB_TASKS: Final = MigrationSeries.read("jobs_tasks")  # likewise, for listing Django's tasks by name
-# The input of a Django task starts with the 9 bytes {"task":" and its name.
+JOB_LISTS: Final = MigrationSeries.read("jobs_lists")  # Migrations that only the lists of jobs need.
+# Migrations that add `history` and `input`, for Django's tasks.
+JOB_DETAILS: Final = MigrationSeries.read("jobs_details")
+JOB_TASKS: Final = MigrationSeries.read("jobs_tasks")  # Migrations for listing Django's tasks by name.
+# The input of a Django task starts with the 9 bytes {"task":" and its name. This expression cuts out the name: from
+# byte 10 up to the next quote, and at most 255 bytes.
 _TASK_NAME: Final = (
     """substr(input, 10, coalesce(nullif(position('"'::bytea in substr(input, 10, 255)), 0), 256) - 1)"""
 )
 _IS_TASK: Final = """name ^@ 'tasks.' and substr(input, 1, 9) = '{"task":"'::bytea"""
 
+# Cancels open records, and returns whether there were any. `@which` is replaced with the condition that picks them.
 _CANCEL_TEMPLATE: Final = f"""
 with cancelled as (update {{schema}}.job set state = 'cancelled', changed = statement_timestamp() where id = any(array(
   select id from {{schema}}.job where state in {OPEN} and @which for update)) returning 1)
 select exists (select from cancelled)"""
 _SELECT_POSITIONS: Final = "select date_part('epoch', created), id from {schema}.job"
-# Five elements for each record: its other fields as JSON, then its progress, value, history and input.
+# Returns the records with the ids $1 as one flat array of bytea. Each record has five elements: its other fields as
+# JSON, then its progress, value, history and input. `@details` is replaced with the expressions for the last two.
 _READ_AS_VALUE: Final = """
 select array(select unnest(array[convert_to(json_build_array(id, name, state, round, owner, attempt, error,
   date_part('epoch', started), tag, date_part('epoch', expires - statement_timestamp()), date_part('epoch', created),
@@ -47,9 +59,10 @@ from {schema}.job where id = any($1::text[]))"""
 
 
 def _select_records(value: str = "value", extra_columns: str = "") -> str:
-    """Return a query of records without its condition.
+    """Return a query of records without its `where` clause.
 
-    `value` is read as the result, and `extra_columns` adds columns.
+    `value` is the SQL for the job's result. Lists pass "null", so that large results are not read. `extra_columns` is
+    appended to the select list, and starts with a comma.
     """
     return f"""
 select id, name, state, round, owner, attempt, error, progress, {value}, date_part('epoch', started), tag,
@@ -59,7 +72,12 @@ from {{schema}}.job"""
 
 
 def _write_statements(detailed: bool) -> dict[str, str]:
-    """Return the statements that add and update records. If `detailed`, they also store `history` and `input`."""
+    """Return the statements "add" and "put". If `detailed`, they also store `history` and `input`.
+
+    Both take one array per column, in the order of the column list after `unnest`. `keep` is the number of seconds
+    until a record expires. "add" inserts only the new records, and returns their ids. "put" also overwrites stored
+    records, and returns a JSON object with the tag of each written id.
+    """
     columns = ""
     arrays = ""
     updates = ""
@@ -75,6 +93,10 @@ from unnest($1::text[], $2::text[], $3::text[], $4::int[], $5::text[], $6::int[]
   $10::float8[], $11::text[], $12::float8[]{arrays})
   n (id, name, state, round, owner, attempt, error, progress, value, started, tag, keep{columns})
 on conflict (id)"""
+    # "put" overwrites a record of the same name if the new round is higher. Within a round, the stored record must
+    # still be open, or both must be cancelled. So the first final state stays.
+    # If no handler has started for the new record (`started` is null), the start time, progress and error of the last
+    # attempt are kept. A retained record stays retained.
     put = f"""
 with written as ({insert} do update set {updates}state = excluded.state, round = excluded.round, owner = excluded.owner,
     attempt = excluded.attempt, value = excluded.value, started = coalesce(excluded.started, j.started),
@@ -89,16 +111,22 @@ select coalesce(json_object_agg(id, tag)::text, 'null') from written"""
 
 
 def _page_query(select: str, columns: tuple[str, ...], condition: str) -> str:
-    """Return the query for one page of a list. $1 and $2 are the position, $3 the limit, and `columns` follow."""
+    """Return the query for one page of a list, the newest record first.
+
+    The page starts after a position (keyset pagination): $1 is a creation time in microseconds, and $2 an id. $3 is the
+    limit. From $4 on, each of `columns` has a parameter that it must equal.
+    """
     conditions = [condition, "(created, id) < (timestamptz 'epoch' + $1::int8 * interval '1 microsecond', $2)"]
     for number, column in enumerate(columns, 4):
         conditions.append(f"{column} = ${number}")
         if column == "name":
+            # The index has only the first 255 characters of a name.
             conditions.append(f"left(name, 255) = left(${number}, 255)")
     return f"{select} where {' and '.join(conditions)} order by created desc, id desc limit $3"
 
 
 STATEMENTS: Final = {
+    # The pages of the lists, and for the lists by state also their positions alone.
     **{name: _page_query(_select_records(value="null"), *filters) for name, filters in _LISTS.items()},
     **{
         f"{name}_positions": _page_query(_SELECT_POSITIONS, *filters)
@@ -106,23 +134,28 @@ STATEMENTS: Final = {
         if "state" in name
     },
     "task_positions": _page_query(_SELECT_POSITIONS, (_TASK_NAME, "state"), _IS_TASK),
+    # $1 a task name. Returns the id of a Django task with the next higher name.
     "next_task": (
         f"select (select id from {{schema}}.job where {_IS_TASK} and {_TASK_NAME} > $1 order by {_TASK_NAME} limit 1)"
     ),
     "read listed": f"{_select_records(value='null')} where id = any($1::text[])",
     "now": "select date_part('epoch', clock_timestamp())",
     **_write_statements(detailed=False),
+    # $1 an id or a tag. Cancels the record with this id, and all records with this tag.
     "cancel": _CANCEL_TEMPLATE.replace(
         "@which",
         f"id = any($1::text || array(select id from {{schema}}.job where tag = $1 and state in {OPEN})) order by id",
     ),
     "cancel one": _CANCEL_TEMPLATE.replace("@which", "id = $1 and name = $2"),
+    # $1 a tag, $2 an id. Cancels the open record with this tag that was created last before the record $2.
     "cancel last": _CANCEL_TEMPLATE.replace(
         "@which",
         "tag = $1 and id <> $2 and created <= all (select created from {schema}.job where id = $2) "
         "order by created desc limit 1",
     ),
     "tag": "select (select tag from {schema}.job where id = $1)",
+    # Ends the retained set $1, and starts the expiry of it and its members: in $2 seconds, or in $3 seconds for
+    # cancelled members. Returns whether the set was retained.
     "close": """
 with closed as (
   update {schema}.job set state = case state when 'cancelled' then state else 'done' end, tag = null,
@@ -133,12 +166,16 @@ members as (
   set expires = statement_timestamp() + case state when 'cancelled' then $3::float8 else $2 end * interval '1 s'
   where id = any(array(select id from {schema}.job where tag = (select id from closed) order by id for update)))
 select exists (select from closed)""",
+    # Gives the retained set $1 the state $3, the tag $4, the value $5 and an expiry in $6 seconds, if it is in the
+    # state $2. Its members stay retained. Returns whether the set was changed.
     "seal": """
 with sealed as (
   update {schema}.job set state = $3, tag = $4, value = $5, changed = statement_timestamp(),
     expires = statement_timestamp() + $6::float8 * interval '1 s'
   where id = $1 and state = $2 and expires is null returning 1)
 select exists (select from sealed)""",
+    # Starts the expiry of the sealed set $1, its members and its final record $2, which also loses its tag. They expire
+    # in $3 seconds, or in $4 seconds if they are cancelled and have no value. Does nothing unless $2 is retained.
     "release": """
 with released as (
   update {schema}.job set tag = case when id <> $2 then tag end, expires = statement_timestamp()
@@ -153,25 +190,30 @@ select exists (select from released)""",
     "read as value": _READ_AS_VALUE.replace("@details", "null, null"),
     "tagged": "select id, state from {schema}.job where tag = $1",
     "tagged as value": "select array(select state || ' ' || id from {schema}.job where tag = $1)",
+    # $1 ids of sets. Returns the ids of the retained sets that have no open member.
     "complete": f"""
 select array(select id from {{schema}}.job s where id = any($1::text[]) and expires is null
   and (select 1 from {{schema}}.job where tag = s.id and state in {OPEN} limit 1) is null)""",
+    # Deletes at most $1 expired records.
     "prune": """
 delete from {schema}.job where id = any(array(
   select id from {schema}.job where expires < now() order by expires limit $1 for update skip locked))""",
 }
 
 
-_N: Final = len(CONTENT_COLUMNS)  # parameters after the content are numbered from its end
+_CONTENT_COUNT: Final = len(CONTENT_COLUMNS)  # parameters after the content are numbered from its end
 DETAILED_STATEMENTS: Final = STATEMENTS | {
     **_write_statements(detailed=True),
     "read": f"{_select_records(extra_columns=', history')} where id = any($1::text[])",
     "read as value": _READ_AS_VALUE.replace("@details", "history, null"),
     "read whole": _READ_AS_VALUE.replace("@details", "history, input"),
+    # $1 ids, $2 a size. Returns a flat array with each record's id and the first $2 bytes of its input.
     "input starts": """
 select array(select unnest(array[convert_to(id, 'UTF8'), substring(input from 1 for $2::int)])
 from {schema}.job where id = any($1::text[]) and input is not null)""",
-    "publish": f"select {{schema}}.publish_job($1::text, {', '.join(content_params(2).values())}, ${_N + 2}::int, "
-    f"${_N + 3}::float8, ${_N + 4}::bool, ${_N + 5}::text, ${_N + 6}::float8, ${_N + 7}::bytea)",
+    "publish": f"select {{schema}}.publish_job($1::text, {', '.join(content_params(2).values())}, "
+    f"${_CONTENT_COUNT + 2}::int, "
+    f"${_CONTENT_COUNT + 3}::float8, ${_CONTENT_COUNT + 4}::bool, ${_CONTENT_COUNT + 5}::text, "
+    f"${_CONTENT_COUNT + 6}::float8, ${_CONTENT_COUNT + 7}::bytea)",
 }
-"""The statements of `Records.detailed`."""
+"""The statements of `Records.detailed`, which also stores the history and the input of jobs."""

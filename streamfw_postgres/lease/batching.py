@@ -1,17 +1,19 @@
-"""One statement acknowledges and claims for all queues of a process that keep up with their messages.
+"""Combines the claims and acknowledgements of several queues of a process into one SQL statement.
 
-Theory of operation
-    Under steady traffic a claim finds about one row, and its round trip and commit cost ten times as much as that row.
-    So sources without a backlog hand their claims to a batcher. It sends one statement at a time, with the claims that
-    have gathered. If claims follow each other closely, acknowledgements wait for the next one, at most `MAX_ACK_DELAY`.
+Under steady traffic a claim finds about one row, and its round trip and commit cost ten times as much as that row. So
+each *source* (the reader of one subscription) that has no backlog hands its claims to a `StatementBatcher`. The batcher
+sends one statement at a time, with all claims that have gathered. If claims follow each other closely, acknowledgements
+wait for the next claim, but at most `MAX_ACK_DELAY`.
 
-    Processes that divide the keys also divide the server's time: each cools down after a statement in proportion to its
-    duration. So their claims grow instead of multiplying when the server becomes busy.
+The processes of an ordered subscriber, its *members*, divide the keys among themselves. They also divide the server's
+time: after a statement, each member pauses in proportion to the statement's duration. So when the server becomes busy,
+the claims become larger instead of more numerous.
 
-    Everything unusual goes *alone*, by the statements of its own source: a backlog, a queue with many dead rows, and
-    keys that claims must pass over. So does each claim or acknowledgement of a statement that the server has refused or
-    has given up behind a lock, and whatever waits behind a statement that has run for `STUCK_SECONDS`. That way, the
-    trouble of one queue stays its own.
+In unusual cases a source goes *alone*: it bypasses the batcher and sends its own statements. That way, one queue's
+problem does not delay the other queues. These are the cases:
+- The queue has a backlog, many dead rows (deleted, but not yet vacuumed), or keys that claims must skip.
+- The server has refused the combined statement, or has given it up behind a lock.
+- The call waits behind a statement that has run for `STUCK_SECONDS`.
 """
 
 from __future__ import annotations
@@ -46,7 +48,9 @@ DENSE_CLAIM_INTERVAL = 0.01
 # The share of a statement's duration that a process leaves to each other member afterwards.
 _COOLDOWN_SHARE = 0.5
 _MAX_COOLDOWN_SECONDS = 0.05
-LONG_SCAN_PAGES = 24  # pages of the index, from which a source's own claim, which starts at its cursors, is cheaper
+# If a batched claim reads more index pages than this, the source's own claim is cheaper. A batched claim scans its
+# queue from the beginning, whereas the source remembers where to start.
+LONG_SCAN_PAGES = 24
 # How long a source claims alone before it tries the batcher again. After a long scan, that depends on its pages.
 _ALONE_SECONDS = 1.0
 _ALONE_SECONDS_PER_PAGE = 0.2
@@ -60,7 +64,7 @@ class _PendingClaim(NamedTuple):
 
 class _PendingAck(NamedTuple):
     rows: Sequence[PostgresDelivery]
-    member: tuple[int, ...]
+    member: tuple[int, ...]  # see `StatementBatcher.acknowledge`
     result: asyncio.Future[int | None]  # the number of deleted rows
 
 
@@ -68,7 +72,8 @@ class StatementBatcher:
     """Collects the claims and acknowledgements of several sources, and sends them as one statement.
 
     Its methods return None if the caller has to send its own statement, and raise `BrokerError` if the server cannot be
-    reached. `is_ordered`: `sql` is the statement for ordered subscribers.
+    reached. One background task sends the statements, and starts with the first call. `sql` is `CLAIM_ORDERED` if
+    `is_ordered`, and otherwise `CLAIM`.
     """
 
     def __init__(self, pool: SessionPool, sql: str, poller: Poller, is_ordered: bool, owner: Supervisor) -> None:
@@ -89,13 +94,16 @@ class StatementBatcher:
         self._is_closed = False  # set by `close`
         self._is_stuck = False  # the running statement has taken `STUCK_SECONDS` or longer
         self.is_refused = False
-        """True once the server has refused the counters that the statement needs."""
+        """True once the server has refused the `pg_stat_get_xact_*` functions, by which the statement counts the pages
+        that it reads. No source uses the batcher afterwards.
+        """
 
     async def claim(self, request: ClaimRequest) -> tuple[list[Record], int] | None:
         """Return the claimed rows, and the pages of the index that the server has read."""
         if self._is_closed or self._is_stuck:
             return None
-        if request.consumer in self._pending_claims:  # a statement does not skip the rows that it has locked
+        # A statement does not skip the rows that it has locked itself, so it can have only one claim per consumer.
+        if request.consumer in self._pending_claims:
             return None
         claim = _PendingClaim(request, asyncio.get_running_loop().create_future())
         self._pending_claims[request.consumer] = claim
@@ -108,6 +116,7 @@ class StatementBatcher:
         Return None if no claim is expected soon. `member`: the consumer and the token by which a source with shards
         proves that it owns them.
         """
+        # Waiting pays only if a claim will follow soon: claims are frequent, or the poller keeps finding messages.
         is_dense = self._claim_interval < DENSE_CLAIM_INTERVAL * self._member_count or self._poller.finds_much
         if self._is_closed or self._is_stuck or not (is_dense or self._pending_claims):
             return None
@@ -130,7 +139,11 @@ class StatementBatcher:
         return self._poller.members if self._is_ordered else 1.0
 
     def _send_acks_when_due(self) -> None:
-        """Send the acknowledgements when they are due. Most leave earlier, so one timer serves many."""
+        """Wake the sending task if the acknowledgements are due, and otherwise set a timer to check again.
+
+        Most acknowledgements leave earlier with a claim. The timer is not cancelled then, so one timer serves many of
+        them.
+        """
         self._ack_timer = None
         if (seconds_left := self._acks_due_at - time.monotonic()) <= 0:
             self._wake()
@@ -144,9 +157,10 @@ class StatementBatcher:
         self._signal.set()
 
     def _check_for_stuck_statement(self) -> None:
-        """If the running statement is stuck, let the waiting sources send their own.
+        """If the running statement is stuck, let the waiting sources send their own. Otherwise set a timer to check
+        again.
 
-        One timer serves many statements.
+        The timer is not cancelled when a statement ends, so one timer serves many statements.
         """
         self._stuck_timer = None
         seconds_left = self._sent_at + STUCK_SECONDS - time.monotonic()
@@ -167,12 +181,14 @@ class StatementBatcher:
         while True:
             now = time.monotonic()
             if self._pending_claims:
+                # An exponential moving average. A gap counts as at most 0.2 seconds, so that one idle period does not
+                # dominate.
                 self._claim_interval = 0.9 * self._claim_interval + 0.1 * min(now - self._last_claim_at, 0.2)
                 self._last_claim_at = now
             elif now < self._acks_due_at:
                 await self._signal.wait()
                 continue
-            # Others were cancelled.
+            # A future that is already done belongs to a caller that was cancelled.
             claims = [claim for claim in self._pending_claims.values() if not claim.result.done()]
             acks = [ack for ack in self._pending_acks if not ack.result.done()]
             self._pending_claims = {}
@@ -184,6 +200,8 @@ class StatementBatcher:
                     self._check_for_stuck_statement()
                 await self._send(claims, acks)
             except Exception as error:
+                # `Cut` means that the connection was lost, so the statement may have taken effect. A refused statement
+                # has not, and each caller gets None and repeats its part alone. Callers get any other error as it is.
                 was_refused = isinstance(error.__cause__, asyncpg.PostgresError) and not isinstance(error, Cut)
                 if was_refused and "pg_stat_get_xact" in str(error) and not self.is_refused:
                     self.is_refused = True
@@ -195,8 +213,9 @@ class StatementBatcher:
             self._sent_at = math.inf
             self._is_stuck = False
             has_claimed = bool(claims)
-            del claims, acks  # or an idle process would keep their bodies
-            # The shorter of the last two durations counts, because a single slow statement says little.
+            del claims, acks  # Otherwise an idle process would keep the message bodies in memory.
+            # Leave the server to the other members for a while. The shorter of the last two durations counts, because a
+            # single slow statement says little.
             cooldown = (
                 _COOLDOWN_SHARE * min(previous_duration, self.connection.last_duration) * (self._member_count - 1)
             )
@@ -206,17 +225,21 @@ class StatementBatcher:
 
     async def _send(self, claims: Sequence[_PendingClaim], acks: Sequence[_PendingAck]) -> None:
         """Run one statement, and pass each waiting caller its result. `statements` describes parameters and columns."""
-        # The member that owns each claim token.
+        # For each claim token, the member that must still exist for the token's rows to be deleted.
         fences = {row.claim.token: ack.member for ack in acks for row in ack.rows}
-        # One tuple per field of `ClaimRequest`.
+        # One tuple per field of `ClaimRequest`: 0 consumer, 1 limit, 2 token, 3 lease, 4 max_inline_bytes, 5
+        # open_tokens, 6 shards, 7 member, 8 deadline.
         columns = list(zip(*[claim.request for claim in claims], strict=True)) or [()] * len(ClaimRequest._fields)
-        values = [[row.id for ack in acks for row in ack.rows], list(fences), *columns[:5]]
-        values.append([token for tokens in columns[5] for token in tokens])
+        values = [[row.id for ack in acks for row in ack.rows], list(fences), *columns[:5]]  # $1 to $7
+        values.append([token for tokens in columns[5] for token in tokens])  # $8
         if self._is_ordered:
             members = list(zip(*fences.values(), strict=True)) or [(), ()]
-            values += [*columns[6:8], *members]
+            values += [*columns[6:8], *members]  # $9 to $12
         deadline = () if self._is_ordered else (min(columns[8], default=0.0),)
         *records, summary = await self.connection.fetch(self._sql, *values, *deadline)
+        # Each record is a claimed row: its consumer, and then nine columns of the message. The last row of the result
+        # is a summary. Its column 10 has the deleted ids, and column 11 the pages that each claim has read, or None if
+        # that claim must be repeated alone.
         rows_by_consumer: dict[int, list[Record]] = {}
         for record in records:
             rows_by_consumer.setdefault(record[0], []).append(record[1:10])
@@ -286,7 +309,7 @@ class BatchedQueue:
         if (result := await self.batcher.claim(request)) is None:
             return None
         rows, pages = result
-        if pages > LONG_SCAN_PAGES + len(rows) // 10:
+        if pages > LONG_SCAN_PAGES + len(rows) // 10:  # Every ten returned rows justify one more page.
             self.suspend_batching(min(pages * _ALONE_SECONDS_PER_PAGE, _MAX_ALONE_SECONDS))
         self.claim_count += 1
         return rows

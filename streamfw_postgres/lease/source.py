@@ -1,4 +1,10 @@
-"""The lease form: a claim writes a token and an expiry into each row, and renews the expiry while handlers run."""
+"""The source that claims a queue's rows by lease: it writes a token and an expiry into each row, and renews the expiry
+while handlers run.
+
+`QueueSource` does most of that work. This module adds *batching*: a source that keeps up with its queue sends its
+claims and acknowledgements in one statement with the other sources of the process. A source with a backlog sends its
+own statements.
+"""
 
 from __future__ import annotations
 
@@ -15,10 +21,15 @@ __all__ = ["LeaseSource"]
 
 
 class LeaseSource(QueueSource):
-    """One subscription to a queue, in the lease form.
+    """One subscription to a queue whose rows are claimed by lease.
 
-    Without a backlog, it claims and acknowledges in one statement with the process's other sources, through a
-    `StatementBatcher`.
+    It uses these parts of `QueueSource`:
+    - `_claimer` sends the claims, through the batcher if its `batched` is set.
+    - `_messages` settles rows, through the batcher if its `batched_ack` is set.
+    - `_timing` estimates the queue's load, and decides when to claim.
+    - `_shards` has the shares of the keys that this process owns. It is None unless the subscriber divides its keys
+      among processes.
+    - `pump` is the subscriber's loop, which buffers deliveries and runs their handlers.
     """
 
     def __init__(
@@ -28,10 +39,12 @@ class LeaseSource(QueueSource):
         self._batched = BatchedQueue(batchers.ordered if self._owns_keys else batchers.unordered)
         self.pump.on_crowded = self._on_buffer_full
         if subscription.locks is not None:
+            # The subscriber locks keys. Rows whose key is locked, the "waiters", are left in the table.
             self._claimer.waiters = LockWaiters(self._claimer, subscription.locks, self.in_flight)
 
     @property
     def _can_batch(self) -> bool:
+        # A claim that must first check for locked keys needs its own statement.
         return self._batched.is_open and not self._claimer.expects_waiters
 
     async def _claim(self, limit: int, max_bytes: int) -> Claimed[PostgresDelivery]:
@@ -47,13 +60,17 @@ class LeaseSource(QueueSource):
 
         was_batched = self._batched.claim_count > batched_before
         if was_batched and self._batched.is_open:
+            # The batcher would have been left after a long scan. So the queue has few dead rows.
             self._scanner.record_short_scan()
+        # The claim had to be sent alone after all, so stay away from the batcher for a while.
         if should_batch and not was_batched:
             self._batched.suspend_batching()
             self._timing.record_unbatched_claim()
+        # The source keeps up if the claim has left no ready row behind.
         keeps_up = was_batched and (claimed.is_last or not claimed.found_rows)
         if keeps_up:
             self._timing.record_no_backlog()
+        # Acknowledgements wait for the next claim only if the buffer has room for that claim, and no history is kept.
         self._batch_acks(keeps_up and self._history is None and self.pump.has_room_after(len(claimed.deliveries)))
         return claimed
 

@@ -1,8 +1,11 @@
 """`LogTable`: appends to one log, and deletes from it.
 
-A log keeps messages in order, for shared readers. An *address* is a partition and an offset in one integer. The
-*intake* is the queue in which messages wait that were delayed or published in another way. A *token* makes an append
-idempotent.
+A log is a table that keeps messages in order after they are handled, like a Kafka topic. `open_log` reads it. The SQL
+routines that are called here come from the migrations in `tables`.
+- An *address* is a partition and an offset in one integer.
+- The *intake* is an ordinary queue in which delayed messages wait, and messages that were published by other means than
+  `append`. They are moved into the log later.
+- A *token* is a deduplication key, which makes an append idempotent.
 """
 
 from __future__ import annotations
@@ -32,11 +35,15 @@ _MAX_APPEND_MESSAGES = 1000
 _MAX_APPEND_BYTES = 8 * 1024 * 1024
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
-# The log, the columns of the content, delays, tokens, and `DEDUPLICATION_SECONDS`.
+# The inputs of `log_append`: the log's id, the columns of the content, delays, tokens and `DEDUPLICATION_SECONDS`. The
+# four nulls in `_APPEND` stand for its outputs.
 _PARAMETERS = ", ".join([f"${number}" for number in range(1, len(CONTENT_COLUMNS) + 5)])
 _APPEND = f"call {{schema}}.log_append({_PARAMETERS}, null, null, null, null)"
+# $1 log, $2 addresses or null. Deletes some records, and returns whether to call it again.
 _TRIM = "select {schema}.log_trim($1, $2)"
+# Returns the end address of each partition.
 _END_ADDRESSES = "select {schema}.log_find($1, 'infinity')"
+# Deletes the intake's ready and delayed messages. One `delete` for each of the two partial indexes.
 _EMPTY_INTAKE = """
 with l as materialized (select intake from {schema}.log_locked($1)),
 ready as (delete from {schema}.message where consumer = (select intake from l) and run_at is null)
@@ -61,9 +68,12 @@ class LogHost(Protocol):
 
 
 class Appended(msgspec.Struct, gc=False):
-    """A stored message. If it is `repeated`, these are the values of the first one with its token.
+    """The result of appending one message.
 
-    `sequence` is its time in microseconds. It grows with each message, unless the server's clock is set back.
+    - `sequence`: the time at which it was stored, in microseconds. It grows with each message, unless the server's
+      clock is set back.
+    - `repeated`: its token was already used, so it was not stored. The other fields then describe the first message
+      with that token.
     """
 
     message_id: str
@@ -85,7 +95,7 @@ class LogTable:
         self.partitions = partitions
         self.identity = f"log:{log_id}"
         self.intake = intake
-        self._appends = Combined(self._append_all)
+        self._appends = Combined(self._append_all)  # merges concurrent calls into one call of `_append_all`
 
     async def fetch(
         self, sql: str, *values: object, connection: DedicatedConnection | None = None
@@ -128,6 +138,8 @@ class LogTable:
         """
         results: list[Appended | BrokerError] = []
         size = 0
+        # `len(results)` is the index of the first entry that has not been sent. The entries from there to `end` are
+        # sent when they reach a limit, or when no more follow.
         for end, ((message, content), _) in enumerate(entries, 1):
             headers = content[2]
             size += len(message.body) + len(headers or b"")
@@ -139,10 +151,12 @@ class LogTable:
                     )
                 except BrokerError as error:
                     return results + [error] * (len(entries) - len(results))
+                # The messages of one statement are numbered with consecutive microseconds after `stored_at`.
                 first_sequence = (stored_at - _EPOCH) // _MICROSECOND + 1
                 appended = [
                     Appended(item[0].message_id, sequence) for sequence, item in enumerate(items, first_sequence)
                 ]
+                # Replace the results of duplicates with their originals. Positions count from 1.
                 for position, message_id, time in zip(
                     repeated_positions, original_ids or (), original_times or (), strict=True
                 ):
@@ -164,13 +178,14 @@ class LogTable:
         counted from 1, and the ids and times of the originals.
         """
         delays = [message.delay for message, _ in items]
+        # The last of `to_columns` has the priorities, which a log does not store.
         values = (*to_columns(items)[:-1], delays if any(delays) else None, tokens, DEDUPLICATION_SECONDS)
         return (await self.fetch(_APPEND, *values, connection=role))[0]
 
     async def trim(self, before: Sequence[int] | None = None) -> None:
         """Delete the records before these addresses, or those beyond the retention, in short transactions."""
-        connection = self.host.shared("trimming a log table", 120.0)
-        while (await self.fetch(_TRIM, before, connection=connection))[0][0]:
+        connection = self.host.shared("trimming a log table", 120.0)  # the timeout, in seconds
+        while (await self.fetch(_TRIM, before, connection=connection))[0][0]:  # true while more may be left to delete
             pass
 
     async def purge(self) -> None:

@@ -1,4 +1,8 @@
-"""`Log`: the options of a log table, for use in `streamfw.Shared`."""
+"""`Log`: the options of a log table, for use in `streamfw.Shared`.
+
+A log table keeps its messages after they are handled, like a Kafka topic. This module also validates subscriptions to a
+log when the app is built.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +55,7 @@ def log_subscription_mistakes(source: Shared | Log, subscription: Subscription, 
         return [f"a log table is read by a shared reader: write Shared({source!r}), with Shared from streamfw"]
     if not isinstance(source.log, Log):
         return [f"{source!r}: on Postgres, write Shared(Log({source.name!r})), with Log from streamfw_postgres"]
-    if subscription.group == INTAKE:
+    if subscription.group == INTAKE:  # `INTAKE` is the group whose queue collects messages for the log.
         return [f"group={INTAKE!r} is reserved for the log itself: choose another name"]
     if source.store_broker is not None and not same_broker(source.store_broker.address(), address):
         return [f"Shared(store={source.store!r}): a log table keeps its groups in its own database; use broker="]

@@ -1,14 +1,15 @@
-"""The tables and routines of logs.
+"""The migrations of log tables, which keep messages in order, like a Kafka topic. They create the tables and SQL
+routines.
 
-Theory of operation
-    Records get their offsets under one advisory lock per log, which is held until the commit. So offsets are dense, and
-    a reader never passes one that is committed later.
+Records get their offsets under one advisory lock per log, which is held until the commit. So offsets have no gaps, and
+a reader never passes an offset that is committed later.
 
-    A caller's transaction must not hold that lock. So each log has an *intake*: an ordinary group of its name in the
-    queue tables. Every way to publish reaches it, also SQL and older releases, and delayed messages wait there. Each
-    append and each scan first moves the committed rows of the intake into the log. So a late commit is never skipped.
+A caller's transaction must not hold that lock, because it would block all other appends. So each log has an *intake*:
+an ordinary consumer group in the queue tables, on the queue with the log's name. Every way to publish reaches the
+intake, also SQL and older releases, and delayed messages wait there. Each append and each scan first moves the
+committed rows of the intake into the log. So a late commit is never skipped.
 
-    The procedures commit before they reply, so a suspended client holds no lock.
+The procedures commit before they reply, so a suspended client holds no lock.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ INTAKE: Final = "streamfw.log"
 
 LOGS: Final = MigrationSeries.read("log")
 
-# $1 name, $2 group. Returns the id of the intake, if a log has this group. Needs the tables of the journals.
+# $1 name, $2 group. Returns the id of the intake, if a log has this group. Needs the tables of the journals, in which
+# each group records its progress on a log.
 INTAKE_OF_GROUP_SQL: Final = """
 select l.intake from {schema}.log l join {schema}.journal j on j.log = 'log:' || l.id
 where l.name = $1::text and j.grp = $2::text"""

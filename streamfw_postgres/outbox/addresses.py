@@ -1,4 +1,12 @@
-"""Stores in the table of relays to which broker addresses the outbox's queues forward. See `StoredAddresses`."""
+"""Remembers which broker addresses the apps of an outbox have used. It implements `StoredAddresses` for Postgres.
+
+An outbox stores messages in the database, and a *relay* forwards them to a broker. It knows that broker by its address,
+the *target*. Delayed and unique messages are stored under that address, so an app whose address has changed needs the
+former ones to find them.
+
+The addresses are in the table `relay`. An app that runs no relay adds a placeholder row there, under the queue name
+`address_list_name(queue)`.
+"""
 
 from __future__ import annotations
 
@@ -16,20 +24,23 @@ _HAS_PRIVILEGE: Final = """
 select pg_catalog.has_table_privilege(pg_catalog.to_regclass(pg_catalog.quote_ident($1::text) || '.' || $2::text),
   $3::text)"""
 
-# $1 queues. A relay that reads the write-ahead log has no consumer, and no lasting `since`.
+# $1 queues. Returns a JSON list of [app, target, whether its relay is alive], the oldest first. A relay that reads the
+# write-ahead log has no consumer and no lasting `since`, so it sorts last.
 _USED_ADDRESSES: Final = """
 select coalesce(pg_catalog.json_agg(pg_catalog.json_build_array(app, target, alive_until > pg_catalog.clock_timestamp())
   order by case when consumer is not null then since end, target)::text, '[]')
 from {schema}.relay where queue = any($1::text[])"""
 
-# $1 queue, $2 app, $3 target.
+# $1 queue, $2 app, $3 target. Inserts the placeholder row, which never counts as alive. It selects true because `fetch`
+# expects a value.
 _INSERT_ADDRESS: Final = """
 with noted as (
   insert into {schema}.relay (queue, app, target, grp, aliases, alive_until)
   values ($1::text, $2::text, $3::text, '', array[]::text[], '-infinity') on conflict do nothing)
 select true"""
 
-# $1 queues, $2 keys. Returns the index, from 0, of the key that has the newest message.
+# $1 queues and $2 unique keys, as pairs. Returns the index, from 0, of the pair that has the newest message, or null if
+# no pair is known. `offset 0` keeps the planner from merging the subquery, so each pair is one index lookup.
 _LATEST_KEY: Final = """
 select (select k.place::int - 1
   from rows from (pg_catalog.unnest($1::text[]), pg_catalog.unnest($2::text[])) with ordinality k (queue, key, place)

@@ -1,7 +1,11 @@
-"""The migrations of the table of relays, and the SQL of `PostgresRelayRegistry`.
+"""The migrations of the table `relay`, and the SQL of `PostgresRelayRegistry`.
 
-A relay forwards the messages of an outbox to a broker, its *target*. Each relay announces itself in this table. *Held*
-rows are messages that cannot be forwarded yet. They wait in queues of their own; see `HeldRows`.
+An outbox stores messages as rows of a queue, and a *relay* forwards them to a broker, its *target*. Several apps can
+share an outbox, so each relay announces itself in the table `relay`. Each relay reads the common queue as a consumer
+group. `consumer` is the id of that group, and `since` the time from which the group has had a copy of every message.
+
+Messages for one target are in the queue `<common queue>.to-<target>`. *Held* rows are messages that cannot be forwarded
+yet. They are set aside in queues named `<common queue>.to-<target>.<more>`, which have no subscriber. See `HeldRows`.
 """
 
 from __future__ import annotations
@@ -14,8 +18,8 @@ from streamfw_postgres.schema.migrations import MigrationSeries
 
 RELAYS: Final = MigrationSeries.read("relays")
 
-# $1 queue, $2 app, $3 target, $4 group, $5 aliases. Runs before the group is registered. So a group without any relay
-# is that of an earlier release, and has had its copies since then.
+# $1 queue, $2 app, $3 target, $4 group, $5 aliases. Adds the relay's row before its group is registered. So if the
+# group already exists and has no relay, an earlier release has created it. Then `since` is the group's creation time.
 REGISTER_RELAY_SQL: Final = """
 insert into {schema}.relay (queue, app, target, grp, aliases, consumer, since, alive_until)
 select $1, $2, $3, $4, $5, coalesce(c.id, 0), coalesce(c.created_at, now()), now()
@@ -23,7 +27,8 @@ from (select) x left join {schema}.consumer c on c.queue = $1::text and c.grp = 
   and not exists (select from {schema}.relay r where r.queue = $1 and r.grp = $4)
 on conflict do nothing"""
 
-# $1 queue, $2 app, $3 target, $4 group, $5 aliases, $6 consumer, $7 seconds for which the relay counts as alive.
+# $1 queue, $2 app, $3 target, $4 group, $5 aliases, $6 consumer, $7 seconds for which the relay counts as alive. This
+# is the relay's heartbeat. `since` starts again if the group has a new id.
 ANNOUNCE_SQL: Final = """
 insert into {schema}.relay as r (queue, app, target, grp, aliases, consumer, alive_until)
 values ($1, $2, $3, $4, $5, $6, now() + $7::float8 * interval '1 s')
@@ -31,8 +36,9 @@ on conflict (queue, app, target, grp) do update
 set aliases = excluded.aliases, consumer = excluded.consumer, alive_until = excluded.alive_until,
   since = case when r.consumer = excluded.consumer then r.since else excluded.since end"""
 
-# $1 queue. Returns its relays, and those of its targets' queues that have due rows. One subquery for each of the two
-# partial indexes.
+# $1 the common queue. Returns two arrays: its relays, with the fields of `KnownRelay`, and the names of the queues
+# `$1.to-*` that have due rows. The search for a due row has one subquery for each of the two partial indexes, on ready
+# and on delayed rows.
 RELAYS_AND_QUEUES_SQL: Final = """
 select array(
   select (r.app, r.target, r.aliases, r.grp, r.consumer is null,
@@ -47,15 +53,16 @@ select array(
   ) end
 )"""
 
-# $1 queues, $2 keys. Returns for each key the first of these queues that has it. Rows with a key wait for their retry
-# without `run_at`.
+# $1 queues, $2 keys. Returns for each key the first of these queues that has it. It reads only rows without `run_at`,
+# because a row with a key has none even while it waits for its retry.
 FIND_KEYS_SQL: Final = """
 select distinct on (k.key) k.key, c.queue from {schema}.consumer c cross join lateral (
   select distinct m.key from {schema}.message m
   where m.consumer = c.id and m.run_at is null and (m.key in (select unnest($2::text[]))) is true) k
 where c.queue = any($1::text[]) order by k.key, array_position($1, c.queue)"""
 
-# $1 source, $2 destination. Moves all due rows, or none if one of them has a valid lease.
+# $1 source queue, $2 destination queue. Moves all due rows by deleting them and inserting them again in their order. It
+# moves none if one of them has a valid lease, because that row is being handled.
 MOVE_QUEUE_SQL: Final = f"""
 with destination as (select id from {{schema}}.consumer where queue = $2),
 locked as materialized (
@@ -69,15 +76,19 @@ gone as (
 {insert_sql("g", consumer="d.id", created_at="g.created_at")}
 from gone g, destination d order by g.id"""
 
-# A held row is stored with the priority 0, and then gets this one. That puts it into `message_turn`, the only index by
-# key, which other messages do not pay for. Earlier releases read held rows whatever their priority.
+# Held rows must be found by their key. The only index by key is `message_turn`, a partial index of the rows with a
+# priority from `FIRST_TURN` on, so ordinary messages do not pay for it. A held row is stored with the priority 0, and
+# `HELD_KEYS_SQL` later gives it this priority, which puts it into that index. Earlier releases read held rows whatever
+# their priority.
 _INDEXED: Final = FIRST_TURN + 1
-# Its users complete the subquery.
+# A fragment of a `from` clause: the held rows m of each queue c, once for each of their two priorities p. The subquery
+# is left open. Each statement adds its own conditions and the closing parenthesis.
 _HELD_ROWS: Final = f"""{{schema}}.consumer c cross join (values (0), ({_INDEXED})) p (priority) cross join lateral (
   select m.id, m.key from {{schema}}.message m where m.consumer = c.id and m.run_at is null"""
 
-# $1 the queues of targets, $2 limit, $3 queues to leave out. A range of priorities keeps the planner from reading in
-# the order of the primary key.
+# $1 the queues of targets, $2 limit, $3 queues to leave out. Returns id, queue and key of the oldest $2 held rows of
+# each queue and priority. The priority is compared as a range, because that keeps the planner from reading in the order
+# of the primary key.
 LIST_HELD_SQL: Final = f"""
 select m.id, c.queue, m.key from {_HELD_ROWS}
     and m.priority between p.priority and p.priority order by m.priority, m.id limit $2) m
@@ -90,7 +101,9 @@ select c.queue, count(*), max(m.id) from {_HELD_ROWS}
     and (m.priority, m.id) > (p.priority, $2::bigint) and m.priority <= p.priority order by m.priority, m.id) m
 where c.queue = any($1::text[]) group by c.queue"""
 
-# $1 queues, $2 keys. Returns the keys that have held rows. It also gives new held rows their `_INDEXED`.
+# $1 queues, $2 keys. Returns the keys that have held rows. `new` has the rows that still have the priority 0, and
+# `indexed` gives them the priority `_INDEXED`. The result joins the keys among these new rows with the keys that the
+# index already has.
 HELD_KEYS_SQL: Final = f"""
 with held as materialized (select id from {{schema}}.consumer where queue = any($1::text[])),
 new as materialized (
@@ -110,14 +123,16 @@ READ_HELD_SQL: Final = """
 select id, date_part('epoch', created_at), message_id, key, headers, body from {schema}.message m
 where id = any($1::bigint[])
   and (select c.queue like 'outbox.%.to-%.%' from {schema}.consumer c where c.id = m.consumer)"""
-# $1 ids, $2 the times of their creation.
+# $1 ids, $2 the times of their creation. The time ensures that an id still belongs to the message that was read, also
+# after a failover.
 REMOVE_READ_SQL: Final = """
 delete from {schema}.message
 where id = any($1::bigint[]) and date_part('epoch', created_at) = ($2::float8[])[array_position($1::bigint[], id)]"""
 REMOVE_SQL: Final = "delete from {schema}.message where id = any($1::bigint[])"
 
-# $1 name, $2 token, $3 seconds. Takes or renews a turn, which only one token has at a time. A turn is stored as a row
-# among the relays, with its token as the consumer.
+# $1 name, $2 token, $3 seconds. Takes or renews a *turn*: a named lock with an expiry, which only one token has at a
+# time. It is stored as a row of `relay`, with its name as `queue` and its token as `consumer`. No row is changed if
+# another token has the lock.
 TAKE_TURN_SQL: Final = """
 insert into {schema}.relay as r (queue, app, target, grp, aliases, consumer, alive_until)
 values ($1, '', '', '', array[]::text[], $2, now() + $3::float8 * interval '1 s')

@@ -1,7 +1,10 @@
 """The registry of an outbox's relays on Postgres, and their access to held rows.
 
-A relay forwards the messages of an outbox to a broker, its *target*. *Held* rows are messages that it cannot forward
-yet. The SQL is in `relay_tables`.
+An outbox stores messages in the database, and a *relay* forwards them to a broker, its *target*. Several apps can share
+an outbox, so each relay announces itself in a registry and looks up the other relays there. *Held* rows are messages
+that a relay has set aside because it cannot forward them yet.
+
+Each method runs a statement of `relay_tables`, which describes its parameters.
 """
 
 from __future__ import annotations
@@ -45,9 +48,14 @@ class PostgresRelayRegistry(RelayRegistry, HeldRows):
         self._consumer: int | None = None  # the id of the relay's group, once that is registered
 
     async def announce(self, queue: str, relay: KnownRelay, seconds: float) -> None:
-        """See `RelayRegistry.announce`. The group is committed first, so every transaction after `since` sees it."""
+        """Register the relay and its consumer group, and let it count as alive for `seconds`.
+
+        The group is committed before the time `since` is stored. So every transaction that begins after `since` sees
+        the group.
+        """
         await self._access.require_tables(RELAYS)
         identity = (queue, relay.app, relay.target, relay.group, list(relay.aliases))
+        # A relay with `emit` reads the write-ahead log, and needs no consumer group.
         if self._consumer is None and not relay.emit:
             await self._connection.fetch(with_schema(REGISTER_RELAY_SQL, self._schema), *identity)
             self._consumer = await self._connection.value(self._access.statements.register_group, queue, relay.group)
@@ -55,20 +63,20 @@ class PostgresRelayRegistry(RelayRegistry, HeldRows):
         await self._connection.fetch(with_schema(ANNOUNCE_SQL, self._schema), *values)
 
     async def look(self, queue: str) -> tuple[Sequence[KnownRelay], Sequence[str]]:
-        """See `RelayRegistry.look`."""
+        """Return the relays of the common queue, and the names of its targets' queues that have due messages."""
         sql = with_schema(RELAYS_AND_QUEUES_SQL, self._schema)
         relays, filled_queues = await self._connection.row(sql, queue)
         return [KnownRelay(*fields) for fields in relays], filled_queues
 
     async def find(self, queues: Sequence[str], keys: Sequence[str]) -> Sequence[tuple[str, str]]:
-        """See `RelayRegistry.find`. It reads these queues."""
+        """Return each key that has messages in `queues`, with the first such queue. This scans the whole queues."""
         return [
             (key, queue)
             for key, queue in await self._slow_connection.fetch(with_schema(FIND_KEYS_SQL, self._schema), queues, keys)
         ]
 
     async def move(self, source: str, destination: str) -> int:
-        """See `RelayRegistry.move`."""
+        """Move the due messages of a queue to another queue, unless one is being handled. Return their number."""
         await self._connection.fetch(self._access.statements.ensure_queue, destination)
         moved = await self._slow_connection.count(with_schema(MOVE_QUEUE_SQL, self._schema), source, destination)
         if moved:
@@ -84,23 +92,23 @@ class PostgresRelayRegistry(RelayRegistry, HeldRows):
         return self
 
     async def listed(self, targets: Sequence[str]) -> Sequence[tuple[int, str, str | None]]:
-        """See `HeldRows.listed`."""
+        """Return id, queue and key of all held rows of these targets, the oldest first."""
         return await self.oldest(targets, ALL_ROWS, ())
 
     async def oldest(
         self, targets: Sequence[str], limit: int, without: Sequence[str]
     ) -> Sequence[tuple[int, str, str | None]]:
-        """See `HeldRows.oldest`."""
+        """Like `listed`, with at least the oldest `limit` rows of each queue that is not in `without`."""
         rows = await self._slow_connection.fetch(with_schema(LIST_HELD_SQL, self._schema), targets, limit, without)
         return [(row[0], row[1], row[2]) for row in rows]
 
     async def counted(self, queues: Sequence[str], after: int) -> Sequence[tuple[str, int, int]]:
-        """See `HeldRows.counted`."""
+        """Return each queue that has held rows with ids above `after`, with their number and the highest id."""
         rows = await self._slow_connection.fetch(with_schema(COUNT_HELD_SQL, self._schema), queues, after)
         return [(row[0], row[1], row[2]) for row in rows]
 
     async def held_keys(self, queues: Sequence[str], keys: Sequence[str]) -> Sequence[str]:
-        """See `HeldRows.held_keys`."""
+        """Return the keys among `keys` that have held rows in these queues."""
         return [
             row[0] for row in await self._slow_connection.fetch(with_schema(HELD_KEYS_SQL, self._schema), queues, keys)
         ]
@@ -121,12 +129,12 @@ class PostgresRelayRegistry(RelayRegistry, HeldRows):
         await self._connection.count(with_schema(REMOVE_SQL, self._schema), ids)
 
     async def remove_read(self, rows: Mapping[int, Message]) -> None:
-        """See `HeldRows.remove_read`."""
+        """Delete rows that `read` has returned, if their ids still belong to the same messages."""
         times = [message.timestamp for message in rows.values()]
         await self._connection.count(with_schema(REMOVE_READ_SQL, self._schema), list(rows), times)
 
     async def take_turn(self, name: str, token: int, seconds: float) -> bool:
-        """See `HeldRows.take_turn`."""
+        """Take or extend the lock `name`, or release it with 0 seconds. Return False if another token has it."""
         return bool(await self._connection.count(with_schema(TAKE_TURN_SQL, self._schema), name, token, seconds))
 
 

@@ -1,4 +1,11 @@
-"""Makes an app unhealthy while its outbox cannot write into the write-ahead log, even if it runs no relay."""
+"""Makes an app unhealthy while its outbox cannot write into the write-ahead log (WAL), even if it runs no relay.
+
+An outbox can write its messages into the WAL instead of a table. A *relay* reads them through a logical replication
+slot, and forwards them to a broker. A message that is written without a usable slot would be lost, so the outbox
+refuses it. This component polls the slots, so that the health check shows the problem.
+
+The slots are on the primary, or on a standby if the setting `log_host` names one.
+"""
 
 from __future__ import annotations
 
@@ -29,11 +36,12 @@ class _PublishingHost(Protocol):
 
 
 class OutboxSlotHealth(Component):
-    """Polls the outbox's replication slots, and reports those that cannot be used.
+    """Polls the outbox's replication slots, and reports the slots that cannot be used.
 
     - `store`: the name of the app's broker that has the outbox.
+    - `slots`: the last known state of each slot, which publishers also read.
     - `slot_names`: the slots to poll.
-    - `former_slots`: the slots that the outbox would have without ``slot=``.
+    - `former_slots`: the slots that the outbox would have without ``slot=``. The start warns if they still exist.
     """
 
     name = "outbox_slots"
@@ -43,7 +51,7 @@ class OutboxSlotHealth(Component):
         self._slots = slots
         self._slot_names = slot_names
         self._former_slots = former_slots
-        self._primary: DedicatedConnection
+        self._primary: DedicatedConnection  # set by `begin`
         self._standby: DedicatedConnection | None = None  # set if the slots are on a standby (`log_host`)
         self._once_ready: set[str] = set()  # slots that have been ready at some time
         self._active_on_primary: set[str] = set()  # slots that a relay without log_host reads
@@ -55,7 +63,7 @@ class OutboxSlotHealth(Component):
         if self._slots.settings.log_host is not None:
             self._standby = self._slots.new_standby_connection()
         await self._check_slots()
-        if self._slots.trouble.text is None:
+        if self._slots.trouble.text is None:  # no problem with checking the slots is being reported
             with suppress(BrokerError):
                 await self._warn_of_former_slots()
 
@@ -78,13 +86,14 @@ class OutboxSlotHealth(Component):
     async def _check_slots(self) -> None:
         """Read the state of each slot into `EmitSlots.states`."""
         states = self._slots.states
-        with suppress(BrokerError):  # the broker's own health reports that
+        with suppress(BrokerError):  # The broker's own health reports an unreachable server.
             if self._standby is None:
                 for slot in self._slot_names:
                     states[slot] = await self._primary.value(STATE_SQL, slot)
             else:
                 await self._slots.check_standby(self._standby, self._primary, self._slot_names)
                 faulty = [slot for slot in self._slot_names if not self._slots.is_ready(slot)]
+                # A slot that the standby lacks is no fault if a relay reads it on the primary.
                 self._active_on_primary = {slot for slot in faulty if await self._primary.value(_IS_SLOT_ACTIVE, slot)}
         self._once_ready.update(slot for slot in self._slot_names if states.get(slot) == READY)
 
@@ -98,10 +107,10 @@ class OutboxSlotHealth(Component):
             await self._standby.close()
 
     def health(self) -> Health:
-        """See `Component.health`.
+        """Return unhealthy if a slot that the app uses is faulty.
 
-        A missing slot that was never needed or ready counts only if all slots are faulty. An app may have a broker that
-        it never stores messages for, and that has no relay.
+        An app may have a broker for which it never stores messages, and which therefore has no relay and no slot. So a
+        missing slot counts only if a publish has needed it, if it was ready earlier, or if all slots are faulty.
         """
         slots = self._slots
         faulty = [slot for slot in self._slot_names if not slots.is_ready(slot) and slot not in self._active_on_primary]

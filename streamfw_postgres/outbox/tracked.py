@@ -1,6 +1,11 @@
-"""Stores tracked messages in Postgres: copies of sent messages, which become due again until they are acknowledged.
+"""Stores tracked messages in Postgres, by the contract `TrackedMessages`.
 
-A *receipt* is the value of the header `TRACKED`. With the message id, it identifies a row. See `TrackedMessages`.
+A *tracked* message is published to any broker, and a copy stays in a table until a consumer acknowledges it. If that
+does not happen in time, the copy becomes *due* and is published again. The parameter `again` is the number of seconds
+until then.
+
+A *receipt* is the value of the header `TRACKED`. It tells apart messages with the same id, so id and receipt together
+identify a row.
 """
 
 from __future__ import annotations
@@ -32,7 +37,8 @@ Receipt: TypeAlias = tuple[str, "str | None"]  # message id, and its receipt or 
 def _to_rows(broker: str, messages: Sequence[Outgoing], due_in: float) -> list[TrackedRow]:
     """Return the table's rows for messages.
 
-    Raises `BrokerRefused` for text that the table cannot hold, so that a transaction stays usable.
+    Raises `BrokerRefused` for text that the table cannot hold. An error from the server would abort the caller's
+    transaction.
     """
     for message in messages:
         if mistake := text_mistake(message.message_id) or text_mistake(message.key or ""):
@@ -61,7 +67,8 @@ def _to_columns(rows: Sequence[TrackedRow | Receipt]) -> list[list[object]]:
 class PostgresTrackedMessages(TrackedMessages):
     """Runs the statements on the table of tracked messages.
 
-    `require_table` checks the table before the first statement. The statements of concurrent callers are combined.
+    `require_table` checks the table before the first statement. Concurrent inserts share one statement, and so do
+    concurrent deletes.
     """
 
     def __init__(
@@ -75,36 +82,39 @@ class PostgresTrackedMessages(TrackedMessages):
         self._combined_delete = Combined[Receipt, None](self._delete_rows)
 
     async def add(self, broker: str, messages: Sequence[Outgoing], again: float) -> None:
-        """See `TrackedMessages.add`."""
+        """Store copies of messages to `broker`, which become due in `again` seconds."""
         await self._require_table()
         await self._combined_insert(_to_rows(broker, messages, again))
 
     async def add_in(self, unit: StoreTransaction, broker: str, messages: Sequence[Outgoing], again: float) -> None:
-        """See `TrackedMessages.add_in`."""
+        """Like `add`, in the caller's transaction `unit`."""
         await self._require_table()
         await unit.execute(self._sql["ADD"], _to_columns(_to_rows(broker, messages, again)))
 
     async def acknowledge(self, receipts: Sequence[tuple[str, str]]) -> None:
-        """See `TrackedMessages.acknowledge`. Text that the table cannot hold names no row."""
+        """Delete the rows with these pairs of message id and receipt.
+
+        Pairs with text that Postgres cannot store are skipped, because no row can have them.
+        """
         await self._require_table()
         if storable := [receipt for receipt in receipts if not text_mistake("".join(receipt))]:
             await self._combined_delete(storable)
 
     async def overdue(self) -> Sequence[tuple[str, float]]:
-        """See `TrackedMessages.overdue`."""
+        """Return each broker that has due messages, with the seconds since the first of them became due."""
         await self._require_table()
         return [(broker, seconds) for broker, seconds in await self._connection.fetch(self._sql["OVERDUE"])]
 
     async def end(self, ids: Sequence[str]) -> None:
-        """See `TrackedMessages.end`."""
+        """Stop tracking the messages with these ids, whatever their receipts."""
         await self._require_table()
         await self._combined_delete([(message_id, None) for message_id in ids])
 
     async def due(self, broker: str, again: float, limit: int) -> Sequence[Message]:
-        """See `TrackedMessages.due`."""
+        """Return up to `limit` due messages of `broker`, and make them due again in `again` seconds."""
         await self._require_table()
         rows = await self._connection.fetch(self._sql["DUE"], broker, again, limit)
-        rows.sort(key=lambda row: (row[4], row[0]))
+        rows.sort(key=lambda row: (row[4], row[0]))  # by creation time, then by message id
         return [
             Message(
                 name=broker,
@@ -118,12 +128,13 @@ class PostgresTrackedMessages(TrackedMessages):
         ]
 
     async def waiting(self) -> tuple[int, float]:
-        """See `TrackedMessages.waiting`."""
+        """Return the number of tracked messages, and the age of the oldest in seconds."""
         await self._require_table()
         count, oldest = await self._connection.row(self._sql["WAITING"])
         return count, oldest
 
     async def _insert_rows(self, rows: Sequence[TrackedRow]) -> Sequence[None]:
+        # `Combined` expects one result per row.
         await self._connection.fetch(self._sql["ADD"], *_to_columns(rows))
         return [None] * len(rows)
 

@@ -1,4 +1,9 @@
-"""Reads the definition of a service's own table from the catalog, in one statement that any driver can send."""
+"""Reads the definition of an *own table* from the Postgres catalog.
+
+An own table belongs to the user's service, and streamfw uses it as a queue. Its column types, indexes and privileges
+decide which SQL is generated, and whether a subscriber can work at all. One statement returns all of it as a single
+JSON value, so that any driver can send it.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +16,15 @@ import msgspec
 from streamfw.brokerkit.own_tables.facts import ColumnFacts, ColumnKind, TableFacts
 from streamfw.errors import BrokerRefused
 
-# $1 the name as it is stored, or in the syntax of SQL. Row-level security hides nothing only if a policy allows
-# everything and no restrictive one applies.
+# $1 is the table's name as it is stored, or in the syntax of SQL, with or without its schema. Returns a JSON object
+# with the fields of `TableInfo`, or no row.
+# - `columns`: the recursive subquery follows a domain down to its base type, and collects `not null` and defaults on
+#   the way.
+# - `indexes`: the valid indexes with their key columns, the primary key first.
+# - `references`: the foreign keys that point to the table or its partitions. `forbids` means "no action" or "restrict".
+# - `hides_rows`: row-level security hides nothing only if a policy allows everything and no restrictive one applies.
+# - `in_utc`: the offset is also checked in six months, because of daylight saving time.
+# - The final `where` compares $1 with each spelling of the name. An exact match in the search path wins.
 _TABLE_INFO_SQL: Final = """
 select json_build_object(
   'oid', c.oid::bigint, 'schema', n.nspname, 'name', c.relname, 'is_view', c.relkind not in ('r', 'p'),
@@ -83,10 +95,11 @@ _KIND_BY_BASE_TYPE: Final[Mapping[str, ColumnKind]] = {
 class ColumnInfo(ColumnFacts, frozen=True, kw_only=True):
     """A column as the catalog describes it.
 
-    - `base`: the name of the type below its domains, with its `modifier`.
+    - `base`: the name of its type. For a domain, this is the underlying type.
+    - `modifier`: the type modifier (`atttypmod`), such as a length or a precision, or -1.
     - `always`: it is an identity column that is ``generated always``.
-    - `may_update`: the current user has that privilege.
-    - `default`: its SQL, or empty.
+    - `may_update`: the current user may update it.
+    - `default`: the SQL of its default value, or empty.
     """
 
     base: str
@@ -96,8 +109,10 @@ class ColumnInfo(ColumnFacts, frozen=True, kw_only=True):
     default: str = ""
 
     def __post_init__(self) -> None:
+        # Derive the fields of `ColumnFacts` that the query does not return. The struct is frozen, so they are forced.
         set_field = partial(msgspec.structs.force_setattr, self)
         set_field("kind", "enum" if self.labels else _KIND_BY_BASE_TYPE.get(self.base, "other"))
+        # `loose` means that equal values can differ in their text, such as '1 day' and '24 hours'.
         set_field("loose", self.loose or self.base in ("interval", "jsonb"))
         if self.kind == "integer":
             # The last digit of int2, int4 and int8 is the size in bytes.

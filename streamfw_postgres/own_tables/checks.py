@@ -1,7 +1,11 @@
-"""The checks that only Postgres has for a service's own table, beside those of
-`streamfw.brokerkit.own_tables.validation`.
+"""Checks that an *own table*, a table of the user's service, can be used as a queue on Postgres.
 
-A *role* is the purpose of a column in a `QueueTable`, such as `due_rows` or `attempts`.
+The checks compare the user's description of the table (`QueueTable`) with its definition in the catalog (`TableInfo`).
+Each *mistake* is a sentence for the user, and all mistakes are raised together. The checks that hold for every database
+are in `streamfw.brokerkit.own_tables.validation`.
+
+A *role* is the purpose that the `QueueTable` gives a column, such as `due` or `attempts`. `WRITTEN_ROLES` are the roles
+whose columns a subscriber writes.
 """
 
 from __future__ import annotations
@@ -32,6 +36,7 @@ def refuse(table: QueueTable, mistakes: Sequence[str]) -> None:
 
 def check_columns(table: QueueTable, info: TableInfo) -> None:
     """Raise `BrokerRefused` with what is wrong with the columns, for subscribers, publishers and commands."""
+    # The checks for Postgres run only if the common checks pass, because they need all columns to exist.
     refuse(table, column_mistakes(table, info) or list(_column_mistakes(table, info)))
 
 
@@ -49,12 +54,15 @@ def _column_mistakes(table: QueueTable, info: TableInfo) -> Iterator[str]:
 def check_subscriber(table: QueueTable, info: TableInfo, subscription: Subscription) -> None:
     """Raise `BrokerRefused` if a subscriber could miss rows of this table, or could not settle them."""
     check_columns(table, info)
-    reading = TableSubscription(table, info, subscription, claim_index_sql(table, _qualified_name(info), ordered=True))
-    common_mistakes = subscriber_mistakes(reading, logging.getLogger("streamfw.postgres"))
+    table_subscription = TableSubscription(
+        table, info, subscription, claim_index_sql(table, _qualified_name(info), ordered=True)
+    )
+    common_mistakes = subscriber_mistakes(table_subscription, logging.getLogger("streamfw.postgres"))
     refuse(table, [*_visibility_mistakes(info), *common_mistakes, *_privilege_mistakes(table, info)])
 
 
 def _visibility_mistakes(info: TableInfo) -> Iterator[str]:
+    """Yield the reasons why statements might not see or change exactly the rows that they name."""
     if info.has_children:
         yield "other tables inherit from it, so its ids need not be unique: subscribe to each table, or use partitions"
     if info.has_rules:
@@ -67,10 +75,14 @@ def _visibility_mistakes(info: TableInfo) -> Iterator[str]:
 
 
 def _privilege_mistakes(table: QueueTable, info: TableInfo) -> Iterator[str]:
+    """Yield a `grant` command for each privilege that a subscriber lacks."""
     written = [info.columns[name] for role, name in table.roles.items() if role in WRITTEN_ROLES]
+    # Grants on columns can replace the grant on the table. Locking a row needs the privilege for at least one column,
+    # even if no column is written.
     may_update = all(column.may_update for column in written) and any(
         column.may_update for column in info.columns.values()
     )
+    # A list times a bool is empty if the bool is false.
     needed = {"select", *["update"] * (not may_update), *["delete"] * table.deletes}
     if not info.has_schema:
         yield f"a right is missing: grant usage on schema {quoted(info.schema)} to {quoted(info.user)}"

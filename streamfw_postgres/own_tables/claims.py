@@ -1,13 +1,24 @@
-"""Builds the statements that claim and read rows of a service's own table, for all three forms: lease, row lock and
-advisory lock.
+"""Builds the SQL that claims and reads rows of an *own table*: a table of the user's service that is used as a queue.
 
-Each returns the columns of `ClaimSql.select_list`. A claim has these parameters: $1 how many rows, $2 the largest body
-to return, $3 the token, $4 the lease in seconds, $5 the key after which an ordered claim begins, $6 keys to skip, and
-from $7 on the ids to skip. A claim by lease has its deadline after those; see `claim_deadlines`.
+The user gives each relevant column a *role*, such as `key` or `due`, and `sql["key"]` is the column with that role. A
+row is *pending* while it belongs to the queue and is not finished. It is *ready* if it is also due and has no valid
+lease.
 
-An ordered claim steps from key to key in the index, so its cost does not depend on the rows of a busy key. It takes a
-key if its first row is ready and none of its first rows has a lease. The limit is divided among these keys. Of each, it
-keeps the rows before the first one that it cannot have.
+A claim takes ready rows, so that no other process gets them. It has one of three *forms*:
+- Lease: `claim_by_lease` and `claim_keys_by_lease` write an expiry into the rows.
+- Row lock: `claim_by_row_lock` locks the rows until its transaction ends.
+- Advisory lock: `try_lock_rows` or `try_lock_keys` takes the locks. Then `read_locked_rows` or `read_locked_keys` reads
+  the rows.
+
+Each claim returns the columns of `ClaimSql.select_list`, and has these parameters: $1 how many rows, $2 the largest
+body to return, $3 the claim's token, $4 the lease in seconds, $5 the key after which an ordered claim begins, $6 keys
+to skip, and from $7 on the ids to skip, with one array per id column. A claim by lease has its deadline as a last
+parameter; see `claim_deadlines`.
+
+An ordered subscriber must handle the rows of a key in order. Its claim steps from key to key in the index (a loose
+index scan), so its cost does not depend on the rows of a busy key. It takes a key if the key's first row is ready and
+none of its first rows has a lease. The limit is divided among these keys. Of each key, the claim keeps the rows before
+the first row that it cannot have. If it can lock rows 1, 2 and 4 of a key, it keeps 1 and 2.
 """
 
 from __future__ import annotations
@@ -26,22 +37,28 @@ from .sql import NOW, TableSql, all_of, embeddable
 # Each statement names all parameters, so that the server knows their types.
 _TYPES: Final = "streamfw_typed as (select $1::int, $2::int, $3::bigint, $4::float8, $5::text, $6::text[])"
 _LOCK_CLAUSE: Final = "for no key update of {} skip locked"
-_HEAD_ROWS: Final = 32  # checked per key for a lease, because a row that was committed late lies before the leased ones
+# The first rows of a key that are checked for a lease. Checking the very first is not enough, because a row that was
+# committed late lies before the leased rows.
+_HEAD_ROWS: Final = 32
 _AS_BYTES: Final = "convert_to({}::text, 'UTF8')"
-_AS_JSON: Final = {  # as msgspec and pydantic read them
+# Expressions that convert values of these types to the JSON that msgspec and pydantic read: base64, and an ISO 8601
+# duration.
+_AS_JSON: Final = {
     "bytea": "translate(encode({0}, 'base64'), E'\\n', '')",
     "interval": "case when {0} < '0' then '-' else '' end || 'PT' || abs(extract(epoch from {0})) || 'S'",
 }
 
 
 def _placeholders_from(first: int) -> Iterator[str]:
+    """Yield "$first" and all following placeholders, without end."""
     return map("${}".format, count(first))
 
 
 class ClaimSql:
     """Builds the claims and reads for one subscriber of a table.
 
-    - `columns`: name and base type of each column that makes up the body, from the table or from its query.
+    - `columns`: name and base type of each column that makes up the body, from the table or from its query. The *query*
+      is the user's optional SQL (`query=`) that computes a claimed row's body.
     - `retries_hold_key`: a row that waits for a retry blocks the later rows of its key.
 
     A parameter ``by_key`` that may be None selects the kind of claim. None is for an unordered subscriber. An ordered
@@ -54,16 +71,23 @@ class ClaimSql:
     def __init__(self, sql: TableSql, columns: Mapping[str, str], retries_hold_key: bool = True) -> None:
         self._sql = sql
         table = sql.table
-        self._not_skipped = sql.is_not_among(_placeholders_from(7))
+        self._not_skipped = sql.is_not_among(_placeholders_from(7))  # a condition that leaves out the ids from $7 on
+        # If retries do not block their key, this condition leaves out the rows that have been tried and are not due
+        # yet.
         self._not_waiting_for_retry: str | None = None
         if not retries_hold_key and table.due and table.attempts:
             self._not_waiting_for_retry = f"({sql.is_later('due')} and {sql['attempts']} > 0) is not true"
         self._lock_clause = _LOCK_CLAUSE.format(sql.alias)
-        self.next_due_sql = table.due and self._build_next_due()
+        self.next_due_sql = table.due and self._build_next_due()  # None without a `due` column
         self.set_columns(columns)
 
     def set_columns(self, columns: Mapping[str, str]) -> None:
-        """Set the columns of the body, and clear `cache`, in which callers cache their statements by kind of claim."""
+        """Set the columns of the body, and rebuild the statements that depend on them.
+
+        - `cache` is emptied. Callers keep their claim statements there, by the value of `by_key`.
+        - `body_sizes_sql` and `bodies_sql` take arrays of ids. They return each id with its body's size, or with its
+          body.
+        """
         sql = self._sql
         self.columns = columns
         self.cache: dict[bool | None, tuple[str, ...]] = {}
@@ -87,7 +111,12 @@ class ClaimSql:
         )
 
     def body_sql(self) -> str:
-        """Return a relation with the body of the current row, and the number of rows that the query has for it."""
+        """Return the lateral relation ``streamfw_b``, which computes the body of the current row.
+
+        ``streamfw_body`` is the `payload` column, or else all of `columns` as one JSON object. ``streamfw_rows`` is the
+        number of rows that the table's query returns for this row: 0, 1, or 2 for several. Only 1 is valid, and without
+        a query it is always 1.
+        """
         sql = self._sql
         table = self._sql.table
         source = "streamfw_q" if table.query else sql.alias
@@ -101,7 +130,9 @@ class ClaimSql:
             )
             body = f"(select {_AS_BYTES.format('row_to_json(streamfw_r.*)')} from (select {fields}) streamfw_r)"
         if table.query is None:
+            # `offset 0` keeps the planner from inlining the subquery, which would compute the body once for each use.
             return f"lateral (select {body}, 1 offset 0) streamfw_b (streamfw_body, streamfw_rows)"
+        # The user's query refers to the current row as `claimed`.
         return (
             f"lateral (with claimed as (select {sql.alias}.*) select coalesce((array_agg({body}))[1], ''), count(*) "
             f"from (select * from ({embeddable(table.query)}) streamfw_q limit 2) streamfw_q) "
@@ -111,11 +142,13 @@ class ClaimSql:
     def select_list(self, max_body: str, lock: str = "null", attempt: str = "+ 1", expired: str = "false") -> str:
         """Return the select list of a claimed row.
 
-        Its columns: id, attempt, key, headers, body, message id, timestamp, rows of the query, end of the lease,
-        whether the last lease has expired, the advisory lock, and the due time.
+        Its columns are: 0 id, 1 attempt, 2 key, 3 headers, 4 body, 5 message id, 6 creation time, 7 the number of rows
+        of the table's query, 8 the end of the lease in microseconds, 9 whether the previous lease had expired, 10 the
+        advisory lock, 11 the due time.
 
-        All arguments are SQL. A body larger than `max_body` is null. `attempt` is appended to the stored number of
-        attempts, and is empty if the statement has already counted this one.
+        All arguments are SQL. A body larger than `max_body` is null. `lock` and `expired` are columns 10 and 9.
+        `attempt` is appended to the stored number of attempts. A claim by lease passes an empty `attempt`, because its
+        update has already counted this attempt. Only then is column 8 filled.
         """
         sql = self._sql
         roles = self._sql.table.roles
@@ -143,7 +176,10 @@ class ClaimSql:
         )
 
     def ready_rows(self, keyless: bool = False) -> str:
-        """Return the ``from`` to ``order by`` of the ready rows. `keyless`: only those without a key."""
+        """Return the ``from``, ``where`` and ``order by`` clauses that select the ready rows.
+
+        If `keyless`, they select only the rows without a key.
+        """
         sql = self._sql
         where = all_of(sql.ready, self._not_skipped, f"{sql['key']} is null" if keyless else None)
         return f"from {sql.name} where {where} order by {self._order_by(keyless)}"
@@ -170,7 +206,10 @@ class ClaimSql:
         return self._lease_picked(f"with recursive {_TYPES}, {self._first_rows_of_keys(keys, self._lock_clause)}", True)
 
     def candidates(self, by_key: bool | None) -> str:
-        """Return the statement that reads id and lane of the rows that a claim would take, without any lock."""
+        """Return the statement that reads the id and key of the rows that a claim would take, without locking them.
+
+        The key is null unless `by_key` is True. `ObstacleFinder` searches these rows after a claim has failed.
+        """
         sql = self._sql
         if not by_key:
             return f"with {_TYPES} select {sql.id}, null {self.ready_rows(by_key is not None)} limit $1"
@@ -181,9 +220,10 @@ class ClaimSql:
         )
 
     def due_rows(self, by_key: bool | None) -> str:
-        """Return the statement that reads id and attempts of rows that no process has claimed.
+        """Return the statement that reads the id and attempts of ready rows that no process has claimed.
 
-        Of a key, it reads the first.
+        If `by_key`, it reads only the first row of each key. In the advisory form, it leaves out the rows and keys
+        whose lock is held.
         """
         sql = self._sql
         columns = f"{sql.id}, {sql['attempts'] if sql.table.attempts else 'null'}"
@@ -202,6 +242,7 @@ class ClaimSql:
         """Return the select list of a picked row: its id columns, and whether it has an expired lease."""
         sql = self._sql
         ids = ", ".join(f"{column} as {name}" for column, name in zip(sql.ids, sql.id_names, strict=True))
+        # A lease that was ended properly is null or 1970. Any later time in a ready row is a lease that has expired.
         expired = f"coalesce({sql.as_time('leased_until')} > 'epoch', false)" if sql.table.leased_until else "false"
         return f"{ids}, {expired} as streamfw_expired"
 
@@ -214,6 +255,8 @@ class ClaimSql:
         sql = self._sql
         attempts = self._sql.table.attempts
         increment = attempts and f", {quoted(attempts)} = " + sql.capped_attempts(f"coalesce({sql['attempts']}, 0) + 1")
+        # This expression makes the statement fail after the deadline, its last parameter. It is evaluated only for rows
+        # that are taken over from an expired lease.
         in_time = one_unless_late_sql(f"${7 + len(sql.ids)}")
         return f"""{with_clause},
 streamfw_c as (
@@ -230,11 +273,17 @@ order by {self._order_by(by_key)}"""
         return f"select {columns} from {sql.name} where {where} order by {sql.order_by()} limit {limit}"
 
     def _claimable_keys(self, lock: str) -> str:
-        """Return the query for the keys that can be claimed, in their order. `lock`: the locking clause, or empty."""
+        """Return the query for the keys that can be claimed, in their order. `lock` is the locking clause, or empty.
+
+        The recursive ``streamfw_k`` finds one key after another in the index, beginning after $5. A key is then
+        accepted if it is not in $6, none of its first `_HEAD_ROWS` rows has a lease, and its first row is ready. The
+        tests are in a ``case``, so that they run in this order and only the last one locks a row.
+        """
         sql = self._sql
         ids = ", ".join(self._sql.ids)
 
-        # One step skips all keys without a due row. The planner cannot take an index on the time for a ``case``.
+        # With this condition, one step of the scan skips all keys without a due row. It is written as a ``case``, so
+        # that the planner cannot use an index on the time instead of the index on the key.
         is_due = sql.table.due and f"case when {sql.is_later('due')} then false else true end"
 
         def first_key(after: str) -> str:
@@ -260,11 +309,13 @@ order by {self._order_by(by_key)}"""
     when not ({all_of(has_no_lease)}) then false else {head_ready} end"""
 
     def _first_rows_of_keys(self, keys: str, lock: str) -> str:
-        """Return the common table expressions that end in ``streamfw_p``: the first rows of the keys that `keys`
-        selects.
+        """Return the common table expressions that pick the first rows of the keys that the query `keys` selects.
 
-        ``streamfw_f`` has the keys, and ``streamfw_g`` those of their first rows that are ready and got their lock. Of
-        each key, ``streamfw_p`` keeps the rows before the first gap.
+        - ``streamfw_f`` has the keys.
+        - ``streamfw_g`` numbers the first rows of each key as ``streamfw_rank``, up to an equal share of the limit $1.
+          It keeps the rows that are ready and got their lock.
+        - ``streamfw_p`` numbers these rows again. The two numbers are equal only before the first missing row, and only
+          those rows are picked.
         """
         sql = self._sql
         names = ", ".join(self._sql.id_names)
@@ -289,12 +340,14 @@ streamfw_p as materialized (
         table = self._sql.table
         # Each queue has its own keys.
         queue = f"{literal(f'{len(table.name)}:{table.name}')} || " if is_key and table.queue else ""
+        # The seed of the hash separates the tables, and the ids from the keys.
         return f"hashtextextended({queue}{value}::text, {self._sql.info.oid * 2 + is_key})"
 
     def try_lock_rows(self, keyless: bool = False) -> str:
         """Return the statement that takes the advisory locks of rows, and returns lock and id.
 
-        ``offset 0`` keeps it from locking any others.
+        ``offset 0`` keeps the planner from moving the lock call into the subquery, where it would lock rows that are
+        not returned.
         """
         rows = f"select {self._advisory_lock_id(self._sql.id, 0)}, {self._sql.id} {self.ready_rows(keyless)} offset 0"
         return f"with {_TYPES} select * from ({rows}) streamfw_x (l, id) where pg_try_advisory_lock(l) limit $1"

@@ -1,8 +1,9 @@
-"""Builds the SQL that `streamfw postgres ddl` prints: a table for `QueueTable`s, its indexes, and a trigger that wakes
-its subscribers.
+"""Builds the SQL that `streamfw postgres ddl` prints: a table that fits the user's `QueueTable`, its indexes, and a
+trigger that wakes its subscribers.
 
-A *role* is the purpose of a column, such as `due_rows` or `attempts`. A *reader* is one subscriber's description of the
-table.
+A `QueueTable` describes a table of the user's service that is used as a queue. It gives each relevant column a *role*,
+such as `due` or `attempts`. Several subscribers can describe the same table, and each description is a `Reader`. The
+table gets the columns of all readers, and a column for each further field of the handlers' message types.
 """
 
 from __future__ import annotations
@@ -56,7 +57,10 @@ _ID_DEFAULTS: Final = {
     "uuid": "default gen_random_uuid()",
     "text": "default gen_random_uuid()::text",
 }
+# Matches `table` or `schema.table`. Each part is a plain word or a quoted identifier.
 _QUALIFIED_NAME: Final = re.compile(r'(?:("(?:[^"]|"")+"|\w+)\.)?("(?:[^"]|"")+"|\w+)')
+# The trigger calls streamfw's `wake_table` once for each name that was inserted into. It does nothing if that function
+# is not installed.
 _TRIGGER: Final = """-- Optional: rows that other programs insert wake the subscribers, and need not wait for the poll.
 create function {function}() returns trigger language plpgsql security definer
 set search_path = pg_catalog, pg_temp as {tag}
@@ -91,6 +95,7 @@ def _sql_type(python_types: AcceptedTypes) -> str:
     if len(python_types) != 1:
         return "jsonb"
     (cls,) = python_types
+    # An enum is stored as the type of its first member's value.
     bases = [type(next(iter(cls)).value)] if issubclass(cls, Enum) and len(cls) else cls.__mro__
     return next((_SQL_TYPES[base] for base in bases if base in _SQL_TYPES), "jsonb")
 
@@ -100,6 +105,7 @@ def _column_definitions(readers: Sequence[Reader], fields: Mapping[str, Accepted
     table = readers[0].table
     field_types = {name: _sql_type(python_types) for name, python_types in fields.items()}
     columns = {}
+    # An id column has the type of the handler's field with its name. Only the last id column is generated.
     for name in table.ids:
         sql_type = field_types.get(name, "text" if name in (table.message_id, table.key, table.queue) else "bigint")
         columns[name] = f"{sql_type} {_ID_DEFAULTS.get(sql_type, 'not null') if name == table.ids[-1] else 'not null'}"
@@ -114,6 +120,7 @@ def _column_definitions(readers: Sequence[Reader], fields: Mapping[str, Accepted
 
 
 def _status_column(readers: Sequence[Reader], name: str) -> str:
+    """Return the definition of the status column `name`, whose default is the pending status."""
     pending = next(reader.table.statuses["pending"] for reader in readers if reader.table.status == name)
     if isinstance(pending, str):
         return f"text not null default {_string_literal(pending)}"
@@ -121,7 +128,10 @@ def _status_column(readers: Sequence[Reader], name: str) -> str:
 
 
 def _role_column(role: str, field_type: str | None) -> str:
-    """Return the definition of a role's column. `field_type`: that of the handler's field with its name."""
+    """Return the definition of a role's column.
+
+    `field_type` is the SQL type of the handler's field with the same name, if it has one.
+    """
     if role == "key" and field_type is not None:
         return field_type
     if role in ("done", "dead") and field_type == "boolean":
@@ -149,15 +159,18 @@ def _index_statements(reader: Reader, table_name: str, columns: Mapping[str, str
 
 
 def _trigger_sql(table: QueueTable, schema: str) -> str:
+    """Return the SQL that creates the trigger which wakes subscribers. `schema` is the broker's schema."""
     *table_schema, name = _split_table_name(table.table)
     wake = f"{quoted(schema)}.wake_table"
+    # The address is the name that notifications use: the value of the queue column, or else a name for the whole table.
     address = f"{quoted(table.queue)}::text" if table.queue else _string_literal(wake_address(table, table.name))
     addresses = f"select distinct {address} from inserted" if table.queue else f"select {address} from inserted limit 1"
+    # Find a dollar quote that does not occur in the function's body.
     dollar_quote = "$wake$"
     while dollar_quote in addresses:
         dollar_quote = f"{dollar_quote[:-1]}_$"
     return _TRIGGER.format(
-        # With its suffix, the name fits into 63 bytes.
+        # Postgres limits names to 63 bytes: 58 for the table's name, and 5 for the suffix.
         function=".".join(map(quoted, [*table_schema, name.encode()[:58].decode(errors="ignore") + "_wake"])),
         table=".".join(map(quoted, [*table_schema, name])),
         signature=_string_literal(f"{wake}(text)"),
@@ -173,8 +186,12 @@ def _string_literal(value: str) -> str:
 
 
 def build_ddl(readers: Sequence[Reader], fields: Mapping[str, AcceptedTypes], schema: str) -> str:
-    """Return the SQL for the `readers` of one table. `fields`: those of the rows that its handlers take. `schema`: that
-    of the broker."""
+    """Return the SQL that creates one table, with its indexes and its trigger.
+
+    - `readers`: the descriptions of the table, one per subscriber.
+    - `fields`: the Python types of each field that its handlers take.
+    - `schema`: the broker's schema, which has the function `wake_table`.
+    """
     table = readers[0].table
     columns = _column_definitions(readers, fields)
     name = ".".join(map(quoted, _split_table_name(table.table)))
@@ -188,6 +205,7 @@ def build_ddl(readers: Sequence[Reader], fields: Mapping[str, AcceptedTypes], sc
         [
             *["-- Add the columns and indexes that your own SQL needs."] * has_own_sql,
             f"create table {name} (\n  " + ",\n  ".join(lines) + "\n);",
+            # `dict.fromkeys` removes duplicate indexes.
             *dict.fromkeys(index for reader in readers for index in _index_statements(reader, name, columns)),
             _trigger_sql(table, schema),
         ]

@@ -1,4 +1,8 @@
-"""Finds the due rows of a service's own table by plain reads, which do not depend on the state of a source's claims."""
+"""Finds the due, unclaimed rows of an *own table*: a table of the user's service that is used as a queue.
+
+These are the rows that a subscriber should have claimed; see `Source.due_messages`. They are found by plain reads that
+do not depend on the state of the subscriber's claims, so they also show rows that its claims miss.
+"""
 
 from __future__ import annotations
 
@@ -18,23 +22,28 @@ class DueOwnRows:
         self._connection = connection
         self._own_rows = own_rows
         self._sql = own_rows.sql
-        self._claim_kinds: list[bool | None] = [None]  # the values of ``by_key``; see `ClaimSql`
+        # The statements to run, as values of `by_key` in `ClaimSql`: None for an unordered subscriber, True for rows
+        # with a key, and False for rows without one.
+        self._claim_kinds: list[bool | None] = [None]
         if is_ordered:
             self._claim_kinds = [True, False] if own_rows.sql.column("key").nullable else [True]
 
     async def due_rows(self, skipped_keys: Collection[str]) -> Sequence[DueRow]:
-        """See `DueRowReader.due_rows`. Of a key, it returns only the first row."""
-        # The parameters that `claims` lists.
+        """Return rows that are due and unclaimed. For an ordered subscriber, return only the first row of each key."""
+        # The parameters of a claim: limit, largest body, token, lease, start key, keys to skip and ids to skip. This
+        # read needs only the limit and the keys to skip.
         values = MAX_DUE_ROWS, 0, 0, 0.0, None, list(skipped_keys), *self._sql.id_arrays(())
         rows: list[DueRow] = []
         for by_key in self._claim_kinds:
             records = await self._connection.fetch(self._own_rows.claims.due_rows(by_key), *values)
             ids = self._sql.row_ids([record[0] for record in records])
+            # A record has the id and the attempts.
             rows += [DueRow(row_id, None, record[1]) for row_id, record in zip(ids, records, strict=True)]
         return rows
 
     async def filter_unlocked(self, ids: Sequence[RowId]) -> Collection[RowId]:
-        """See `DueRowReader.filter_unlocked`."""
+        """Return the ids of the rows that no other transaction has locked."""
+        # After the ids, the statement takes an array of ownership tokens ("fences"), which it does not use.
         records = await self._connection.fetch(
             self._own_rows.settling.unlocked_ids_sql, *self._sql.id_arrays(ids), [None] * len(ids)
         )

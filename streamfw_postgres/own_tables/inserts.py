@@ -1,7 +1,12 @@
-"""The statements that publish into a service's own table, for any driver.
+"""Builds and sends the SQL that publishes into an *own table*: a table of the user's service that is used as a queue.
 
-Rows travel as one JSON text, and the server converts each value to its column's type. A default applies only to columns
-that a statement does not name. So neighbouring rows share a statement if they leave the same defaults.
+The statements must run on any driver, because they may be part of a caller's transaction. So all rows travel as one
+JSON text, and the server converts each value to its column's type.
+
+A column's default applies only if a statement does not name that column. So neighbouring rows share a statement only if
+they set the same columns among those that have defaults.
+
+`TableInserts` is the entry point. It caches one `InsertBuilder` per table.
 """
 
 from __future__ import annotations
@@ -36,7 +41,9 @@ _MAX_ROWS = 1000
 _MAX_BYTES = 8 * 1024 * 1024
 _TABLE_INFO_TTL: Final = 60.0  # seconds for which a table's definition is trusted
 _DELAY_FIELD: Final = ""  # the field for the delay, because no column has this name
+# Matches an ISO 8601 time that ends with an offset, such as +02:00.
 _UTC_OFFSET: Final = re.compile(r"T[\d:.]+[+-]\d\d:\d\d$")
+# Matches the SQL functions that return the start time of the transaction. Group 1 is "LOCAL" for `LOCALTIMESTAMP`.
 _TRANSACTION_TIME: Final = re.compile(
     r"(?<![\w.])(?:now\(\)|transaction_timestamp\(\)|(CURRENT_|LOCAL)TIMESTAMP\b(?:\(\d\))?)"
 )
@@ -44,8 +51,11 @@ _encode_json: Final = msgspec.json.Encoder(decimal_format="number").encode
 
 
 class NewRow(NamedTuple):
-    """A row to insert: its message's index `place` in the call, the `columns` that it has values for, and those values
-    as JSON.
+    """A row to insert.
+
+    - `place`: the index of its message in the call.
+    - `columns`: the names of the columns that it has values for.
+    - `json`: these values as a JSON object.
     """
 
     place: int
@@ -67,7 +77,8 @@ def _default_with_statement_time(column: ColumnInfo) -> str | None:
 class InsertBuilder:
     """Builds the rows and the statements for one table, as it was defined at the monotonic time `loaded_at`.
 
-    `wake_schema`: the schema whose function makes the commit wake the subscribers, or None.
+    `wake_schema` is the schema of the SQL function `wake_table`, which makes the commit wake the subscribers. With
+    None, the statements wake no subscriber.
     """
 
     def __init__(self, table: QueueTable, info: TableInfo, wake_schema: str | None) -> None:
@@ -75,7 +86,9 @@ class InsertBuilder:
         self._columns = info.columns
         self._wake_schema = wake_schema
         self.loaded_at = time.monotonic()
-        self._name = quoted(info.name)  # each transaction may have another search_path
+        # A name that was given without a schema stays without one, because each transaction may have another
+        # search_path.
+        self._name = quoted(info.name)
         if table.table not in (info.name, self._name):
             self._name = f"{quoted(info.schema)}.{self._name}"
         self._columns_with_default = frozenset(name for name, column in self._columns.items() if column.has_default)
@@ -87,6 +100,8 @@ class InsertBuilder:
         self._initial_values = {
             table.roles[role]: sql.value_sql(role, value) for role, value in new_values(table, info).items()
         }
+        # A default such as now() would give a row the start time of a possibly long transaction. Use the statement's
+        # time instead.
         for name in filter(None, (table.created, table.due)):
             if default := _default_with_statement_time(self._columns[name]):
                 self._initial_values.setdefault(name, default)
@@ -114,9 +129,10 @@ class InsertBuilder:
         """Return a value in the form that the server converts to the column's type. Raises `ValueError`."""
         if column.always:
             raise ValueError("it is generated always: leave the field out, or make it None")
-        if column.base == "_bytea" and isinstance(value, list):
+        if column.base == "_bytea" and isinstance(value, list):  # an array of bytea
             return [element and self._to_json_value(column, element) for element in value]
         if column.base in ("bytea", "_bytea"):
+            # A str is base64, as JSON encodes bytes. The result is in the hex format of bytea.
             if not isinstance(value, bytes | str):
                 raise ValueError("bytes are needed")
             return "\\x" + (value if isinstance(value, bytes) else b64decode(value, validate=True)).hex()
@@ -126,13 +142,15 @@ class InsertBuilder:
             except UnicodeDecodeError:
                 raise ValueError("the body is not UTF-8: make the column bytea") from None
         elif column.base in ("json", "jsonb"):
-            return _encode_json(value).decode()
+            return _encode_json(value).decode()  # JSON travels as a string, and `build_statement` casts it.
         if isinstance(value, str) and "\0" in value:
             raise ValueError("text cannot hold a NUL character")
-        # The server would drop it.
+        # A column without a time zone would drop the offset, so convert the time to UTC.
         if column.base == "timestamp" and isinstance(value, str) and _UTC_OFFSET.search(value):
             return dt.datetime.fromisoformat(value).astimezone(dt.UTC).isoformat()
         if column.base == "interval" and isinstance(value, str):
+            # Write years as 365 days, because a year is longer in Postgres. Postgres also wants the sign on each
+            # number: -P1DT2H becomes P-1DT-2H.
             value = without_years(value)
             return re.sub(r"[\d.]+", r"-\g<0>", value[1:]) if value.startswith("-P") else value
         return value
@@ -140,12 +158,14 @@ class InsertBuilder:
     def batches(self, rows: Sequence[NewRow]) -> Iterator[list[NewRow]]:
         """Divide rows into the batches of one statement each, in their order.
 
-        A batch ends at the limits, and before a row that sets other columns with a default than the previous row.
+        A batch ends at `_MAX_ROWS` or `_MAX_BYTES`. It also ends before a row that overrides other defaults than the
+        previous row does.
         """
         batch: list[NewRow] = []
         size = 0
         batch_overrides = frozenset[str]()
         for row in rows:
+            # The columns with a default for which this row has a value. A delay sets the due column.
             overrides = (
                 row.columns.union([self._table.due or ""] if _DELAY_FIELD in row.columns else ())
                 & self._columns_with_default
@@ -166,6 +186,8 @@ class InsertBuilder:
         The commit wakes the subscribers of `names`.
         """
         given_columns = frozenset[str]().union(*(row.columns for row in batch))
+        # `declared` lists the JSON fields with their types, for `json_to_recordset`. `values` maps each inserted column
+        # to its SQL. A row that lacks a field falls back to the column's initial value.
         declared = ["c0 float8"]
         values = dict(self._initial_values)
         for name, column in self._columns.items():
@@ -193,7 +215,8 @@ class InsertBuilder:
 class TableInserts:
     """Inserts messages into a service's own tables, and caches the definitions of those tables.
 
-    `wake_schema`: the broker's schema, if commits must wake the subscribers by themselves.
+    `wake_schema`: the broker's schema, if the statements must make their commit wake the subscribers. That is needed in
+    a caller's transaction, whose commit streamfw does not see.
     """
 
     def __init__(self, max_body: int, wake_schema: str | None = None) -> None:
@@ -247,7 +270,9 @@ class TableInserts:
                 rows.append(builder.build_row(position, message))
             except PublishError as error:
                 errors[position] = error
-        if len(rows) < len(messages) and not is_reloaded:  # a column may have been added
+        # A message was rejected by a cached definition, but a column may have been added since. Reload it and try once
+        # more.
+        if len(rows) < len(messages) and not is_reloaded:
             self.forget(table)
             return await self.prepare_rows(fetch, table, messages)
         return builder, rows, errors

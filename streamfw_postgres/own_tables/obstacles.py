@@ -1,6 +1,9 @@
-"""Finds *obstacles*: rows of a service's own table that make a whole claim fail.
+"""Finds *obstacles*: single rows that make a whole claim fail, in a table of the user's service that is used as a
+queue.
 
-The service's query raises for such a row, or the server refuses to write its lease.
+For example, the user's SQL for the body (`query=`) raises an error for one row, or a constraint or trigger refuses the
+write of its lease. Every claim that includes this row fails, and the server's error does not say which row it is.
+`OwnRows` then calls `ObstacleFinder.find`, so that later claims can skip the row.
 """
 
 from __future__ import annotations
@@ -19,13 +22,15 @@ from .claims import ClaimSql
 from .settling import SettleSql
 from .sql import TableSql
 
-_EXTRA_CANDIDATES: Final = 1000  # rows that the locks of other claims may have hidden from the failed one
+# The failed claim skipped rows that other claims had locked, so it may have reached further. The second search reads
+# this many more rows.
+_EXTRA_CANDIDATES: Final = 1000
 
 
 def is_row_error(error: BaseException) -> bool:
     """Return whether one row can have caused a refusal.
 
-    A missing table, column or privilege (class 42) concerns all.
+    A missing table, column or privilege (SQLSTATE class 42) concerns all rows.
     """
     return isinstance(error, BrokerRefused) and not str(getattr(error.__cause__, "sqlstate", "")).startswith("42")
 
@@ -40,7 +45,10 @@ class ObstacleFinder:
         self._settling = settling
 
     async def find(self, by_key: bool | None, limit: int, values: Sequence[object]) -> list[UnclaimableRow]:
-        """Return the obstacles of a failed claim. `values` are its parameters after the limit. Raises `BrokerError`."""
+        """Return the obstacles of a failed claim. Raises `BrokerError`.
+
+        `by_key` is the kind of the claim, as in `ClaimSql`. `values` are its parameters after the limit.
+        """
         for row_count in (limit, limit + _EXTRA_CANDIDATES):
             records = await self._connection.fetch(self._claims.candidates(by_key), row_count, *values)
             rows = list(
@@ -57,9 +65,12 @@ class ObstacleFinder:
         ids = self._sql.id_arrays([row_id for row_id, _ in rows])
 
         async def try_rows(connection: asyncpg.Connection) -> None:
+            # Do what a claim does: compute the bodies, and write the leases. Deferred constraints must fail now,
+            # because nothing is committed.
             await connection.execute("savepoint streamfw_try; set constraints all immediate")
             await connection.execute(self._claims.body_sizes_sql, *ids)
             if self._sql.table.form == "lease":
+                # Dummy values: a lease of one second, attempt 1 for each row, and the token 1.
                 await connection.execute(self._settling.lease_locked_rows(1.0), *ids, [1] * len(rows), 1)
             await connection.execute("rollback to streamfw_try")
 

@@ -1,4 +1,10 @@
-"""Opens subscriptions to a service's own tables, after checking each table and the service's SQL against the server."""
+"""Opens subscriptions to *own tables*: tables of the user's service that are used as queues.
+
+Opening has three steps. The table's definition is read from the catalog and checked. The server plans the user's SQL
+(`where=`, `query=`, and the *hooks* `on_done=`, `on_retry=` and `on_dead=`), so that errors show at the start and not
+with the first message. Then the source for the table's *form* is created, which claims rows by lease, by row lock or by
+advisory lock.
+"""
 
 from __future__ import annotations
 
@@ -36,17 +42,22 @@ if TYPE_CHECKING:
 log = logging.getLogger("streamfw.postgres")
 T = TypeVar("T")
 SHARED_SESSIONS: Final = 2
-"""Shared sessions for claims and settlements. One more renews."""
-# Matches a ``where=`` that may not fit into a suggested index. The condition of an index may have neither the time nor
-# a subquery, and the suggestion is one line, so it cannot have a comment.
+"""The number of sessions that claims and settlements share. Renewals have one further session."""
+# Matches a ``where=`` that may not fit into a suggested index: a function call, a subquery, the current time or a
+# comment. The condition of an index may have neither the time nor a subquery, and the suggestion is one line, so it
+# cannot have a comment.
 _NOT_INDEXABLE: Final = re.compile(
     r"\b(?!(?:in|and|or|not|any)\b)\w+\s*\(|\b(?:select\b|current_|localtime)|--", re.IGNORECASE
 )
 
 
 def max_open_claims(subscription: Subscription, pool_size: int) -> int:
-    """Return how many connections may hold the locked rows of a subscription. Without leases, a slow row keeps its
-    claim, and the other workers need further ones."""
+    """Return how many connections may hold locked rows of a subscription in the row lock form.
+
+    A transactional subscriber needs one per worker. If the table has a lease column, slow rows are leased and give up
+    their connection, so two are enough. Without leases, a slow row keeps its connection, and the other workers need
+    further ones.
+    """
     assert isinstance(subscription.source, QueueTable)
     if subscription.transactional:
         return subscription.workers
@@ -59,7 +70,7 @@ class OwnTables:
     Their sessions keep the user's ``search_path``, for triggers and for SQL of the service.
 
     - `decoders`: the handlers' decoders, by name and group.
-    - `oids`: those of the subscribers' tables, by the name that the subscriber gave the table.
+    - `oids`: the OID of each subscribed table, by the name that the subscriber gave the table.
     """
 
     def __init__(self, host: SourceHost, database: Database, decoders: Mapping[tuple[str, str], object]) -> None:
@@ -98,6 +109,7 @@ class OwnTables:
         decoder = self._decoders.get((subscription.name, subscription.group))
         columns = await self._read_body_columns(claim_connection, sql, decoder)
 
+        # `OwnRows` calls this when a statement finds a column missing.
         async def read_columns() -> Mapping[str, str]:
             current_info = await self.read_info(table)
             check_subscriber(table, current_info, subscription)
@@ -105,9 +117,9 @@ class OwnTables:
             check_lost_columns(table, own_rows.claims.columns.keys() - current_columns.keys(), decoder, log)
             return current_columns
 
-        lease = term_of(table.lease or host.settings.lease)
+        lease = term_of(table.lease or host.settings.lease)  # the stored lease is a third longer than the option
         schema = host.settings.schema
-        connections[-1].register_lease(lease)
+        connections[-1].register_lease(lease)  # the connection that renews
         own_rows = LeasedOwnRows(
             sql,
             columns,
@@ -183,8 +195,9 @@ async def _check_statements(connection: SharedConnection, own_rows: OwnRows, sub
         )
         return "\n".join([line[0] for line in lines])
 
+    # Ids and keys must be comparable. A domain over an enum can have an index, but has no operators.
     compared = {"id=": sql.ids, "key=": [sql["key"]] if subscription.ordered_by else []}
-    for option, columns in compared.items():  # a domain over an enum has an index, but no operators
+    for option, columns in compared.items():  # one statement for each option, so that the error names it
         if columns:
             await explain(option, f"select {', '.join(f'{column} = {column}' for column in columns)} from {sql.name}")
     ordered = subscription.ordered_by is not None
@@ -198,7 +211,8 @@ async def _check_statements(connection: SharedConnection, own_rows: OwnRows, sub
         )
     for option, statement in _sample_hooks(own_rows):
         await explain(option, statement)
-    # Rows that this subscriber does not claim.
+    # Claims need a better index if the plan sorts all rows. They also need one if the table has rows that this
+    # subscriber does not claim, and no index condition or partial index leaves these rows out.
     has_other_rows = table.done or table.dead or table.status or table.where or table.queue
     is_narrowed = "Index Cond" in claim_plan or any(index.partial for index in sql.info.indexes)
     if ("Sort" in claim_plan and "Presorted Key" not in claim_plan and "Merge Append" not in claim_plan) or (
@@ -208,8 +222,11 @@ async def _check_statements(connection: SharedConnection, own_rows: OwnRows, sub
 
 
 def _suggest_index(sql: TableSql, ordered: bool) -> None:
+    """Log a warning with the `create index` statement that would serve the claims."""
     table = sql.table
     not_indexable = _NOT_INDEXABLE.search(table.where or "")
+    # `sql.pending` includes the queue's name and `where=`, and `sql.waiting` does not. Both may start with a needless
+    # "true".
     pending_condition = (
         (sql.waiting if table.queue or not_indexable else sql.pending).removeprefix("true and ").removeprefix("true")
     )

@@ -1,7 +1,8 @@
-"""Publishes into a service's own tables, outside of transactions.
+"""Publishes into *own tables*, tables of the user's service that are used as queues, outside of any caller's
+transaction.
 
-Concurrent calls share a statement. If the server refuses its values, it is repeated in halves until the bad row is
-alone.
+Concurrent calls for one table share an `insert`. One bad row must not fail the other messages. So if the server refuses
+a value, the rows are split in halves and sent again until the bad row is alone.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ from .inserts import InsertBuilder, NewRow, TableInserts
 class TablePublisher:
     """Inserts messages into own tables, on shared sessions.
 
-    `on_published` is called after a commit with the addresses to wake, and whether some of their rows are delayed.
+    `on_published` is called after the inserts, to wake the subscribers. It gets the address of each queue (see
+    `wake_address`), and whether some of that queue's new rows are delayed.
     """
 
     def __init__(
@@ -60,16 +62,18 @@ class TablePublisher:
                 with_cause(Unavailable(str(error), name=message.name, message_id=message.message_id), error)
                 for message in messages
             ]
-        failed: dict[int, BrokerError] = {}
+        failed: dict[int, BrokerError] = {}  # by the position of the message
         for batch in builder.batches(rows):
             if outage := next(
                 (error for error in failed.values() if error.transient and not _is_row_refusal(error)), None
             ):
-                for row in batch:  # each one would wait for the same timeout, and might overtake the others
+                # Each further statement would wait for the same timeout, and might overtake the failed messages.
+                for row in batch:
                     unsent = messages[row.place]
                     errors[row.place] = Unavailable(str(outage), name=unsent.name, message_id=unsent.message_id)
             else:
                 failed |= await self._insert_batch(connection, builder, batch)
+        # Turn the failures into publish errors. The table may have changed, so its cached definition is dropped.
         for position, refusal in failed.items():
             self._inserts.forget(table)
             cause = refusal.__cause__
@@ -81,6 +85,7 @@ class TablePublisher:
             )
             errors[position] = publish_error
             publish_error.__cause__ = refusal
+        # Wake the subscribers of the stored messages.
         has_delayed_by_address: dict[str, bool] = {}
         for message in (
             candidate for candidate, publish_error in zip(messages, errors, strict=True) if publish_error is None
@@ -113,8 +118,11 @@ def _is_row_refusal(error: BrokerError) -> bool:
     cause = error.__cause__
     if not isinstance(error, BrokerRefused) or not isinstance(cause, asyncpg.PostgresError):
         return is_data_error(cause)
+    # A violation of row-level security has the same SQLSTATE as a missing privilege. Only the server function that
+    # raised it tells them apart.
     by_policy = getattr(cause, "server_source_function", None) == "ExecWithCheckOptions"
     state = cause.sqlstate or ""
+    # An error from inside a function, such as a trigger, has a context.
     by_trigger = bool(getattr(cause, "context", None))
     # Not a missing object or privilege, a failed login, or a missing database or schema.
     if by_trigger and not state.startswith(("42", "28", "3D", "3F")):

@@ -1,6 +1,11 @@
-"""The transactions that lock claimed rows of a service's own table, in the row lock form.
+"""The transactions that claim rows of an *own table* by locking them. An own table belongs to the user's service, and
+is used as a queue.
 
-Each class implements `ClaimTransaction`: it begins a transaction, claims rows in it, and later commits their outcomes.
+In the row lock form, a claim is an open transaction: it begins, locks rows with `skip locked`, and later commits their
+outcomes. If the process dies, the server rolls back, and the rows are free again.
+
+`SessionLocking` is for ordinary handlers, and `HandlerLocking` for handlers that run inside this transaction. Both
+implement `ClaimTransaction`, which `RowLockSource` drives.
 """
 
 from __future__ import annotations
@@ -37,6 +42,7 @@ class _LockingTransaction:
     async def _lock_rows(self, limit: int, max_body: int, claim: Claim, skipped: SkippedRows) -> list[TableRow]:
         """Claim up to `limit` rows by locking them in the open transaction."""
 
+        # This form has only the unordered claim, whose statement is cached under the key None.
         async def send_claim(_: bool | None, values: tuple[object, ...]) -> list[asyncpg.Record]:
             claims = self._own_rows.claims
             if None not in claims.cache:
@@ -48,6 +54,7 @@ class _LockingTransaction:
         )
 
     async def ping(self) -> None:
+        """Keep the server from ending the session as idle."""
         await self._connection.fetch("select")
 
     async def _write_outcomes(self, updates: Sequence[RowUpdate[TableRow]]) -> None:
@@ -75,6 +82,7 @@ class SessionLocking(_LockingTransaction):
         self._session: Session | None = None
 
     async def claim(self, limit: int, max_inline_bytes: int, claim: Claim, skipped: SkippedRows) -> list[TableRow]:
+        """Borrow a session, begin the transaction, and lock up to `limit` rows."""
         session = await self._pool.lend()
         self._session = session
         session.add_termination_listener(self._on_termination)
@@ -93,6 +101,10 @@ class SessionLocking(_LockingTransaction):
         self._on_broken()
 
     async def commit(self, updates: Sequence[RowUpdate[TableRow]], leased: Sequence[TableRow]) -> None:
+        """Write the outcomes and commit.
+
+        The rows in `leased` have no outcome yet, and get a lease in place of their lock.
+        """
         if updates:
             await self._write_outcomes(updates)
         if leased:
@@ -100,6 +112,7 @@ class SessionLocking(_LockingTransaction):
         await self._connection.run(lambda connection: connection.execute("commit"))
 
     async def discard(self) -> None:
+        """Return the session to the pool, which ends an uncommitted transaction. May be called again."""
         session = self._session
         self._session = None
         if session is not None:
@@ -122,6 +135,8 @@ class HandlerLocking(_LockingTransaction):
             claim.lost = True
             on_broken()
 
+        # `holder` owns the pooled connection and its transaction. `locked` is the state of the claim on it, which never
+        # expires.
         self.holder = HandlerClaimConnection(pool, on_lost, set_local_sql(PLANNER_SETTINGS))
         self.locked = LockedClaim(self.holder, math.inf)
         self.holder.claim = self.locked
@@ -134,10 +149,12 @@ class HandlerLocking(_LockingTransaction):
         claim.until = math.inf
         rows = await self._lock_rows(limit, max_inline_bytes, claim, skipped)
         for row in rows:
+            # Rows of different bundles never share a batch, so a batch never spans two transactions.
             row.bundle = claim.token
         return rows
 
     async def commit(self, updates: Sequence[RowUpdate[TableRow]], leased: Sequence[TableRow]) -> None:
+        """Write the outcomes and commit. `leased` is not used."""
         if updates:
             await self._write_outcomes(updates)
         await self.holder.end(self.locked, write_nothing)

@@ -1,8 +1,15 @@
-"""Claims, renews and settles the rows of a service's own table, and turns them into deliveries.
+"""Claims, renews and settles the rows of an *own table*: a table of the user's service that is used as a queue.
 
-The SQL comes from `ClaimSql` and `SettleSql`. A *fence* is the value by which a statement proves that this process
-still owns a row: its lease's token or end. A row that is held by a lock has none. A *hook* is the service's own SQL for
-an outcome, such as `on_done`. A *move* is a change to another server, as in a failover.
+Each subscription has one `OwnRows`. Its source calls it to claim rows, to renew their leases while handlers run, and to
+write their outcomes. The SQL comes from `ClaimSql` and `SettleSql`. Rows are held in one of three *forms*: by a lease,
+a row lock or an advisory lock.
+
+- A *fence* is a fencing token: the value by which a statement proves that this process still owns a row. It is the
+  token or the end time of the row's lease. A row has several possible fences if the result of a renewal is unknown. A
+  row that is held by a lock has none.
+- A *hook* is the user's own SQL for an outcome, such as `on_done`.
+- A *move* is a change to another server, as in a failover.
+- A *suspect* is a row that may have crashed its process.
 """
 
 from __future__ import annotations
@@ -47,7 +54,8 @@ from .sql import LOCK_FENCE, TableSql
 
 _TABLE_CHANGED_ADVICE: Final = "the table or its SQL has changed: start the app again, which checks them"
 _UNDEFINED_COLUMN: Final = "42703"  # SQLSTATE
-_RESTART_EVERY: Final = 10  # one ordered claim in this many starts at the first key
+# One ordered claim in this many starts at the first key, instead of after the last claimed key.
+_RESTART_EVERY: Final = 10
 _NO_DEAD_LETTER: Final = (None, None, None, None)  # see `OwnRows._build_dead_letters`
 SendClaim = Callable[[bool | None, tuple[object, ...]], Awaitable[list[asyncpg.Record]]]
 """Sends a claim with the parameters that the module `claims` lists.
@@ -57,7 +65,11 @@ Its first argument selects the claim: by key (True), rows without a key (False),
 
 
 class OwnRow(TableRow, gc=False, kw_only=True):
-    """A claimed row. `lock`: its advisory lock, in that form. `is_written`: its outcome is stored."""
+    """A claimed row.
+
+    - `lock`: the number of its advisory lock, in the advisory form.
+    - `is_written`: its outcome is stored. This is tracked only with `OwnRows.uses_lock_fence`.
+    """
 
     lock: int | None = None
     is_written: bool = False
@@ -68,7 +80,8 @@ class OwnRow(TableRow, gc=False, kw_only=True):
 class OwnRows(FencedRows):
     """Sends the statements of one subscription to an own table. See `OwnTableStatements`.
 
-    Its `claim` takes leases. The other forms pass their own claim to `claim_records`.
+    Its `claim` takes leases. The two lock forms pass their own claim to `claim_records`, and use a copy that
+    `on_connection` binds to the session with the locks.
 
     - `connections`: one that settles, one that claims, and one that only renews.
     - `read_columns`: returns the columns of the body as they are now.
@@ -99,7 +112,8 @@ class OwnRows(FencedRows):
         self._poll = poll
         self.connection, self._claim_connection, self._renewal_connection = connections
         self.claims = ClaimSql(sql, columns, subscription.retries_hold_key)
-        self._clock_ahead = -math.inf  # the server's clock minus the monotonic one, or a little less
+        # The server's clock minus this process's monotonic clock. The delay of the reply makes it a little too low.
+        self._clock_ahead = -math.inf
         copies_dead_rows = dead_letter is not None and table.copies
         self.settling = SettleSql(sql, (schema, dead_letter) if copies_dead_rows and dead_letter else None)
         self._obstacle_finder = ObstacleFinder(self._claim_connection, sql, self.claims, self.settling)
@@ -108,7 +122,11 @@ class OwnRows(FencedRows):
         self._after_key: str | None = None  # the key after which the next ordered claim continues
         self._round = 0  # counts the ordered claims
         self.uses_lock_fence = False
-        """Whether the fence `LOCK_FENCE` is needed and true on this connection."""
+        """Whether statements send `LOCK_FENCE`, which says that this connection holds the rows' locks.
+
+        In a table with hooks, a row without a fence counts as owned only while it is pending. A row that has left the
+        table's `where=` filter during its handler could then not be settled. So tables with both need this fence.
+        """
         self._read_columns = read_columns
         self.moves = FailoverCounter()
 
@@ -124,11 +142,11 @@ class OwnRows(FencedRows):
     # -- claiming
 
     async def claim(self, limit: int, max_inline_bytes: int, claim: Claim, skipped: SkippedRows) -> list[TableRow]:
-        """See `OwnTableStatements.claim`."""
+        """Lease up to `limit` rows, and return them as deliveries."""
         sent_at = time.monotonic()
         records = await self.claim_records(self._claim_by_lease, limit, max_inline_bytes, claim, skipped)
         rows = self.to_deliveries(records, claim)
-        self.set_fences(rows, claim, [record[8] for record in records], sent_at)
+        self.set_fences(rows, claim, [record[8] for record in records], sent_at)  # column 8 is the end of the lease
         return rows
 
     @cached_property
@@ -136,6 +154,7 @@ class OwnRows(FencedRows):
         return ClaimDeadlines(self._claim_connection, self._lease)
 
     async def _claim_by_lease(self, by_key: bool | None, values: tuple[object, ...]) -> list[asyncpg.Record]:
+        """Send a claim by lease with a deadline. This is the `SendClaim` of the lease form."""
         claims = self.claims
         if by_key not in claims.cache:
             claims.cache[by_key] = (
@@ -162,8 +181,9 @@ class OwnRows(FencedRows):
     ) -> list[asyncpg.Record]:
         """Claim through `send_claim`, and return the records. Raises `Obstructed` if single rows make the claim fail.
 
-        An ordered claim continues after the last key, so that each key has its turn. Rows without a key come first in
-        every other round.
+        `skipped` maps the ids of the rows to skip to a key that must be skipped as well, or to None. An ordered claim
+        continues after the last claimed key, so that each key has its turn. Rows without a key need a separate
+        statement, which comes first in odd rounds and last in even rounds.
         """
         skipped_keys = [key for key in skipped.values() if key is not None]
         skipped_ids = self.sql.id_arrays(skipped)
@@ -177,6 +197,7 @@ class OwnRows(FencedRows):
                 if not is_row_error(error):
                     await self._adapt_to_dropped_column(error, columns)
                     raise BrokerRefused(str(error).replace(MIGRATE_HINT, _TABLE_CHANGED_ADVICE)) from error.__cause__
+                # One row may have caused the error. Search for it, so that later claims can skip it.
                 obstructed = Obstructed(str(error))
                 obstructed.rows = await self._obstacle_finder.find(by_key, row_count, values)
                 if not obstructed.rows:
@@ -192,10 +213,10 @@ class OwnRows(FencedRows):
             return keyless_records
         after = self._after_key if self._round % _RESTART_EVERY else None
         records = await try_claim(True, limit, after)
-        if not records and after is not None:
+        if not records and after is not None:  # no key is left after the last one, so wrap around
             records = await try_claim(True, limit)
         if records and self._round % _RESTART_EVERY:
-            self._after_key = records[-1][2]
+            self._after_key = records[-1][2]  # column 2 is the key
         return records or (await try_claim(False, limit) if may_lack_key and not self._round % 2 else [])
 
     def to_deliveries(self, records: Sequence[asyncpg.Record], claim: Claim) -> list[TableRow]:
@@ -216,10 +237,13 @@ class OwnRows(FencedRows):
                 lock=lock,
                 id=tuple(row_id) if type(row_id) is list else row_id,
                 lane=key if ordered else None,
+                # A row without a message id gets one from its table and id, which is unique only in this database.
                 message_id=message_id or f"{table}:{','.join(row_id) if type(row_id) is list else row_id}",
                 local_id=not message_id,
                 timestamp=created if created and abs(created) != math.inf else 0.0,
+                # A cheap search of the encoded headers for a reply address.
                 may_ask=raw_headers is not None and REPLY_TO_MARKER in raw_headers,
+                # An expired lease means that the last owner may have crashed on this row.
                 recovered=estimate_recovered(attempt, attempts) if expired else 0,
                 moves=moves,
                 due=due or 0.0,
@@ -230,7 +254,11 @@ class OwnRows(FencedRows):
         ]
 
     async def next_due(self, since: float) -> float | None:
-        """See `OwnTableStatements.next_due`. Later times are found by the poll."""
+        """Return the seconds until the next pending row becomes due, or None. `since` is the monotonic time to search
+        from.
+
+        It looks two poll intervals ahead. Later polls find the later rows.
+        """
         if not (sql := self.claims.next_due_sql):
             return None
         now, seconds = await self._claim_connection.row(sql, 2 * self._poll, since + self._clock_ahead)
@@ -262,9 +290,10 @@ class OwnRows(FencedRows):
     # -- renewing, and checking who owns rows
 
     def _fenced_arrays(self, rows: Sequence[TableRow], *extra_arrays: Sequence[object]) -> list[Sequence[object]]:
-        """Return the arrays of ids, fences and `extra_arrays`. A row with several fences is in them several times.
+        """Return the array parameters for `rows`: their ids, their fences, and `extra_arrays`.
 
-        ``unnest`` fills a short array up with nulls, which saves encoding them.
+        A row with several fences is repeated in all arrays, once for each fence. If no row has a fence, the array of
+        fences may be empty. ``unnest`` fills a short array up with nulls, which saves encoding them.
         """
         if not any([row.fences for row in rows]):  # noqa: C419 - a generator would cost a call per row
             own_rows = cast("Sequence[OwnRow]", rows if self.uses_lock_fence else ())
@@ -285,7 +314,8 @@ class OwnRows(FencedRows):
     async def _renew(self, rows: Sequence[TableRow], expiries: Sequence[int]) -> Collection[RowId]:
         """Renew the leases, and return the ids of the renewed rows.
 
-        Without a column for leases, only ping the server.
+        `expiries` has the new end of each lease, or is empty if the table has a token column. If the table has no
+        column for leases, this only pings the server.
         """
         if self.sql.table.leased_until is None:
             return self._by_id(await self._renewal_connection.fetch("select where false"))
@@ -312,7 +342,10 @@ class OwnRows(FencedRows):
         return await self._fetch_ids(self.connection, self.settling.unlocked_ids_sql, rows)
 
     async def store_attempts(self, rows: Sequence[TableRow]) -> None:
-        """See `LeaseTable.store_attempts`. Only a lease counts the attempt that has started."""
+        """Store the number of attempts in each row, if the table has a column for it.
+
+        A leased row, which has a fence, counts the attempt that has started. A locked row stores one less.
+        """
         if self.sql.table.attempts is not None:
             attempts = [row.attempt - (not row.fences) for row in rows]
             await self.connection.count(self.settling.store_attempts(), *self._fenced_arrays(rows, attempts))
@@ -320,7 +353,10 @@ class OwnRows(FencedRows):
     # -- settling
 
     async def _without_moved_rows(self, rows: Sequence[TableRow]) -> Sequence[TableRow]:
-        """Return `rows`, except those that have no fence and were claimed from another server, before a move."""
+        """Return `rows` without those whose lock was taken on another server, before a failover.
+
+        Such a lock is gone, and the row has no fence by which the statement could notice that.
+        """
         if not all([row.fences for row in rows]):  # noqa: C419 - a generator would cost a call per row
             await self.connection.connect()  # connecting detects a move
         if not (moves := self.moves.count):
@@ -328,6 +364,7 @@ class OwnRows(FencedRows):
         return [row for row in rows if row.fences or row.moves == moves]
 
     async def _finish(self, rows: Sequence[TableRow]) -> int:
+        """Acknowledge handled rows, and return how many of them this process still owned."""
         if self.settling.hook_for(DONE):
             return len(await self._write([RowUpdate(row, DONE, 0.0, ACK) for row in rows], None))
         rows = await self._without_moved_rows(rows)
@@ -343,15 +380,20 @@ class OwnRows(FencedRows):
         return count
 
     async def _raise_if_still_pending(self, rows: Sequence[TableRow]) -> None:
-        """Raise `StillPending` if a table with triggers still has these rows pending, and this process owns them."""
+        """Raise `StillPending` if a table with triggers still has these rows pending, and this process owns them.
+
+        Then a trigger has suppressed the statement that should have finished the rows.
+        """
         if self.sql.info.has_triggers and await self._fetch_ids(self.connection, self.settling.still_pending_sql, rows):
             raise StillPending(STILL_PENDING_TEXT)
 
     async def _write(self, updates: Sequence[RowUpdate[TableRow]], timeout: float | None) -> Collection[RowId]:
         """Write outcomes, and return the ids of the settled rows. A released row without a fence needs no statement."""
+        # `BACK` releases a row.
         unchanged = {update.row.id for update in updates if update.action == BACK and not update.row.fences}
         if not (updates := [update for update in updates if update.row.id not in unchanged]):
             return unchanged
+        # Python's `id` of each row object.
         on_this_server = set(map(id, await self._without_moved_rows([update.row for update in updates])))
         if not (updates := [update for update in updates if id(update.row) in on_this_server]):
             return unchanged
@@ -369,8 +411,10 @@ class OwnRows(FencedRows):
         )
         outcomes = []
         for update in updates:
+            # A released suspect keeps an expired lease, so that its next owner also treats it as a suspect.
             stays_suspect = update.action == BACK and update.row.recovered > 0
             dead_letter = dead_letters.get(update.row.id, _NO_DEAD_LETTER)
+            # One tuple per row, in the order of `_OUTCOME_COLUMNS` after the fence.
             outcomes += [
                 (
                     attempts_to_store(update),
@@ -420,7 +464,13 @@ class OwnRows(FencedRows):
         return dead_letters
 
     def classify_error(self, error: BrokerError) -> FailureType | None:
-        """See `PublishedTable.failure`."""
+        """Return why a settlement has failed, or None if the error has no special handling.
+
+        - "refused": the server has refused it, possibly because of a single row.
+        - "slow": the server has cancelled it.
+        - "cut": the connection was lost, so it may have taken effect.
+        - "locked": it has given up waiting for a lock.
+        """
         if isinstance(error, BrokerRefused):
             return "refused" if is_row_error(error) else None
         if isinstance(error.__cause__, asyncpg.QueryCanceledError) and not isinstance(error, Cut):

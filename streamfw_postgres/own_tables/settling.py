@@ -1,8 +1,13 @@
-"""Builds the statements that renew and settle rows of a service's own table.
+"""Builds the SQL that renews and settles rows of an *own table*: a table of the user's service that is used as a queue.
 
-Their first parameters are arrays of ids and fences. A *fence* is the value by which a statement proves that this
-process still owns a row. A *role* is the purpose of a column, such as `due_rows`. A *hook* is the service's own SQL for
-an outcome, such as `on_done`. A *script* is a list of statements with their values as literals.
+To settle a row is to write its outcome: it is done, dead, to be retried, or released. `OwnRows` sends the statements.
+Their first parameters are arrays with one element per row: the ids, and usually the fences. In the SQL, a parameter
+such as `fence` becomes the column `streamfw_fence`.
+
+- A *fence* is a fencing token: the value by which a statement proves that this process still owns a row.
+- A *role* is the purpose of a column, such as `due` or `attempts`.
+- A *hook* is the user's own SQL for an outcome, such as `on_done`.
+- A *script* is a list of statements with their values as literals, so that they can be sent in one round trip.
 """
 
 from __future__ import annotations
@@ -23,6 +28,9 @@ from .sql import LOCK_FENCE, NOW, TableSql, all_of, embeddable
 
 ROW_LOST: Final = "streamfw: a row was lost"
 _IS_DEAD: Final = f"streamfw_kind = {DEAD}"
+# The array parameters of `write_outcomes_sql` after the ids, with their types. `kind` is the action, such as `DONE`.
+# `after` is the delay in seconds. `suspect` is true for a released row that may have crashed a process. The last four
+# are the content of a dead letter.
 _OUTCOME_COLUMNS: Final = {
     "fence": "bigint",
     "attempt": "int",
@@ -33,7 +41,7 @@ _OUTCOME_COLUMNS: Final = {
     "message_id": "text",
     "key": "text",
     "headers": "bytea",
-    "body": "bytea",  # of a dead letter
+    "body": "bytea",  # like the three before it, null unless the row is copied as a dead letter
 }
 
 
@@ -56,7 +64,11 @@ def error_text(update: RowUpdate[TableRow]) -> str | None:
 
 
 def _assertion(condition: str, message: str, rows: str) -> str:
-    """Return a statement that fails with `message` unless the condition holds, so the rest of a script does not run."""
+    """Return a statement that fails with `message` unless `condition` holds for the query `rows`.
+
+    It fails by casting the message to an integer, so the server's error contains the message. The rest of a script does
+    not run then.
+    """
     return f"select (case when {condition} then '0' else '{message}' end)::int from ({rows}) streamfw_x"
 
 
@@ -88,17 +100,20 @@ class SettleSql:
         self._hooks = {DONE: table.on_done, RETRY: table.on_retry, DEFER: table.on_retry, DEAD: table.on_dead}
         self._deletes = table.deletes
         self.copies_dead_rows = dead_letter_queue is not None
-        # Deletes handled rows, or marks them as done.
+        # Deletes handled rows, or marks them as done. Parameters: ids, fences, attempts.
         self.finish_sql = self._build_finish(self._parameter_rows(fence="bigint", attempt="int"), sql.is_owned())
         self.write_outcomes_sql = self._build_write_outcomes()
+        # The following queries all take ids and fences, even those that do not use the fences.
         from_clause = f"from {sql.name}, {self._parameter_rows(fence='bigint')}"
         self.owned_ids_sql = f"select {sql.id} {from_clause} where {sql.is_owned()}"
         self.still_pending_sql = f"{self.owned_ids_sql} and {sql.pending}"  # the ids of owned rows that are pending
         # The ids of pending rows, whoever owns them.
         self.pending_ids_sql = f"select {sql.id} {from_clause} where {sql.is_input()} and {sql.pending}"
+        # The ids of the rows that no other transaction has locked.
         self.unlocked_ids_sql = (
             f"select {sql.id} {from_clause} where {sql.is_input()} for update of {sql.alias} skip locked"
         )
+        # Each id with its whole row as JSON, for a header of the dead letter.
         self.as_json_sql = f"select {sql.id}, row_to_json({sql.alias}.*)::text {from_clause} where {sql.is_input()}"
 
     def _parameter_rows(self, **column_types: str) -> str:
@@ -110,10 +125,13 @@ class SettleSql:
         return f"${len(self._sql.ids) + array_count + 1}"
 
     def renew(self, seconds: float) -> str:
-        """Return the renewal. After the fences comes the new end of each lease, which is null if the table has a column
-        for tokens.
+        """Return the statement that renews leases, and returns the ids of the renewed rows.
 
-        It returns the locked rows, because a trigger may skip an update that leaves a coarse time as it is.
+        Its parameters are ids, fences and the new end of each lease. If the table has a token column, the ends are
+        null, and the server adds `seconds` to its own time.
+
+        It returns the rows that it has locked, and not the updated rows, because a trigger may skip an update that
+        leaves a coarse time as it is.
         """
         sql = self._sql
         column = quoted(self._sql.table.roles["leased_until"])
@@ -131,7 +149,11 @@ streamfw_c as (update {sql.name} set {assignment} from streamfw_p where {sql.is_
 select streamfw_id from streamfw_p"""
 
     def lease_locked_rows(self, seconds: float) -> str:
-        """Return the statement that leases locked rows. After the ids come their attempts, and then the token."""
+        """Return the statement that leases rows which the session has locked, and returns each id with the end of its
+        lease.
+
+        Its parameters are the ids, the attempts and the claim's token.
+        """
         sql = self._sql
         assignments = [
             sql.set_lease(f"{self._placeholder_after(1)}::bigint", f"{seconds:f}"),
@@ -139,12 +161,14 @@ select streamfw_id from streamfw_p"""
         ]
         return (
             f"update {sql.name} set {', '.join(assignments)} from {self._parameter_rows(attempt='int')} "
+            # The comparison with 0 mentions the token, so that the statement has this parameter even if the assignments
+            # do not use it.
             f"where {sql.is_input()} and {self._placeholder_after(1)}::bigint <> 0 "
             f"returning {sql.id}, {sql.fence}"
         )
 
     def store_attempts(self) -> str:
-        """Return the statement that stores the attempts after the fences."""
+        """Return the statement that stores the attempts of owned rows. Its parameters are ids, fences and attempts."""
         parameter_rows = self._parameter_rows(fence="bigint", attempt="int")
         return (
             f"update {self._sql.name} set {self._attempt_assignments()[0]} from {parameter_rows} where "
@@ -158,7 +182,8 @@ select streamfw_id from streamfw_p"""
     def _release_assignments(self, is_suspect: str = "false") -> list[str]:
         """Return the assignments that end a lease.
 
-        The lease of a suspect, which may have crashed its process, stays expired; see `estimate_recovered`.
+        `is_suspect` is the SQL condition for a row that may have crashed its process. Such a row gets an expired lease
+        instead of none, so that its next owner can recognise it; see `estimate_recovered`.
         """
         sql = self._sql
         roles = self._sql.table.roles
@@ -200,6 +225,7 @@ select streamfw_id from streamfw_p"""
         changes = {
             role: _ColumnChange(when, sql.finished_marker(role)) for role, when in conditions.items() if role in roles
         }
+        # `states` maps the condition for done or dead rows to the status that they get.
         if states := {conditions[state]: value for state, value in sql.table.statuses.items() if state in conditions}:
             cases = " ".join([f"when {when} then {sql.value_sql('status', value)}" for when, value in states.items()])
             changes["status"] = _ColumnChange(f"({' or '.join(states)})", f"case {cases} end")
@@ -212,11 +238,19 @@ select streamfw_id from streamfw_p"""
     def _build_write_outcomes(self) -> str:
         """Return the statement that writes any mix of outcomes, and returns the ids of the rows that were still owned.
 
-        Its parameters are the ids and `_OUTCOME_COLUMNS`, which become the relation ``streamfw_u``. Each row is updated
-        or deleted. A dead row that has to be copied is left alone if the queue for dead letters does not exist.
+        Its parameters are the ids and `_OUTCOME_COLUMNS`. It has these common table expressions:
+        - ``streamfw_u``: the parameters as rows.
+        - ``streamfw_kept``: updates the rows that stay in the table.
+        - ``streamfw_same``: finds owned rows whose update a trigger may have skipped. Only for a table with triggers.
+        - ``streamfw_gone``: deletes the finished rows, if the table deletes them.
+        - ``streamfw_ours``: the rows of these three steps.
+        - ``streamfw_letters``: copies the dead rows among them to the queue for dead letters, if there is one.
+
+        A dead row that has to be copied is left alone if that queue does not exist.
         """
         sql = self._sql
         roles = self._sql.table.roles
+        # A dead row that is copied to the queue for dead letters counts as done in its own table.
         is_finished = f"streamfw_kind in ({DONE}, {DEAD})" if self.copies_dead_rows else f"streamfw_kind = {DONE}"
         changes = self._column_changes(is_finished)
         assignments = self._release_assignments("streamfw_suspect") + [
@@ -232,6 +266,7 @@ select streamfw_id from streamfw_p"""
         ctes += [f"streamfw_kept as ({self._update_or_lock(assignments, 'streamfw_u', is_kept, returning)})"]
         select_owned = "select * from streamfw_kept"
         if assignments and sql.info.has_triggers:  # a trigger may skip an update that changes nothing
+            # An update can be without effect only for a row that has no lease to end, and gets no done or dead marker.
             marked = [changes[role].when for role in ("done", "dead", "status") if role in changes]
             is_unchanged = all_of(
                 is_kept, f"coalesce(streamfw_fence, {LOCK_FENCE}) = {LOCK_FENCE}", *(f"not {when}" for when in marked)
@@ -275,6 +310,7 @@ select streamfw_id from streamfw_p"""
             "error": f"({literal(error_text(update))}::text)",
         }
         ids = self._sql.table.ids
+        # If an id column has the same name as one of these values, the placeholder means the id.
         return fill_placeholders(
             hook, lambda name: (name not in ids and values.get(name)) or self._sql.typed_id(name, update.row.id)
         )
@@ -311,4 +347,5 @@ select streamfw_id from streamfw_p"""
             self._build_finish(self._literal_rows(rows, attempt=("int", [row.attempt for row in rows])), sql.is_input())
         ]
         hooks = self.hook_script([RowUpdate(row, DONE, 0.0, ACK) for row in rows])
+        # The hooks end with their own check. Without hooks, only a trigger can have left a row pending.
         return [*script, *(hooks or [self._assert_not_pending(rows)] * sql.info.has_triggers)]

@@ -1,4 +1,13 @@
-"""The sources for a service's own table, one per form: lease, advisory lock and row lock."""
+"""The sources for an *own table*: a table of the user's service that is used as a queue.
+
+A source fetches and settles the messages of one subscription. There is one class for each *form*, the way in which
+claimed rows are kept from other processes:
+- `OwnLeaseSource` writes an expiry into the rows.
+- `OwnAdvisorySource` holds advisory locks on one session.
+- `OwnLockSource` keeps the rows locked in an open transaction.
+
+The base classes in `streamfw.brokerkit.own_tables` have the logic that all databases share. `OwnRows` sends the SQL.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +37,10 @@ from .transaction import RowTransaction
 
 
 class OwnLeaseSource(RowSource):
-    """The source in the lease form. `rows` replaces `own_rows` for claims and settlements, as in the advisory form."""
+    """The source in the lease form, and the base of `OwnAdvisorySource`.
+
+    If `rows` is given, it claims and settles in place of `own_rows`. The advisory form passes it.
+    """
 
     def __init__(
         self,
@@ -43,7 +55,8 @@ class OwnLeaseSource(RowSource):
         )
         self._host = host
         self._own_rows = own_rows
-        self.moves = own_rows.moves
+        self.moves = own_rows.moves  # counts failovers
+        # `lookup_trouble` is the connection for statements that read whole queues.
         self._due_reader = DueOwnRows(host.lookup_trouble, own_rows, self._is_ordered)
 
     def transaction(self, deliveries: Sequence[Delivery]) -> AbstractAsyncContextManager[UnitOfWork]:
@@ -52,9 +65,11 @@ class OwnLeaseSource(RowSource):
         return RowTransaction(self._host, self, self._own_rows.settling, cast("Sequence[TableRow]", deliveries))
 
     def _rows_to_skip(self) -> SkippedRows:
-        """Also skip the rows in flight, for an ordered subscriber or in the advisory form.
+        """Return the ids that the next claim must skip, each with its key if that whole key must be skipped.
 
-        Their leases would stop their keys in this process, and a session can take its own locks again.
+        Two kinds of source add their own rows in flight:
+        - For an ordered subscriber, the leases of these rows would block their keys even for this process.
+        - In the advisory form, a session can take its own locks again, so it would claim these rows twice.
         """
         skipped = super()._rows_to_skip()
         if not self._is_ordered and self._own_rows.sql.table.form == "lease":
@@ -100,15 +115,22 @@ class _AdvisoryRows(AdvisoryLockedTable[TableRow]):
         if not (ids_or_keys := [record[1] for record in await self._locks.take_locks(lock_sql, *values)]):
             return []
         sql = self._on_lock_session.sql
-        # $6, and the ids from $7 on.
+        # `values` are the claim's parameters $1 to $5, then $6 the keys to skip, and from $7 on the ids to skip. The
+        # read takes the locked keys as $6, or the locked ids from $7 on.
         keys_and_ids = (ids_or_keys, *values[6:]) if by_key else ([], *sql.id_arrays(sql.row_ids(ids_or_keys)))
         if not (records := await self._locks.connection.fetch(read_sql, *values[:5], *keys_and_ids)):
-            self._locks.on_capacity_freed()  # another process had settled these, and there may be more
+            # Another process had already settled these rows. More may be ready, so claim again.
+            self._locks.on_capacity_freed()
         return records
 
     async def acknowledge(self, rows: Sequence[TableRow]) -> int:
-        """Acknowledge on a shared session. That counts without the lock too, so claims need not wait for its commit."""
-        # Without the lock's fence, a row that has left the filter would look settled.
+        """Acknowledge rows on a shared session, if possible.
+
+        An acknowledgement is valid without the lock. On another session, its commit does not delay the claims on the
+        session with the locks.
+        """
+        # This table needs `LOCK_FENCE`, which only the session with the locks may send. Without it, a row that has left
+        # the table's `where=` filter would look settled.
         if self._on_lock_session.uses_lock_fence:
             return await super().acknowledge(rows)
         return await self._on_shared_sessions.acknowledge(rows)
@@ -128,6 +150,7 @@ class OwnAdvisorySource(OwnLeaseSource):
 
     async def start(self) -> None:
         """See `TableSource.start`."""
+        # The callback lists the locks that rows in flight still need.
         await self._locks.start(
             self._owner, self, lambda: [cast(OwnRow, row).lock for row in self.in_flight.rows.values()]
         )
@@ -189,8 +212,12 @@ class OwnLockSource(RowLockSource):
         """See `Source.transaction`. The handler runs in the transaction that locks its rows."""
         self._check_open()
         rows = cast("Sequence[TableRow]", deliveries)
-        lock = self.claim_of(rows[0])
-        if lock is None or not lock.is_open or cast(HandlerLocking, lock.transaction).holder.has_handler:
+        locked_claim = self.claim_of(rows[0])
+        if (
+            locked_claim is None
+            or not locked_claim.is_open
+            or cast(HandlerLocking, locked_claim.transaction).holder.has_handler
+        ):
             raise LeaseLost(rows[0], "its claim had ended before its handler began")
         return _ClaimTransaction(self, rows)
 
@@ -213,10 +240,12 @@ class _ClaimTransaction(LockedTransaction):
         return self
 
     def _ack_statements(self) -> list[Statement]:
+        # Deferred constraints are checked now, and not at the commit.
         return [*self._own_source.settling.finish_locked_rows(self._rows), "set constraints all immediate"]
 
     async def _on_committed(self) -> None:
         self._own_source.record_committed([row.id for row in self._rows if self._lock.rows.pop(row.id, None)])
+        # The transaction is already committed, so this only frees the claim.
         await self._own_source.end_without_commit(self._lock)
 
     async def _on_rolled_back(self) -> None:

@@ -1,12 +1,17 @@
-"""`TableSql`: the SQL fragments from which all statements for a service's own table are built.
+"""`TableSql`: the SQL fragments from which all statements for an *own table* are built.
 
-A *role* is the purpose of a column, such as `due_rows` or `capped_attempts`. A *fence* is the value by which a
-statement proves that this process still owns a row: the token or the end of its lease.
+An own table belongs to the user's service, and is used as a queue. The user's `QueueTable` gives each relevant column a
+*role*, such as `due` or `attempts`. The types vary: a time may be a timestamp or whole seconds, and `done` may be a
+time or a flag. This class hides these differences.
 
-The table keeps its own name in each statement, because the service's SQL may use it. Our relations and their columns
+A *fence* is a fencing token: the value by which a statement proves that this process still owns a row. It is the
+claim's token if the table has a token column, and otherwise the end of the row's lease in microseconds.
+
+The table keeps its own name in each statement, because the user's SQL may refer to it. Our relations and their columns
 begin with ``streamfw_``. An id travels as an integer if it is one, and otherwise as text.
 
-The time is ``statement_timestamp()``, because ``now()`` is outdated in the transaction of a row lock.
+The current time is ``statement_timestamp()``. ``now()`` is the start of the transaction, which is long past in a
+transaction that holds row locks.
 """
 
 from __future__ import annotations
@@ -24,8 +29,12 @@ from .catalog import ColumnInfo, TableInfo
 
 NOW: Final = "statement_timestamp()"
 LOCK_FENCE: Final = -1
-"""The fence of a row whose lock the statement's own session has. A row without any fence must not be done or dead."""
-# Microseconds; a prime, so a renewal by whole seconds changes the mark. See `TableSql.marks_leases`.
+"""The fence to send for a row whose lock the statement's own session holds.
+
+It passes `TableSql.is_owned` whatever the row's lease is.
+"""
+# Microseconds, about a quarter of a second; see `TableSql.marks_leases`. It is a prime, so a renewal by whole seconds
+# changes the mark.
 _MARK_MODULUS: Final = 249_989
 _CANONICAL_TEXT: Final = {"citext": "lower({}::text)", "numeric": "trim_scale({})::text"}
 
@@ -36,7 +45,9 @@ def all_of(*conditions: str | None) -> str:
 
 
 def embeddable(sql: str) -> str:
-    """Return SQL of the service so that more can follow: without a semicolon, and after the end of a comment."""
+    """Return the user's SQL so that more SQL can follow: without a final semicolon, and with a newline that ends a
+    trailing comment.
+    """
     return sql.strip().rstrip(";") + "\n"
 
 
@@ -89,7 +100,7 @@ class TableSql:
         return self.info.columns[self.table.roles[role]]
 
     def _is_unset(self, role: str) -> str | None:
-        """Return the condition that the column `done` or `is_dead` is not set, or None if the table has no
+        """Return the condition that the column of the role `done` or `dead` is not set, or None if the table has no
         such column.
         """
         if role not in self.table.roles:
@@ -115,11 +126,15 @@ class TableSql:
         return self.column(role).kind == "integer"
 
     def to_column_time(self, role: str, time: str = NOW, rounding: str = "floor") -> str:
-        """Return a timestamp as a value of a role."""
+        """Return the SQL timestamp `time` in the type of a role's column.
+
+        `rounding` applies to a column of whole seconds.
+        """
         return f"{rounding}(extract(epoch from {time}))::bigint" if self._is_in_seconds(role) else time
 
     def seconds_from_now(self, role: str, seconds: str) -> str:
-        """Return the value of a role for a time in so many seconds. A coarse column must not round it down."""
+        """Return the time `seconds` from now, in the type of a role's column. The result is never too early."""
+        # A `timestamp(n)` rounds to n digits. Adding half of its last digit keeps it from rounding down.
         digits = self.column(role).modifier
         rounding_margin = f" + {0.5 * 10.0**-digits:f}" if 0 <= digits < 6 else ""
         return self.to_column_time(role, f"{NOW} + ({seconds}{rounding_margin}) * interval '1 s'", "ceil")
@@ -127,7 +142,8 @@ class TableSql:
     def as_time(self, role: str) -> str:
         """Return the column of a role as a timestamp.
 
-        An integer is capped, because a value in milliseconds would be out of range.
+        An integer is capped at 9e12 seconds, near the largest timestamp. A value in a smaller unit than seconds could
+        otherwise be out of range.
         """
         # least() ignores a null, so the product with 0 restores it.
         return (
@@ -151,17 +167,20 @@ class TableSql:
 
     # -- values
 
-    def value_sql(self, role: str, value_sql: RoleValue) -> str:
-        """Return a value of `streamfw.brokerkit.own_tables.role_values` as SQL."""
+    def value_sql(self, role: str, role_value: RoleValue) -> str:
+        """Return a Python value for a role's column as SQL of the column's type.
+
+        A `TimeValue` stands for now or for 1970. The values come from `streamfw.brokerkit.own_tables.role_values`.
+        """
         column = self.column(role)
-        if isinstance(value_sql, TimeValue):
+        if isinstance(role_value, TimeValue):
             text = self.to_column_time(
-                role, NOW if value_sql is TimeValue.NOW else f"'epoch'::{self._timestamp_type(role)}"
+                role, NOW if role_value is TimeValue.NOW else f"'epoch'::{self._timestamp_type(role)}"
             )
-        elif role == "token" and value_sql == 0:
+        elif role == "token" and role_value == 0:
             text = self._token_value("0")
         else:
-            text = "false" if column.kind == "boolean" else literal(value_sql)
+            text = "false" if column.kind == "boolean" else literal(role_value)
         return f"({text})::{column.type}"
 
     def _timestamp_type(self, role: str) -> str:
@@ -172,9 +191,15 @@ class TableSql:
         return self.value_sql(role, initial_value(self.table, role, self.column(role)))
 
     def reset_values(self, copied: Mapping[str, str] | None = None) -> dict[str, str]:
-        """Return the values, by quoted column, that make a row new again. `copied`: the values of a row to insert."""
+        """Return the SQL values, by quoted column, that make a row new again.
+
+        They are for an update of the row itself. If the row is inserted as a copy instead, `copied` has the SQL values
+        of that copy.
+        """
         values = reset_values(self.table, self.info)
         assignments = {quoted(self.table.roles[role]): self.value_sql(role, value) for role, value in values.items()}
+        # The row must not expire at once. So its expiry header is disabled by a text replacement in the encoded
+        # headers.
         if self.table.headers and not (column := self.column("headers")).generated:
             name = quoted(column.name)
             replace_arguments = ", ".join(map(literal, CLEARED_EXPIRY))
@@ -186,7 +211,9 @@ class TableSql:
         return assignments
 
     def order_by(self, *leading_roles: str) -> str:
-        """Return the columns of an ``order by``: those of these roles, and then those that make it total."""
+        """Return the columns of an ``order by``, without duplicates: the given roles that the table has, the role
+        `order`, and the id.
+        """
         return ", ".join(
             dict.fromkeys([*(self[role] for role in (*leading_roles, "order") if role in self.table.roles), *self.ids])
         )
@@ -196,7 +223,7 @@ class TableSql:
         return _CANONICAL_TEXT.get(self.column("key").base, "{}::text").format(value)
 
     def finished_marker(self, role: str) -> str:
-        """Return the value that sets `done` or `is_dead`."""
+        """Return the value that sets the column of the role `done` or `dead`: the current time, or a flag."""
         if not (column := self.column(role)).is_flag:
             return self.to_column_time(role)
         return "true" if column.kind == "boolean" else "1"
@@ -219,9 +246,11 @@ class TableSql:
         return [tuple(value) if isinstance(value, list) else value for value in values]
 
     def input_rows(self, arrays_sql: Iterable[str], **column_types: str) -> str:
-        """Return the relation ``streamfw_u``, which unnests `arrays_sql`: those of the ids, and then of `column_types`.
+        """Return the relation ``streamfw_u``, which turns parallel arrays into rows.
 
-        Its column ``streamfw_n`` numbers the rows.
+        `arrays_sql` yields the SQL of each array: first one per id column, then one per entry of `column_types`. It may
+        be endless. An entry `fence="bigint"` gives the column ``streamfw_fence``. The column ``streamfw_n`` numbers the
+        rows.
         """
         types = [*self.id_types, *column_types.values()]
         arrays = ", ".join(f"{value}::{sql_type}[]" for value, sql_type in zip(arrays_sql, types, strict=False))
@@ -247,7 +276,10 @@ class TableSql:
     # -- leases
 
     def set_lease(self, token: str, seconds: str) -> str:
-        """Return the assignments that lease a row. See `marks_leases`: a mark adds up to a quarter of a second."""
+        """Return the assignments that lease a row for `seconds` to the claim with `token`. Both arguments are SQL.
+
+        If `marks_leases`, the lease is up to a quarter of a second longer.
+        """
         lease_end = self.seconds_from_now("leased_until", seconds)
         if self.marks_leases:
             microseconds = (
@@ -263,10 +295,11 @@ class TableSql:
 
     @property
     def marks_leases(self) -> bool:
-        """Whether the end of a lease carries a *mark* of its claim, because no column has the token.
+        """Whether a claim encodes a part of its token, the *mark*, in the end time of its leases.
 
-        The mark is the token's remainder by `_MARK_MODULUS`, and the end in microseconds has the same remainder. So
-        this needs a column with microseconds.
+        A claim whose reply was lost can then find its rows, although the table has no token column. The mark is `token
+        % _MARK_MODULUS`. The end of the lease is rounded up until its microseconds have the same remainder. So this
+        needs a column that stores microseconds.
         """
         has_microseconds = not self._is_in_seconds("leased_until") and not 0 <= self.column("leased_until").modifier < 6
         return has_microseconds and self.table.token is None
@@ -304,11 +337,14 @@ class TableSql:
     def is_owned(self) -> str:
         """Return the condition that joins the table with those rows in `input_rows` that this process still owns.
 
-        No such row is done or dead. If it has a fence, that must match its lease or be `LOCK_FENCE`. If it has none and
-        the table has `on_done` or `on_dead`, it must still be pending.
+        An owned row is never done or dead. The rest depends on the fence that is sent for it:
+        - A token or an end time must match the row's lease.
+        - `LOCK_FENCE` always passes.
+        - A null fence passes too, with one exception. The user's `on_done` or `on_dead` may finish a row just by taking
+          it out of the table's filter. So in a table with these statements, the row must still be pending.
         """
         is_open = self.pending if self.table.on_done or self.table.on_dead else self.unfinished
-        if self.table.leased_until is None:
+        if self.table.leased_until is None:  # no leases, so a fence is null or `LOCK_FENCE`
             unfenced = is_open != self.unfinished and f"(streamfw_fence is not null or {is_open})"
             return all_of(self.is_input(), self.unfinished, unfenced or None)
         if self.table.token is None:

@@ -1,8 +1,12 @@
-"""A handler's transaction for rows of a service's own table that are held by a lease or an advisory lock.
+"""A handler's transaction for rows of an *own table* that are held by a lease or an advisory lock. An own table belongs
+to the user's service, and is used as a queue.
 
-The first statement locks the rows and checks their fence, which proves that this process still owns them. The last
-statements settle them. So the handler can read and change its row, and refer to it. A shared transaction knows its rows
-only at the end, and does both then.
+The first statement locks the rows, and checks by their fencing token that this process still owns them. The last
+statements acknowledge the rows, so the handler's writes and the acknowledgement commit together. In between, the
+handler can read and change its row, and refer to it.
+
+A *shared* transaction (`terms.shared`) serves several handler calls. It knows its rows only at the end, so it both
+locks and acknowledges them then.
 """
 
 from __future__ import annotations
@@ -43,6 +47,7 @@ class RowTransaction(PooledTransaction):
         return self._settling.lock_owned_rows(self._rows)
 
     async def _begin(self, script: list[Statement]) -> None:
+        # The lock statement reports a lost row by a failing cast, whose error contains `ROW_LOST`.
         try:
             await self._run_with_marks(script if self.terms.shared else [*script, self._lock_statement()])
         except asyncpg.InvalidTextRepresentationError as error:
@@ -64,6 +69,7 @@ class RowTransaction(PooledTransaction):
         lost."""
         await super().finish(outcome)
         if not isinstance(outcome, Ack):
+            # `settle` returns its errors. Raise the first one.
             for error in await self._source.settle([Settlement(row, outcome) for row in self._rows]):
                 raise error
 

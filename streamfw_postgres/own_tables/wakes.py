@@ -1,7 +1,10 @@
-"""Wakes the subscribers of a service's own table when a transaction of another program commits.
+"""Wakes the subscribers of an *own table*, a table of the user's service, when another program's transaction commits
+rows into it.
 
-The table is never altered, so the deferred trigger of ``migrations/queues/07_wakes.sql`` is on a table of streamfw.
-``wake_table`` inserts a row there and deletes it at once. The trigger fires at the commit all the same.
+Such a transaction calls the SQL function ``wake_table``. The notification must wait for the commit, which a deferred
+trigger does (see ``migrations/queues/07_wakes.sql``). streamfw never alters the user's table, so that trigger is on a
+table of streamfw. ``wake_table`` inserts a row there and deletes it at once. The trigger fires at the commit all the
+same.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from typing import Final
 
 from streamfw_postgres.schema.migrations import MigrationSeries
 
+# $1 the broker's schema. Returns whether ``wake_table`` is installed, and the current role may call it.
 CAN_WAKE_SQL: Final = """
 select exists (select from pg_catalog.pg_proc p join pg_catalog.pg_namespace n on n.oid = p.pronamespace
   where n.nspname = $1::text and p.proname = 'wake_table' and has_schema_privilege(n.oid, 'usage')

@@ -1,8 +1,9 @@
-"""The pauses of groups, stored in Postgres.
+"""Stores in the table ``pause`` which consumer groups are paused, so that a pause reaches all processes and outlasts
+restarts.
 
-A group of the standard table is also paused in its row of ``consumer``, which all claims read. Earlier releases know
-only that row. So a pause that refers to such a row ends when that row is no longer paused, whichever release resumes
-it.
+A group whose queue is in streamfw's own queue table is also paused by `paused_at` in its row of ``consumer``, which all
+claims read. Earlier releases know only that row. So the group's row in ``pause`` refers to it, and counts only while
+`paused_at` is set. That way, any release can resume the group.
 """
 
 from __future__ import annotations
@@ -31,6 +32,8 @@ where n.nspname = $1 and c.relname = 'pause'"""
 _READ: Final = """
 select p.queue, p.grp, p.broker, p.address from {schema}.pause p
 where p.consumer is null or (select c.paused_at from {schema}.consumer c where c.id = p.consumer) is not null"""
+# $1 queue, $2 group, $3 broker, $4 address. An empty broker means this database. Only then can the pause refer to a row
+# of ``consumer``.
 _ADD: Final = """
 insert into {schema}.pause (queue, grp, broker, address, consumer) values ($1::text, $2::text, $3::text, $4::text, (
   select c.id from {schema}.consumer c where $3 = '' and c.queue = $1 and c.grp = $2 and c.paused_at is not null))
@@ -56,9 +59,9 @@ class PostgresPauseStore(PauseStore):
                 return ()
             if not privilege_rows[0][0]:
                 error = BrokerRefused(f"Postgres: this role may not read {self._schema}.pause: grant select on it")
-                error.of_rights = True
+                error.of_rights = True  # marks the error as a missing privilege
                 raise error
-        self._is_readable = False  # after a failure, another server may answer
+        self._is_readable = False  # Stays False if the read fails, because another server may answer the next one.
         rows = await self._connection.fetch(with_schema(_READ, self._schema))
         self._is_readable = True
         return [GroupPause(*row) for row in rows]
@@ -73,5 +76,8 @@ class PostgresPauseStore(PauseStore):
         await self._connection.fetch(with_schema(_REMOVE, self._schema), *msgspec.structs.astuple(pause))
 
     def pauses_queue(self, subscription: Subscription) -> bool:
-        """See `PauseStore.pauses_queue`."""
+        """Return whether the subscription reads streamfw's queue table, whose groups are paused in ``consumer``.
+
+        That is not so for a log, or for a table of the user's service.
+        """
         return isinstance(subscription.source, Queue | None) and self._routes.reader_of(subscription.name) is None

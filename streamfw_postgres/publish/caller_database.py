@@ -1,7 +1,11 @@
-"""Makes sure that ``using=`` writes into the database of its broker.
+"""Checks that a connection passed as ``using=`` leads to the database of its broker.
 
-Equal addresses need no statement. Different ones may still lead to one database, by a pooler or another host name. Then
-both connections query their database's name and their server's start time, once per process and host.
+With ``publish(.., using=connection)``, messages are written in the caller's own transaction. In another database, no
+subscriber would get them. The caller's object may offer several connections, the *candidates*.
+
+A candidate with the broker's address is accepted without a statement. A different address may still lead to the same
+database, through a pooler or another host name. Then both connections query their *identity*: the database's name and
+the server's start time. That happens once per process and host.
 """
 
 from __future__ import annotations
@@ -24,7 +28,8 @@ if TYPE_CHECKING:
 
 
 _IDENTITY_SQL: Final = "select current_database() || ' ' || extract(epoch from pg_postmaster_start_time())"
-# A broker's URL, `strict`, and the location or identity of a caller's database.
+# The databases that have passed the check. Each entry has a broker's URL, `strict`, and the address or else the
+# identity of a caller's database.
 _accepted: set[tuple[str, bool, object]] = set()
 
 
@@ -36,15 +41,19 @@ async def choose_connection(
     `strict` is True if the app has other brokers that a candidate could belong to. `may_use_unverified` decides what
     happens if the broker is unreachable.
     """
+    # First, look for a candidate that was accepted before. `place` is its (host, port, database), or None if that is
+    # unknown.
     for candidate in candidates:
         if (settings.dsn, strict, candidate.place) in _accepted:
             return candidate
+    # Second, compare the addresses.
     address = address_of_dsn(settings.dsn)
     for candidate in candidates:
         location = candidate.place
         if location is not None and same_broker(address, database_address([location[:2]], location[2])):
             _accepted.add((settings.dsn, strict, location))
             return candidate
+    # Third, ask the servers for their identities.
     other_databases = []
     for candidate in candidates:
         location = candidate.place if candidate.find_place is None else await candidate.find_place()
@@ -52,6 +61,7 @@ async def choose_connection(
             return candidate
         identity = await candidate.fetch(_IDENTITY_SQL, ())
         key = (settings.dsn, strict, location or identity)
+        # A synchronous caller has no event loop, so `await_with_loop` provides one for asyncpg.
         if key in _accepted or await await_with_loop(
             _broker_has_identity(settings, identity, not may_use_unverified(len(candidates), strict))
         ):
@@ -81,5 +91,5 @@ async def _broker_has_identity(settings: Settings, identity: str, strict: bool) 
             f"whether it is the same database ({error}): give both one address, or use App(outbox=)"
         ) from error
     finally:
-        await to_its_end(connection.close())
+        await to_its_end(connection.close())  # finishes the closing even if this task is cancelled
         await to_its_end(database.stop())

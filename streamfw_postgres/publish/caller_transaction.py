@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from streamfw_postgres.settings import Settings
 
 
+# $1 queue, $2 message ids. Returns the ids that are stored in that queue.
 _STORED_IDS_SQL = """
 select array(select m.message_id from {schema}.message m join {schema}.consumer c on c.id = m.consumer
   where c.queue = $1 and m.message_id = any($2::text[]))"""
@@ -39,11 +40,17 @@ _IS_COMMITTED_SQL = "select pg_xact_status($1::text::xid8) = 'committed'"
 class _QueryHost(Protocol):
     """The part of `PostgresConnection` that `CallerTransaction.witness` needs."""
 
-    lookup_trouble: DedicatedConnection
+    lookup_trouble: DedicatedConnection  # the connection for statements that read whole queues
 
 
 class CallerTransaction(CallerUnit):
-    """A caller's transaction in the broker's Postgres database."""
+    """A caller's transaction in the broker's Postgres database.
+
+    - `connection`: the object that was passed as ``using=``.
+    - `routes`: tells which names are published into tables of the user's service, instead of the standard queue table.
+    - `inserts`: inserts into these tables.
+    - `emit_slots`: checks the replication slots for `emit`, which writes messages into the write-ahead log.
+    """
 
     def __init__(
         self,
@@ -72,7 +79,8 @@ class CallerTransaction(CallerUnit):
     async def witness(self, messages: Sequence[Outgoing], emitted: bool) -> CommitProbe:
         """Return a function that finds out which of these messages were committed.
 
-        See `CallerUnit.witness`. Emitted messages, which go into the write-ahead log, have no rows, and a table of the
+        The function runs later, on a connection of the broker, and looks for the messages' rows. See
+        `CallerUnit.witness`. But emitted messages, which go into the write-ahead log, have no rows, and a table of the
         service may have no column for message ids. For both, the function asks whether the caller's transaction was
         committed.
         """
@@ -95,6 +103,7 @@ class CallerTransaction(CallerUnit):
         failed then."""
         publish_to_queues = self._publish if self.job is None else self._publish_job
         if self._routes.has_tables:
+            # Split the messages between the standard table and the user's tables.
             return await self._routes.divided(messages, publish_to_queues, partial(self._inserts.store, self._fetch))
         return await publish_to_queues(messages)
 
@@ -103,13 +112,18 @@ class CallerTransaction(CallerUnit):
         return await self._publish(messages)
 
     async def _publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
-        """Store messages in the standard table. A single one first tries a statement that needs an existing queue."""
+        """Store messages in the standard queue table.
+
+        A single message first tries a cheaper statement, which inserts nothing if its queue does not exist yet.
+        `TransactionStore` handles all other cases.
+        """
         settings = self._settings
         sql = self._sql
         try:
             if values := single_values(messages, settings.max_body):
                 if self._chosen is None:
                     self._chosen = await choose_connection(self._candidates, settings, self.among_several)
+                # `execute` is set if the driver returns the command's status, which shows whether a row was inserted.
                 if self._chosen.execute is None:
                     has_queue = bool(await self._chosen.fetch(sql.publish_single, values))
                 else:
@@ -121,6 +135,7 @@ class CallerTransaction(CallerUnit):
             )
             return await store.store(messages)
         except Exception as error:  # from the caller's driver; the schema's version was not checked beforehand
+            # SQLAlchemy wraps the driver's error in `orig`.
             if getattr(getattr(error, "orig", error), "sqlstate", None) in _OLD_SCHEMA_STATES:
                 reason = (
                     f"Postgres: this message needs a newer schema {settings.schema!r}: run `streamfw postgres migrate`"

@@ -1,5 +1,8 @@
-"""Executes statements for ``using=`` on a caller's connection of asyncpg, psycopg 3, Django or SQLAlchemy, sync or
-async.
+"""Executes statements on a caller's own connection, for ``publish(.., using=connection)``.
+
+The connection may be of asyncpg, psycopg 3, Django or SQLAlchemy, sync or async. `connections_of` wraps it in a
+`DriverConnection`, which has the same functions for all of them. streamfw writes its SQL with ``$1`` placeholders,
+which are converted where a driver needs ``%s``.
 
 The libraries are recognised by their methods. A library is imported only when the caller has passed an object of it.
 """
@@ -25,7 +28,9 @@ from .transaction_store import Fetch
 
 DatabaseLocation: TypeAlias = tuple[str, int, str]
 """A host, a port and a database."""
-_PLACEHOLDER = re.compile(r""""[^"]*"|'[^']*'|\$(\d+)""")  # quoted names and literals stay as they are
+# Matches a placeholder, with its number as group 1. It also matches quoted names and literals, so that a `$1` inside
+# them is left alone.
+_PLACEHOLDER = re.compile(r""""[^"]*"|'[^']*'|\$(\d+)""")
 _DRIVERS: Final = Drivers(
     dialects=("asyncpg", "psycopg"),
     accepts=lambda driver: hasattr(driver, "pgconn"),  # psycopg 3; `connections_of` has recognised asyncpg before
@@ -39,7 +44,8 @@ class DriverConnection(NamedTuple):
 
     - `fetch`: executes a statement, and returns its only value.
     - `place`: where its database is. None if that is not known yet, or the driver does not expose it.
-    - `execute`: returns the status of an insert, which costs the server less than a row. Only asyncpg has it.
+    - `execute`: executes an insert and returns its command tag, such as "INSERT 0 1". That costs the server less than
+      returning a row. Only asyncpg has it.
     - `find_place`: is for an engine whose URL names several hosts, or none. It asks the driver, and sends no statement.
     """
 
@@ -52,7 +58,8 @@ class DriverConnection(NamedTuple):
 def connections_of(using: Any) -> list[DriverConnection]:
     """Return the connection, or one for each engine of a session. Raises `Unsupported` for an unknown kind, and
     `ValueError` without an open transaction."""
-    if hasattr(using, "is_in_transaction"):  # asyncpg comes first, because a missing name is slow on its pool's proxy
+    # Test for asyncpg first, because looking up a missing attribute is slow on its pool's proxy.
+    if hasattr(using, "is_in_transaction"):
         if not using.is_in_transaction() and needs_transaction():
             raise no_transaction_error()
         return [_wrap_asyncpg(using)]
@@ -80,9 +87,10 @@ def _wrap_asyncpg(connection: Any) -> DriverConnection:
     def fetch(sql: str, values: Sequence[object]) -> Any:
         return connection.fetchval(sql, *values)
 
-    try:  # asyncpg has no public way to these
+    try:  # asyncpg has no public access to the address and the database
         server = connection._addr
         database = connection._params.database
+        # A str is the path of a Unix socket, which ends with the port.
         host, port = server.rsplit("/.s.PGSQL.", 1) if isinstance(server, str) else server
         return DriverConnection(fetch, (host, int(port), database), connection.execute)
     except (AttributeError, ValueError):
@@ -102,7 +110,7 @@ def _wrap_psycopg(connection: Any) -> DriverConnection:
         raise Unsupported(f"using={type(connection).__name__}: pass its connection")
     if connection.autocommit and connection.info.transaction_status.name == "IDLE" and needs_transaction():
         raise no_transaction_error()
-    # From psycopg 3.2 on.
+    # A raw cursor, from psycopg 3.2 on, takes `$1` placeholders as they are.
     has_raw_cursor = any("RawCursor" in cls.__name__ for cls in connection.cursor_factory.__mro__)
 
     async def fetch(sql: str, values: Sequence[object]) -> object:
@@ -115,6 +123,7 @@ def _wrap_psycopg(connection: Any) -> DriverConnection:
 
 
 def _wrap_sqlalchemy(caller: CallerConnection) -> DriverConnection:
+    """Wrap a connection or session of SQLAlchemy, whose driver is asyncpg or psycopg."""
     driver = caller.bind.dialect.driver
     url = caller.bind.engine.url
 
@@ -141,4 +150,5 @@ def _wrap_sqlalchemy(caller: CallerConnection) -> DriverConnection:
     execute = insert if driver == "asyncpg" else None
     if isinstance(host, str) and str(port).isdigit() and url.database:
         return DriverConnection(fetch, (host, int(port), url.database), execute)
+    # The URL does not name exactly one host, port and database, so the driver has to be asked.
     return DriverConnection(fetch, None, execute, partial(caller.run_on_driver, location_of))

@@ -1,14 +1,19 @@
-"""Tracks whether the replication slots of an outbox exist. An outbox can *emit* messages into the write-ahead log, and
-such a message is lost without its slot.
+"""Tracks whether the replication slots of an outbox exist.
 
-On the primary, the statement that writes a message checks the slot itself. The slots of a standby (`log_host`) cannot
-be seen from there, so a publish relies on the last check of the standby. A running app checks every second. Without one
-(``using=``), a publish checks if the last check is too old. A slot that was missing is always checked again, so a new
-one counts at once.
+An outbox can *emit* its messages into the write-ahead log instead of a table. A relay reads them through a logical
+replication slot, and forwards them to a broker. A message that is emitted while its slot is missing is lost. So
+`emitting` refuses it, based on the states in `EmitSlots`.
 
-A standby that does not reply keeps its slots, so its last reply stays valid. If a slot was lost meanwhile, its reader
-reports the gap. If the standby has never replied, the primary shows whether the slot was ever created, because a first
-slot is no gap.
+If the slot is on the primary, the statement that writes a message checks the slot itself. The setting `log_host` puts
+the slots on a standby, and the primary cannot see those slots. Then a publish relies on the last check of the standby:
+- A running app checks every second.
+- Without a running app (``using=``), a publish checks if the last check is too old.
+- A slot that was missing is always checked again, so a new slot counts at once.
+
+A standby that does not reply keeps its slots, so its last reply stays valid. If a slot was lost meanwhile, the slot's
+reader reports the gap in the messages. If the standby has never replied, the primary is asked whether the slot was ever
+created. If it was not, publishes are refused, because no reader would report messages from before the first slot as a
+gap.
 """
 
 from __future__ import annotations
@@ -38,7 +43,8 @@ _UNREACHABLE_COOLDOWN: Final = 10.0  # seconds until a publish waits again for a
 _PURPOSE: Final = "checking the outbox's slot"
 READY: Final = "ready"
 MISSING: Final = "missing"
-# A slot that is still being created begins behind what is committed now.
+# A slot that is still being created has no `confirmed_flush_lsn`. It will begin after what is committed now, so it is
+# not usable yet.
 USABLE_SQL: Final = """database = current_database() and plugin = 'pgoutput' and confirmed_flush_lsn is not null
   and wal_status is distinct from 'lost'"""
 """Whether a row of ``pg_replication_slots`` will get a message."""
@@ -60,6 +66,7 @@ class EmitSlots:
         self._slot_names: dict[tuple[str, str], str] = {}  # by name and group
         self._valid_until: dict[str, float] = {}  # by slot: the monotonic time at which its last check becomes too old
         self._seen_on_standby: set[str] = set()  # the slots whose state is from the standby
+        # Logs that the standby cannot be checked, and shows it in health.
         self.trouble = Trouble(log, "checking the outbox's replication slot on log_host")
 
     def register(self, source: EmittedMessages, group: str) -> None:
@@ -71,7 +78,7 @@ class EmitSlots:
         return self._slot_names.get((name, group)) or EmittedMessages(name).slot_of(group)
 
     def is_ready(self, slot: str) -> bool:
-        """Return whether a slot had no fault at the last check."""
+        """Return whether a slot had no fault at the last check. A slot that was never checked counts as ready."""
         return self.states.get(slot, READY) == READY
 
     def describe_fault(self, slot: str) -> str:
@@ -124,6 +131,7 @@ class EmitSlots:
             valid_for = _UNREACHABLE_COOLDOWN
         else:
             self.trouble.worked()
+        # For slots that the standby has never reported, ask the primary.
         for slot in slots:
             if slot not in self._seen_on_standby and self.states.get(slot) != READY:
                 self.states[slot] = READY if await self._was_created(primary, slot) else MISSING
@@ -134,6 +142,8 @@ class EmitSlots:
         from streamfw_postgres.wal.publications import has_had_slot
         from streamfw_postgres.wal.slot_records import SlotRecords
 
+        # The publication that is created with a slot outlasts it. The publication may have another name, so the table
+        # of slot records is read too.
         if await primary.run(partial(has_had_slot, slot)):
             return True
         return bool(await SlotRecords(primary, self.settings.schema).read(slot))  # its publication has another name

@@ -1,6 +1,7 @@
 """Writes messages of an outbox into the write-ahead log, in the transaction that publishes them.
 
-A relay reads them through a replication slot. Without that slot they would be lost, so they are refused.
+A *relay* reads them through a logical replication slot, and forwards them to a broker. Without that slot they would be
+lost, so they are refused.
 """
 
 from __future__ import annotations
@@ -16,9 +17,11 @@ from .emit_slots import READY, STATE_SQL, USABLE_SQL, EmitSlots
 from .encoding import encode_content
 
 _Fetch = Callable[[str, Sequence[Any]], Awaitable[Any]]
-# $1 prefix, $2 contents.
+# $1 the prefix, which is the messages' name, $2 the packed messages. `true` makes them transactional. Returns their
+# number.
 _EMIT: Final = "select count(pg_logical_emit_message(true, $1, content)) from unnest($2::bytea[]) content"
-# $3 slot. These write nothing without the slot, because nobody could read it later.
+# $3 slot. These two statements write nothing and return 0 if the slot is unusable, because the messages could never be
+# read. The second also requires that a reader is connected to the slot.
 _EMIT_IF_SLOT_USABLE: Final = (
     f"{_EMIT} where exists (select from pg_replication_slots where slot_name = $3 and {USABLE_SQL})"
 )
@@ -45,7 +48,7 @@ async def emit(fetch: _Fetch, messages: Sequence[Outgoing], group: str, slots: E
             slots.needed.add(slot)
             for index in indexes:
                 error = Unroutable(slots.describe_fault(slot), name=name, message_id=messages[index].message_id)
-                error.lacks_subscriber = False
+                error.lacks_subscriber = False  # the cause is the slot, and not a missing subscriber
                 errors[index] = error
     return errors
 
@@ -60,14 +63,18 @@ async def _write_for_primary(fetch: _Fetch, name: str, contents: list[bytes], sl
 
 
 async def _write_for_standby(fetch: _Fetch, name: str, contents: list[bytes], slot: str, slots: EmitSlots) -> bool:
-    """Emit messages if their slot was ready at the last check of the standby. Return whether they were written."""
+    """Emit messages if their slot was ready at the last check of the standby. Return whether they were written.
+
+    If the slot was not ready, the standby is checked once more before the messages are refused.
+    """
     was_ready = slots.is_ready(slot)
     if was_ready and not slots.is_fresh(slot):
         await slots.check_standby_once(slot)
     if not slots.is_ready(slot):
-        if await fetch(_EMIT_IF_SLOT_ACTIVE, (name, contents, slot)):  # the relay has no log_host
+        # The relay may run without log_host, and read a slot of this name on the primary.
+        if await fetch(_EMIT_IF_SLOT_ACTIVE, (name, contents, slot)):
             return True
-        if not was_ready:
+        if not was_ready:  # otherwise the check above has just found the fault
             await slots.check_standby_once(slot)
         if not slots.is_ready(slot):
             return False

@@ -1,4 +1,9 @@
-"""Encodes messages as the parameters of an insert, and checks that the standard table can store them."""
+"""Encodes messages as the parameters of an insert into streamfw's queue table, and checks that the table can store
+them.
+
+A bad value is refused here, because an error from the server would fail the other messages of the statement, or abort a
+caller's transaction.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +17,14 @@ from streamfw_postgres.schema.content import CONTENT_COLUMNS
 from streamfw_postgres.schema.fair import FIRST_TURN
 
 Content: TypeAlias = tuple[Any, ...]
-"""The values of a message for the columns in `schema.content`."""
+"""The id, key, encoded headers and body of a message, in the order of `CONTENT_COLUMNS`."""
 EncodedMessage: TypeAlias = tuple[Outgoing, Content]
 _N_CONTENT = len(CONTENT_COLUMNS)
 
 
 def encode_content(message: Outgoing, max_body: int) -> tuple[PublishError | None, Content]:
     """Return an error and no content if the table cannot store a message. Otherwise return None and its content."""
-    # The usual case, with one check for all its text.
+    # The fast path: no delay, priority or headers, and plain ASCII text.
     text = f"{message.name}{message.message_id}{message.key or ''}"
     has_no_options = not (message.delay or message.priority or message.headers.pairs)
     is_plain_text = text.isascii() and "\0" not in text
@@ -35,9 +40,10 @@ def encode_content(message: Outgoing, max_body: int) -> tuple[PublishError | Non
         encoded_headers = headers.encode(message.headers)
     except UnicodeEncodeError:
         mistake = "a header's name has lone surrogates, which are no text"
+    # A priority is a 32-bit integer. Fair queues use the priorities from `FIRST_TURN` on.
     if not mistake and not -(2**31) <= message.priority < FIRST_TURN:
         mistake = f"priority={message.priority} is not between -2**31 and 2**30"
-    if not mistake and not 0 <= message.delay < 10**9:
+    if not mistake and not 0 <= message.delay < 10**9:  # about 30 years
         mistake = f"delay={message.delay!r} is not a number of seconds from now"
     if mistake:
         return Rejected(mistake, name=message.name, message_id=message.message_id), ()
@@ -45,8 +51,12 @@ def encode_content(message: Outgoing, max_body: int) -> tuple[PublishError | Non
 
 
 def to_columns(items: Sequence[EncodedMessage]) -> list[Any]:
-    """Return the columns of the content, and then the priorities. A column without any value is null, because each
-    element costs as much as the rest of a message."""
+    """Return one array per content column, and then the array of priorities. Each has one element per message.
+
+    An array without any value is replaced by None, because encoding each element costs as much as the rest of a
+    message.
+    """
+    # Flatten the contents into one list. Every `_N_CONTENT`-th value then belongs to the same column.
     values: list[Any] = []
     for _, content in items:
         values += content

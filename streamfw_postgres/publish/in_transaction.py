@@ -2,6 +2,9 @@
 
 The messages are inserted on the handler's own connection. Subscribers see them after the commit or never, and are woken
 by it. A message that the table cannot store is refused beforehand, so the handler's transaction stays usable.
+
+A handler may start tasks that publish concurrently, but a connection runs one statement at a time. So a lock serializes
+the calls, and the calls that wait for it share a statement.
 """
 
 from __future__ import annotations
@@ -60,7 +63,7 @@ class PublishingHost(Protocol):
 
 
 class _PublishCall:
-    """The messages of one call, and later for each its error or None."""
+    """One call of `TransactionPublisher.publish`. `answers` stays None until each message has its error or None."""
 
     __slots__ = ("answers", "messages")
 
@@ -78,7 +81,7 @@ class TransactionPublisher:
         self._lock = asyncio.Lock()
         self._waiting: list[_PublishCall] = []  # the calls that wait for the lock
         self._queues_to_wake: set[str] = set()
-        self._is_over = False
+        self._is_over = False  # set by `end`
 
     async def publish(self, connection: Pooled, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         """See `UnitOfWork.publish`. The call that gets the lock also stores the messages of all that wait for it."""
@@ -86,7 +89,7 @@ class TransactionPublisher:
         self._waiting.append(call)
         try:
             async with self._lock:
-                if call in self._waiting:
+                if call in self._waiting:  # otherwise an earlier holder of the lock has taken this call along
                     calls = self._waiting
                     self._waiting = []
                     all_messages = [message for waiting in calls for message in waiting.messages]
@@ -103,7 +106,10 @@ class TransactionPublisher:
         return call.answers
 
     async def emit(self, connection: Pooled, messages: Sequence[Outgoing], group: str) -> Sequence[PublishError | None]:
-        """See `UnitOfWork.emit`."""
+        """Write messages into the write-ahead log, for the relays of `group`.
+
+        Return for each message its error or None.
+        """
         async with self._lock:
             if self._is_over:
                 return too_late(messages)
@@ -111,7 +117,7 @@ class TransactionPublisher:
             return await _errors_of(messages, writing)
 
     async def execute(self, connection: Pooled, sql: str, values: Sequence[object]) -> object:
-        """See `PostgresUnit.fetch`."""
+        """Run another statement of streamfw in the transaction, in turn with the publishes. Return its value."""
         async with self._lock:
             if self._is_over:
                 raise BrokerRefused("the transaction of the handler that started this task is over")
@@ -122,8 +128,8 @@ class TransactionPublisher:
 
     async def _publish(self, connection: Pooled, messages: Sequence[Outgoing]) -> list[PublishError | None]:
         """Store messages, and record their queues for `committed`. Return for each message its error or None."""
-        # Queues are registered on another connection, so that a registration holds no lock until the commit. A
-        # pooler may have no other one left.
+        # Queues are registered on another connection, so that a registration holds no lock until the commit. Behind a
+        # pooler, no other connection may be left, so the handler's connection is used.
         host = self._host
         fetch = partial(self._fetch, connection)
         sql = cached_statements(host.settings.schema)
@@ -132,7 +138,7 @@ class TransactionPublisher:
             return fetch(sql.ensure_queue, [name]) if host.pooled else host.ensure_queue(name)
 
         store = TransactionStore(sql, host.settings.max_body, fetch, register)
-        if host.routes:
+        if host.routes:  # some names are published into tables of the user's service
             storing = host.routes.divided(messages, store.store, partial(host.inserts.store, fetch))
             errors = await _errors_of(messages, storing)
             for name in {message.name for message, error in zip(messages, errors, strict=True) if error is None}:
@@ -177,7 +183,8 @@ async def _errors_of(
     except DRIVER_ERRORS as error:
         broker_error = translate_error(error, "publishing in a handler's transaction")
         broker_error.__cause__ = error
-        # The handler has caused it, so it is no trouble of the broker.
+        # An earlier statement of the handler has aborted the transaction. That must not count as a problem of the
+        # broker.
         if isinstance(error, asyncpg.InFailedSQLTransactionError):
             return [
                 TransactionFailed(str(broker_error), name=message.name, message_id=message.message_id)

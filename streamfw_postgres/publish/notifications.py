@@ -1,13 +1,19 @@
-"""Wakes subscribers: directly within a process, by NOTIFY in others, and by the poll if a notification is lost.
+"""Wakes subscribers when their queue has new messages.
+
+Sources in the same process are woken directly, through the `WakeRegistry`. For other processes, the `Notifier` sends a
+NOTIFY, which their `Listener` receives. Notifications are only hints. If one is lost, the next poll finds the messages.
 
 A transaction with NOTIFY takes a lock for the whole server at its commit. So a publisher notifies *after* its commit,
-in a separate statement, and under load only every 50 ms. Notifications are only hints.
+in a separate statement, and under load only every 50 ms. The commit of a caller's transaction notifies by a trigger
+instead: see ``migrations/queues/07_wakes.sql``.
 
-The commit of a caller's transaction notifies by a trigger: see ``migrations/queues/07_wakes.sql``.
-
-The payload is a kind and a queue. ``n`` means new messages, ``c`` a commit of delayed or old ones, and ``d`` that a
-delayed or returned message is available. Then follows ``=name``, or ``#sha256`` if the name is too long for a payload
-(8,000 bytes). ``p=`` means that commits to any queue may be silent for now. Older releases send ``t=``.
+A payload is one letter for its kind, and then a queue, as in ``n=orders``. The queue is written as ``=name``, or as
+``#sha256`` if the name is too long for a payload (8,000 bytes). These are the kinds:
+- ``n``: there are new messages.
+- ``c``: delayed or old messages were committed. They may lie before the position at which a source's claims start.
+- ``d``: a delayed or returned message is available.
+- ``p=``, without a queue: commits to any queue may send no notification for now.
+- ``t=``: only older releases send it.
 """
 
 from __future__ import annotations
@@ -38,10 +44,12 @@ _MAX_KEYS = 8  # per payload. With more, all processes are notified
 LISTENER_CHECK_INTERVAL = 5.0  # seconds
 LISTENER_CHECK_TIMEOUT = 5.0  # seconds
 MIN_CLOCK_JUMP = 10.0  # seconds; smaller changes of the server's clock have no noticeable effect
-_HEAD_START = 0.002  # seconds
+_HEAD_START = 0.002  # seconds by which a notification is delayed, so that a source in this process claims first
 _MAX_NAME_BYTES = 7000
 _NOTIFY = "select pg_notify($1, p) from unnest($2::text[]) p"
-# Sends each payload only to the process that owns its key, if there is one.
+# $1 channel, $2 payloads, $3 the message key of each, or null. If a group divides its keys among its processes
+# (`owner_token` is -1), the payload goes to the channel of the process that owns the key. Otherwise it goes to the
+# common channel. The queue's name starts at the third character of the payload.
 _NOTIFY_OWNERS = """
 select pg_notify($1 || case when c.owner_token = -1 then {schema}.owner_of(c.id, u.key) else '' end, u.payload)
 from unnest($2::text[], $3::text[]) u (payload, key)
@@ -61,10 +69,11 @@ def channel_of(schema: str) -> str:
 
 
 def wake_address(table: QueueTable, name: str) -> str:
-    """Return the name by which notifications refer to the rows of an own table that were published to `name`.
+    """Return the name by which notifications refer to the rows that were published to `name`, in a table of the user's
+    service.
 
     If the table has no column for the queue, publisher and subscriber may use different names. So the table's name is
-    used.
+    used, without its schema.
     """
     return name if table.queue else "table " + table.table.replace('"', "").rpartition(".")[2]
 
@@ -104,12 +113,14 @@ class WakeRegistry:
             del self._sources[queue], self._queue_by_payload[_encode_queue(queue)]
 
     def wake(self, queue: str, kind: str = "n", but: Container[object] = ()) -> None:
-        """Wake the sources of a queue, as a notification of this kind does."""
+        """Wake the sources of a queue, as a notification of this kind does. The sources in `but` are left out."""
         for source in self._sources.get(queue, ()):
             if source not in but:
                 source.wake(rescan=kind not in ("n", "c"))
                 if kind == "c":
-                    source.wake(1e-6)  # `rescan` would also divide the keys again
+                    # A tiny delay makes the source scan before its position. `rescan` would do that too, but would also
+                    # divide the keys among the processes again.
+                    source.wake(1e-6)
 
     def on_notification(self, payload: str, but: Container[object] = ()) -> None:
         """Wake the sources that a notification names, or all for an unknown payload."""
@@ -162,8 +173,8 @@ class Notifier:
     def notify(self, queue: str, kind: str, is_read_here: bool = False, key: str | None = None) -> None:
         """Queue a notification for the other processes, or only for those that may own `key`.
 
-        `is_read_here`: this process reads the queue. Its claim gets a head start, because the notification would slow
-        it down.
+        `is_read_here`: this process reads the queue. The notification is then delayed a little, so that it does not
+        slow down this process's own claim. `kind` is the first letter of the payload.
         """
         keys = self._pending.setdefault(kind + _encode_queue(queue), set())
         keys.add(key if len(keys) < _MAX_KEYS else None)
@@ -179,7 +190,8 @@ class Notifier:
             self._recent_count = 0
             await self.flush()
             await asyncio.sleep(interval)
-            is_costly = any(payload[0] == "d" for payload in self._pending)  # for every process that receives it
+            # The kind "d" makes every process that receives it scan its queue again.
+            is_costly = any(payload[0] == "d" for payload in self._pending)
             is_under_load = is_costly or self._connection.busy or self._recent_count > 1 + _HIGH_RATE * interval
             interval = (
                 min(2 * interval, MAX_NOTIFY_INTERVAL) if is_under_load else max(interval / 4, MIN_NOTIFY_INTERVAL)
@@ -229,16 +241,21 @@ class ServerClock:
 
 
 class Listener:
-    """Listens for notifications on its own connection. It reconnects, checks itself regularly, and wakes all sources
-    after a gap.
+    """Listens for notifications on its own connection, and wakes the sources that they name.
 
-    The same connection takes part in the `LeaderElection`, for `candidate`.
+    It checks the connection regularly, and reconnects. Then it wakes all sources, because notifications may have been
+    missed.
 
-    - `channels`: those of the election, the schema, and this connection.
-    - `is_own_pid`: returns whether a server process belongs to one of our own publishers.
-    - `on_clock_set_back`: is called with the seconds by which the server's clock was set back. The check reads that
-      clock.
-    - `on_burst`: is called for the payload ``p=``.
+    If all processes reacted to each notification, they would compete for the same row. So the same connection takes
+    part in a `LeaderElection`, and the sources of the other processes stand by. `candidate` is this process's state in
+    that election.
+
+    - `channels`: three channels, for the election, for the whole schema, and for this connection alone.
+    - `poll`: the poll interval in seconds.
+    - `is_own_pid`: returns whether a server process belongs to one of this process's publishers.
+    - `on_clock_set_back`: is called with the seconds by which the server's clock was set back. The regular check reads
+      that clock.
+    - `on_burst`: is called for the payload ``p=``, which says that commits may send no notifications for now.
     """
 
     def __init__(
@@ -316,7 +333,7 @@ class Listener:
                 await self._election.step(seconds_left)
                 continue
             check_at = time.monotonic() + LISTENER_CHECK_INTERVAL
-            # A connection that was replaced does not listen.
+            # The connection may have been replaced unnoticed, and a new one does not listen. So count its channels.
             check_sql = "select count(*), extract(epoch from now())::float8 from pg_listening_channels()"
             channel_count, now = await self._connection.row(check_sql, timeout=LISTENER_CHECK_TIMEOUT)
             if seconds := self._clock.seconds_set_back(now, time.monotonic()):
@@ -328,7 +345,8 @@ class Listener:
         self._election.on_notification(channel, str(payload), pid)
         if payload == "p=":
             self._on_burst()
-        elif channel != self._channels[0] and not self._is_own_pid(pid):  # our own publishers have woken the sources
+        # Channel 0 is that of the election. This process's publishers have already woken its sources directly.
+        elif channel != self._channels[0] and not self._is_own_pid(pid):
             self._wakes.on_notification(str(payload), self._candidate.standby_sources)
 
     async def close(self) -> None:

@@ -1,15 +1,17 @@
-"""Publishes messages in batches: those that arrive during one statement go into the next one.
+"""Publishes messages into streamfw's queue table in batches: the messages that arrive during one statement go into the
+next one.
 
-A batch is one statement and one commit, so it is stored as a whole or not at all. If its values are refused, it is
-repeated in halves until the bad message is alone.
+`PostgresPublisher.publish` adds a request to a pending list and waits for it. One sender task runs while that list is
+not empty. A batch is one statement and one commit, so it is stored as a whole or not at all. If the server refuses its
+values, it is repeated in halves until the bad message is alone.
 
-Many callers that each wait for their message would form one batch, and the process and the server would work in turns.
-If the callers take longer than a commit, their batch is halved once. From then on, one half runs while the other is
-stored.
+Suppose that 100 callers each publish a message, wait for it, and prepare the next one. They would all form one batch,
+so the process would be idle while the server commits, and the server idle while the callers run. So if the callers take
+longer than a commit, their batch is halved once. From then on, one half runs while the other is stored.
 
-A message whose queue is unknown is not stored. Its publisher registers the queue on another connection, and publishes
-the message again. Registering waits for any open transaction that has just registered the same name, and other messages
-must not wait with it.
+A message whose queue is unknown is not stored. Its caller, and not the sender task, registers the queue on another
+connection and publishes the message again. Registering waits for any open transaction that has just registered the same
+name, and other messages must not wait with it.
 """
 
 from __future__ import annotations
@@ -63,11 +65,12 @@ class _UnknownQueue(Unavailable):
 
 
 class PostgresPublisher:
-    """Publishes into the standard table over one connection, outside of transactions.
+    """Publishes into streamfw's queue table over one connection, outside of transactions.
 
-    `on_published` is called after each batch, when its publishers have their results. It gets the queues, whether some
-    messages of each are delayed, and the key of each that got a single message. `register_connection` is the connection
-    for new queues.
+    - `register_connection`: the connection for registering new queues.
+    - `on_published`: is called after each batch, when its callers have their results, to wake subscribers. It gets two
+      dicts by queue. The first tells whether some of the new messages are delayed. The second has the message's key if
+      the queue got a single message, and otherwise None.
     """
 
     def __init__(
@@ -88,21 +91,29 @@ class PostgresPublisher:
         self._on_published = on_published
         self.log_names: Container[str] = ()  # the names that are log tables
         self.append_to_log: Callable[[list[EncodedMessage]], Awaitable[bool]] | None = None
-        """Tried first for the names in `log_names`, and for large batches of any name. False: nothing was stored."""
+        """Appends messages to a log table, and returns False if it has stored nothing.
+
+        It is tried first for the names in `log_names`, and for large batches of any name.
+        """
         self._pending: list[_PublishRequest] = []  # the requests that wait for a statement
         # Queues with new messages that `on_published` was not called for yet, and whether some are delayed.
         self._unannounced: dict[str, bool] = {}
         # For each of those queues: the key of its only new message, or None.
         self._unannounced_keys: dict[str, str | None] = {}
         self._sender: asyncio.Task[None] | None = None  # runs `_send_batches` while requests wait
-        self._last_batch_seconds = math.inf  # its duration
+        self._last_batch_seconds = math.inf  # how long the last batch took to store
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
-        """Return for each message its error or None, in order, or nothing if all are stored. Raises `BrokerClosed`."""
+        """Return for each message its error or None, in order, or an empty sequence if all are stored.
+
+        Raises `BrokerClosed`.
+        """
+        # A fast path for a single message. It does the same as the general path below.
         if len(messages) == 1:
             error, content = encode_content(messages[0], self._max_body)
             if error is None:
-                loop = asyncio.get_running_loop() if self._sender is None else self._sender.get_loop()  # no system call
+                # Taking the loop from the sender saves the system call of `get_running_loop`.
+                loop = asyncio.get_running_loop() if self._sender is None else self._sender.get_loop()
                 request = _PublishRequest([(messages[0], content)], len(messages[0].body), loop.create_future())
                 self._pending.append(request)
                 if self._sender is None:
@@ -145,7 +156,9 @@ class PostgresPublisher:
                 raise
             except BrokerError as error:
                 refused[name] = error
-                if error.transient:  # not `Cut`, because an interrupted registration stores no message
+                # A lost connection (`Cut`) would be reported as an unknown outcome. But the message is surely not
+                # stored.
+                if error.transient:
                     refused[name] = BrokerUnavailable(str(error))
                     refused[name].__cause__ = error
         failed = {
@@ -190,7 +203,8 @@ class PostgresPublisher:
         return failed
 
     def _start_sender(self) -> None:
-        if self._sender is None:  # Each publish may start one, and its callers get its errors. So it has no supervisor.
+        # The task has no supervisor, because each publish may start one, and the callers get its errors.
+        if self._sender is None:
             self._sender = asyncio.create_task(self._send_batches(time.monotonic()), name="streamfw publish")
 
     async def _send_batches(self, first_call_at: float) -> None:
@@ -252,11 +266,11 @@ class PostgresPublisher:
 
     def _announce(self) -> None:
         """Call `on_published` with the queues that have got messages since its last call."""
-        fresh = self._unannounced
+        queues = self._unannounced
         keys = self._unannounced_keys
         self._unannounced = {}
         self._unannounced_keys = {}
-        self._on_published(fresh, keys)
+        self._on_published(queues, keys)
 
     def _record_queues(self, queues: dict[str, bool]) -> None:
         for queue, delayed in queues.items():
@@ -277,7 +291,8 @@ class PostgresPublisher:
 
     async def _store(self, items: list[EncodedMessage]) -> dict[int, PublishError]:
         """Store messages in one statement. Return the errors by position."""
-        # A message that is not `kept` is refused if its queue has no group.
+        # A `kept` message is stored even if its queue has no subscriber group yet. Any other message is refused then.
+        # The two kinds need different statements.
         needs_subscriber = False in [message.kept for message, _ in items]
         if needs_subscriber and any(message.kept for message, _ in items):
             return await self._store_separately(items)
@@ -293,6 +308,8 @@ class PostgresPublisher:
             return {}
         # All others are stored. `publish` registers the queues, because another transaction may block that for long.
         error_class: type[PublishError] = Unroutable if needs_subscriber else _UnknownQueue
+        # `publish` catches `_UnknownQueue` and tries again. A caller sees this reason only if the queue is unknown
+        # again right after its registration.
         reason = "nobody has subscribed to it" if needs_subscriber else "its queue is being removed"
         return {
             i: error_class(reason, name=message.name, message_id=message.message_id)
@@ -316,8 +333,12 @@ class PostgresPublisher:
         return failed
 
     async def _insert(self, items: list[EncodedMessage], needs_subscriber: bool = False) -> Sequence[str]:
-        """Send one statement. Return the unknown queues, whose messages were not stored."""
+        """Send one statement. Return the unknown queues, whose messages were not stored.
+
+        It uses the cheapest statement that fits: for one message, for one queue, or the general one.
+        """
         first_queue = items[0][0].name
+        # The usual case: all messages go to one queue, and none is delayed.
         if not needs_subscriber and not [
             message for message, _ in items if message.delay or message.name != first_queue
         ]:
@@ -333,6 +354,7 @@ class PostgresPublisher:
                 key = first_message.key
             if not stored:
                 return (first_queue,)
+            # Remember the key only if this is the queue's only new message.
             self._unannounced_keys[first_queue] = None if first_queue in self._unannounced else key
             self._unannounced.setdefault(first_queue, False)
             return ()

@@ -1,7 +1,10 @@
-"""The SQL statements that store messages in the standard table, one row for each group of their queue.
+"""The SQL statements that store messages in streamfw's queue table, ``message``.
 
-The *content* of a message is its id, key, headers and body. A message is *kept* if it is stored even while its queue
-has no group.
+Each subscriber group of a queue has a row in ``consumer``, and gets its own copy of each message. A queue without
+subscribers has a placeholder group with an empty name, which keeps messages for later groups. Only *kept* messages may
+be stored there. A queue without any row in ``consumer`` is *unknown*.
+
+The *content* of a message is its id, key, headers and body.
 """
 
 from __future__ import annotations
@@ -13,11 +16,13 @@ from streamfw_postgres.schema.identifiers import with_schema
 
 _N_CONTENT = len(CONTENT_COLUMNS)  # parameters after the content are numbered from its end
 _CONTENT_ARRAYS = content_params(2, arrays=True)
+# A message without a priority gets the `usual_priority` of its group, which is 0 unless the queue is fair.
 _PRIORITY = "coalesce(nullif(u.priority, 0), {}.usual_priority)"
 
-# Columns with one element per message, or null for a column without values: queues, the content, priorities and delays.
-# Then the distinct queues. Returns the unknown ones, whose messages were not stored, so nothing is lost to a queue that
-# was just removed.
+# The general insert. Its parameters are arrays with one element per message: $1 queues, then the content, priorities
+# and delays. An array without values may be null. The last parameter has the distinct queues.
+#
+# It returns the unknown queues, whose messages were not stored. So no message is lost to a queue that was just removed.
 _RUN_AT = "case when u.delay > 0 then {now} + u.delay * interval '1 s' end"
 _INSERT_MANY = f"""
 with stored as (
@@ -27,10 +32,12 @@ with stored as (
   join {{schema}}.consumer c on c.queue = u.queue{{groups}} order by u.n)
 select array(select q from unnest(${_N_CONTENT + 4}::text[]) q
   where not exists (select from {{schema}}.consumer c where c.queue = q{{groups}}))"""
+# Only the first message of each queue is marked to wake its subscribers at the commit.
 _WAKE_ONCE_PER_QUEUE = "case when u.n = array_position($1::text[], u.queue) then {schema}.must_wake(c.id) end"
 
-# The same for one queue without delays, which is the usual case: $1 queue, then the columns of the content and the
-# priorities. In a select list, ``unnest`` keeps its order without a sort.
+# A cheaper insert for one queue without delays, which is the usual case: $1 queue, then the arrays of the content and
+# of the priorities. The inner select yields one row per message, with all groups as arrays. The outer select repeats
+# that row for each group. In a select list, ``unnest`` keeps its order without a sort.
 _INSERT_INTO_ONE_QUEUE = f"""
 {insert_sql("u", consumer="u.id", priority=_PRIORITY.format("u"))} from (
   select unnest(ids) as id, unnest(usual) as usual_priority, m.* from (
@@ -39,7 +46,7 @@ _INSERT_INTO_ONE_QUEUE = f"""
       unnest(${_N_CONTENT + 2}::int[]) as priority
     from {{schema}}.consumer c where c.queue = $1) m) u"""
 
-# One message without delay and priority: its content, then its queue. No row: the queue is unknown.
+# One message without delay and priority: its content, then its queue. It inserts no row if the queue is unknown.
 _INSERT_SINGLE_HEAD = insert_sql(
     None, consumer="c.id", priority="c.usual_priority", **content_params(1), wakes="{wakes}", wakes_owner="{owner}"
 )
@@ -47,8 +54,9 @@ _INSERT_SINGLE = f"""
 {_INSERT_SINGLE_HEAD}
 from {{schema}}.consumer c where c.queue = ${_N_CONTENT + 1}::text"""
 
-# One message with a unique key. The last parameter is whether it is kept for later groups. There is no row if it is not
-# kept and the queue has no group.
+# One message with a unique key. Parameters: queue, unique key, what to do if a message with that key waits, its window
+# in seconds, the content, priority, delay, whether no transaction is open, and whether the message is kept. It returns
+# no row if the message is not kept and the queue has no subscriber group.
 _INSERT_UNIQUE = f"""
 select {{schema}}.place_unique($1::text, $2::text, $3::text, $4::float8, {", ".join(content_params(5).values())},
   ${_N_CONTENT + 5}::int, ${_N_CONTENT + 6}::float8, ${_N_CONTENT + 7}::bool)
@@ -58,7 +66,8 @@ where ${_N_CONTENT + 8}::bool or exists (select from {{schema}}.consumer c where
 class PublishStatements:
     """The statements for one schema.
 
-    `wakes`: the commit wakes the subscribers, because this process does not learn of it.
+    With `wakes`, the inserted rows make their commit wake the subscribers, by a trigger. That is for a caller's
+    transaction, because this process does not learn of its commit.
     """
 
     def __init__(self, schema: str, wakes: bool = False) -> None:
@@ -73,7 +82,7 @@ class PublishStatements:
         self.publish_to_one_queue = with_schema(_INSERT_INTO_ONE_QUEUE, schema)
         wake, owner = ("{schema}.must_wake(c.id)", "true") if wakes else ("null", "null")
         self.insert_single = with_schema(_INSERT_SINGLE.format(schema="{schema}", wakes=wake, owner=owner), schema)
-        self.publish_single = f"{self.insert_single} returning true"  # for drivers without a status
+        self.publish_single = f"{self.insert_single} returning true"  # for drivers that do not return the command tag
         self.publish_unique = with_schema(_INSERT_UNIQUE, schema)
         self.ensure_queue = with_schema("select {schema}.ensure_queue($1)", schema)
 

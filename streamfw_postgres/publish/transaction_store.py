@@ -1,4 +1,8 @@
-"""Stores messages in a transaction that is already open: a handler's, or the caller's own."""
+"""Stores messages in a transaction that is already open: a handler's, or the caller's own.
+
+The messages go into streamfw's queue table. A *kept* message is stored even if its queue has no subscriber yet, so its
+queue is registered if it is unknown. Any other message is refused if its queue has no subscriber.
+"""
 
 from __future__ import annotations
 
@@ -25,8 +29,11 @@ class TableStore(Protocol):
 
 
 class TransactionStore:
-    """Stores messages with `fetch`. `register` makes a queue known. If it does that outside the transaction, its locks
-    do not last until the commit."""
+    """Stores messages by statements that `fetch` runs in the transaction.
+
+    `register` creates an unknown queue. If it does that outside the transaction, its locks do not last until the
+    commit.
+    """
 
     def __init__(
         self, statements: PublishStatements, max_body: int, fetch: Fetch, register: Callable[[str], Awaitable[object]]
@@ -42,12 +49,15 @@ class TransactionStore:
         Messages that the table cannot store are refused beforehand, so the transaction stays usable. Errors of the
         database are raised as they are.
         """
+        # Try the cheapest statement first. It stores nothing if the queue is unknown.
         if (values := single_values(messages, self._max_body)) and await self._fetch(self._sql.publish_single, values):
             return [None]
         errors: list[PublishError | None] = [None] * len(messages)
+        # Each message with a unique key needs its own statement.
         for index, message in enumerate(messages):
             if message.unique is not None:
                 errors[index] = await store_unique(self._fetch, self._sql.publish_unique, message, self._max_body)
+        # The other messages need one statement for the kept ones, and one for the rest.
         for kept in (True, False):
             items: list[EncodedMessage] = []
             indexes: list[int] = []
@@ -137,6 +147,8 @@ async def store_unique(
     placement = await fetch(sql, (*values, *content, message.priority, message.delay, is_autocommit, message.kept))
     if placement is None:
         return Unroutable("nobody has subscribed to it", name=message.name, message_id=message.message_id)
+    # `placement` has "new", "kept" or "replaced", then the id of the message that waits now, and then the ids of the
+    # replaced messages.
     unique.placed = Placed(*placement[:2])
     unique.replaced = tuple(placement[2:])
     return None

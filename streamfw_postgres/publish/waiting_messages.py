@@ -1,4 +1,11 @@
-"""Cancels and reschedules waiting messages, in any transaction."""
+"""Cancels and reschedules messages that wait in streamfw's queue table, in any transaction.
+
+A message is named by its id or by its unique key. It has one row per subscriber group, and only the rows that no
+process has claimed are changed.
+
+In an ordered queue, a message that waits for its retry *holds* its key: a row of ``held_key`` keeps the later messages
+of that key from being claimed until then.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +25,8 @@ from .transaction_store import Fetch
 __all__ = ["CANCEL_SQL", "RESCHEDULE_SQL", "WaitingMessages"]
 
 # $1 queue, $2 message id or null, $3 unique key or null. Locks the rows of a waiting message, and returns their ids.
-# Without a key, the queue's part of both partial indexes is read.
+# Claimed rows are left out, whether they have a lease, an advisory lock or a row lock. Without a unique key, the
+# queue's part of both partial indexes (ready and delayed rows) is read.
 _WAITING_IDS = """
 array(select m.id from {schema}.message m where m.lease_until < now() and m.id = any(array(
     select unnest(u.ids) from {schema}.unique_key u where u.queue = $1::text and u.key = $3::text
@@ -30,8 +38,11 @@ array(select m.id from {schema}.message m where m.lease_until < now() and m.id =
       where $3::text is null and c.queue = $1 and r.message_id = $2::text))
   and pg_try_advisory_xact_lock_shared({lock}) for update skip locked)""".replace("{lock}", ROW_LOCK_SQL.format(q="m"))
 
-# A row of ``held_key`` blocks a key while its first message waits for a retry. That row is expired and not deleted,
-# because its expiry makes the claims go back to the rows that they have skipped.
+# Takes the parameters of `_WAITING_IDS`, and returns the number of deleted rows.
+# - `freed` ends the hold of a cancelled retry on its key. The row of ``held_key`` is expired and not deleted, because
+#   its expiry makes the claims go back to the rows that they have skipped.
+# - `forgotten` deletes the unique key, if the message was named by it.
+# - `ended` expires the unique key, if the message was named by its id.
 CANCEL_SQL: Final = f"""
 with gone as (delete from {{schema}}.message where id = any({_WAITING_IDS})
   returning id, priority, consumer, key, run_at, attempt, headers),
@@ -46,8 +57,9 @@ ended as (
       and exists (select from gone) for update skip locked)))
 select count(*) from gone"""
 
-# $4 seconds from now. The retry of a held key keeps its position, and its row of ``held_key`` gets the new time. The
-# result is one value.
+# Takes the parameters of `_WAITING_IDS`, and $4 seconds from now. A retry that holds its key keeps its position in the
+# queue, and its row of ``held_key`` gets the new time instead. ``lease_until`` gets the new due time in the encoding of
+# `due_mark_sql`. The result is one value: an array with the id and the hex-encoded headers of each row.
 RESCHEDULE_SQL: Final = f"""
 with chosen as materialized (select * from {{schema}}.message where id = any({_WAITING_IDS})),
 held as (
@@ -73,16 +85,17 @@ class WaitingMessages(UniqueMessages):
         self._wakes = wakes
 
     async def cancel(self, name: str, *, message_id: str | None = None, unique_key: str | None = None) -> bool:
-        """See `UniqueMessages.cancel`."""
+        """Delete a waiting message, and return whether there was one."""
         return bool(await self._fetch(with_schema(CANCEL_SQL, self._schema), [name, message_id, unique_key]))
 
     async def reschedule(
         self, name: str, delay: float, *, message_id: str | None = None, unique_key: str | None = None
     ) -> bool:
-        """See `UniqueMessages.reschedule`."""
+        """Make a waiting message due in `delay` seconds, and return whether there was one."""
         moved = await self._fetch(
             with_schema(RESCHEDULE_SQL, self._schema), [name, message_id, unique_key, float(delay)]
         )
+        # The due time is also stored in the headers. They are decoded here, so each row needs another statement.
         for row_id, hex_headers in cast("Sequence[tuple[str, str | None]]", moved or ()):
             headers = with_delay(None if hex_headers is None else bytes.fromhex(hex_headers), delay)
             await self._fetch(with_schema(SET_HEADERS_SQL, self._schema), [int(row_id), headers])

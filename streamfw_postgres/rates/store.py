@@ -1,6 +1,9 @@
 """The rates and permits of limits that several processes share, stored in Postgres.
 
 A rate limits how many handlers start in a period. A permit is the right to run one handler.
+
+Each process *reserves* starts or permits with one call of a function in the database. The calls use the sessions that
+renew leases, because reservations expire like leases.
 """
 
 from __future__ import annotations
@@ -58,7 +61,7 @@ class PostgresPermits:
         self._connection = connection
         self._sql = with_schema(RESERVE_PERMITS_SQL, schema)
         self.term = term
-        self._entry = name, group, new_token()  # identifies this process's row
+        self._entry = name, group, new_token()  # the key of this process's row in the table `member`
         connection.register_lease(term)
 
     async def reserve(self, claim: PermitClaim) -> PermitGrant:
@@ -81,13 +84,21 @@ class PostgresRateStore(RateStore, PermitStore):
         return PostgresRates(connection, self._schema)
 
     async def permits_of(self, name: str, group: str, source: object, parts: int | None) -> StoredPermits | None:
-        """See `PermitStore.permits_of`. The write-ahead log has one reader, which has the whole limit."""
+        """Return the object that reserves permits for a subscriber, or None if its source has to divide the limit
+        itself.
+
+        `parts` is the number of parts into which such sources divide the limit, or None if the group has only rates.
+        The result is None in three cases:
+        - The source reads the write-ahead log. That has one reader, which has the whole limit.
+        - The schema is too old for reservations.
+        - Sources of an earlier release, which do not reserve, need all permits; see `schema.reserved`.
+        """
         if isinstance(source, LogSource):
             return None
         limits_connection = self._access.new_shared("reserving permits")
         schema = self._schema
         version, _ = await limits_connection.run(lambda connection: current_version(connection, schema, QUEUES))
-        if version < RESERVED_PERMITS_VERSION:  # the connection has warned
+        if version < RESERVED_PERMITS_VERSION:  # the connection has already logged a warning about this
             return None
         if (
             parts is not None

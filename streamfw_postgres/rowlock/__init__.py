@@ -1,1 +1,1 @@
-"""The row lock form: an open transaction holds the claimed rows."""
+"""Claims rows by row locks: an open transaction holds the claimed rows until their outcomes are committed."""

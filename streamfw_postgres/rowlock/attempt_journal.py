@@ -1,40 +1,36 @@
-"""Counts deliveries of locked rows whose process has died, in the row lock form.
+"""Counts the deliveries of rows that were locked by a process that died.
 
-Theory of operation
-    A row lock writes nothing into its row, and no other session can write while it lasts. So if a process dies, its
-    rows look as if they had never been delivered, and a row that kills its process would do so for ever. Therefore,
-    with ``attempts=``, each claim lists its rows in ``claim_journal``. The entry is committed on *another* connection
-    before the first handler starts. The claim's own transaction deletes it.
+In the row lock form, a *claim* is a transaction that locks some rows while their handlers run. A row lock writes
+nothing into its row, and no other session can write the row while the lock lasts. So if a process dies, its rows look
+as if they had never been delivered, and a message that kills its process would do so for ever.
 
-    An entry is *abandoned* if its claim's transaction has ended and the entry still exists, which means that it was
-    rolled back. The status of the transaction changes exactly when its row locks end. (An advisory lock would be
-    released slightly later.) To *fold* an abandoned entry is to count a delivery for each of its rows.
+Therefore, with ``attempts=``, each claim lists its rows in an *entry* of the table ``claim_journal``:
+1. The entry is committed on *another* connection before the first handler starts.
+2. The claim's own transaction deletes the entry.
+3. If that transaction has ended and the entry still exists, the transaction was rolled back. The entry is *abandoned*.
+   The status of the transaction changes exactly when its row locks end, whereas an advisory lock would be released
+   slightly later.
+4. Any process then *folds* the entry: it adds a delivery to the count in each of its rows, and deletes the entry.
 
-    The rows of a dead claim are free at once, so another claim may take them before the entry is folded. Writing a new
-    entry therefore looks for abandoned ones with the same rows. If there are any, the claim releases all its rows,
-    folds, and claims again. So a handler always sees the right attempt.
+The rows of a dead claim are free at once, so another claim may take them before the entry is folded. Writing a new
+entry therefore looks for abandoned entries with the same rows. If there are any, the claim releases all its rows,
+folds, and claims again. So a handler always sees the right attempt.
 
-    Deleted entries stay in the index while any session keeps an old snapshot, so that search must not read the whole
-    journal. An entry's token therefore begins with the highest id of its rows. There are three ranges of tokens:
+Deleted entries stay in the index while any session keeps an old snapshot, so that search must not read the whole
+journal. An entry's key, its *token*, therefore begins with the highest id of its rows. There are three ranges of
+tokens:
+- From `_ONE_ROW_TOKENS`: entries with one row. A claim reads the tokens from its lowest to its highest id. These
+  entries have their own range, because priorities and fair queues take rows out of the order of their ids.
+- From `_MANY_ROW_TOKENS`: entries with several rows. A claim reads the tokens from its lowest id on.
+- Positive and random: entries of releases up to 0.9. A claim reads all of them. Those releases read every entry,
+  whatever its token, and so does each periodic scan of the queue.
 
-    ===================  ==========================  =========================================
-    tokens               entries                     a claim reads
-    ===================  ==========================  =========================================
-    from `_ONE_ROW_TOKENS`      with one row                those from its lowest to its highest id
-    from `_MANY_ROW_TOKENS`    with several rows           those from its lowest id on
-    positive, at random  of releases up to 0.9       all
-    ===================  ==========================  =========================================
+Not every abandoned entry means a crash. A process remembers three exceptions until it folds:
+- *cut*: claims of this process whose connection was lost. They count as a delivery, but not as a crash.
+- *unstarted*: rows of such claims whose handler had not started. They do not count.
+- *void*: claims that no handler has seen, although their entry may exist. They do not count.
 
-    Those releases read every entry, whatever its token, and so does each periodic scan of the queue. Entries with one
-    row have their own range, because priorities and fair queues take rows out of the order of their ids.
-
-    A process keeps the tokens of these claims until it folds:
-
-    - *cut*: claims of this process whose connection was lost. They count as a delivery, but not as a crash.
-    - *unstarted*: rows of such claims whose handler had not started. They do not count.
-    - *void*: claims that no handler has seen, although their entry may exist. They do not count.
-
-    If another process folds an entry first, it counts as a crash, which is the safe assumption.
+If another process folds an entry first, the entry counts as a crash, which is the safe assumption.
 """
 
 from __future__ import annotations
@@ -50,7 +46,7 @@ from streamfw_postgres.sessions.dedicated import Cut, DedicatedConnection
 from .statements import LockStatements
 
 log = logging.getLogger("streamfw.postgres")
-# How often in a row claims release their rows because of abandoned entries.
+# How many claims in a row may release their rows because of abandoned entries. The next one keeps its rows.
 _MAX_REFUSALS = 50
 _ONE_ROW_TOKENS = -(2**63)
 _MANY_ROW_TOKENS = -(2**62)
@@ -101,7 +97,7 @@ class AttemptJournal:
         self._refusal_count += 1
         if self._refusal_count <= _MAX_REFUSALS:
             return False
-        # The process that folds it hangs; a count that is too low by one is better than waiting.
+        # The process that is folding the entry seems to hang. A count that is too low by one is better than waiting.
         log.warning("%r: %d messages are handed out before their last delivery is counted", source, len(overlap))
         return True
 
@@ -124,7 +120,9 @@ class AttemptJournal:
             )
         except BaseException as error:
             self.void_tokens.add(token)
-            if isinstance(error, Cut):  # while the rows are locked, or another process would count the entry
+            # The entry may have been written. Delete it while the rows are still locked, or another process would count
+            # it.
+            if isinstance(error, Cut):
                 with suppress(BrokerError):
                     await self._connection.count(self._sql.delete_entry, self.consumer, token)
             raise
@@ -135,6 +133,8 @@ class AttemptJournal:
         cut = list(self.cut_tokens)
         void = list(self.void_tokens)
         unstarted = list(self.unstarted_ids)
+        # `remaining` has the tokens of entries that could not be folded completely, because some of their rows are
+        # locked.
         count, remaining = await self._connection.row(self._sql.fold, self.consumer, cut, void, unstarted)
         if count:
             log.warning("%d messages were in the claims of connections that were lost: a delivery is counted", count)

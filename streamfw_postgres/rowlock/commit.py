@@ -1,4 +1,9 @@
-"""Writes the outcomes of a claim in the row lock form, at the end of the transaction that has locked its rows."""
+"""Writes the outcomes of a claim, at the end of the transaction that has locked its rows.
+
+In the row lock form, outcomes are first collected in a `LockedClaim`. Just before the commit, `ClaimCommit.write`
+stores the retries and dead letters, leases the rows whose handlers have not finished, and deletes the acknowledged
+rows. It also deletes the claim's entry in the `AttemptJournal`, which would otherwise count as a crash.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +21,9 @@ from .statements import LockStatements
 class ClaimCommit:
     """Writes the outcomes for one source's claims.
 
-    `statements`: the SQL that it may send. `refusal`: the error with which the server has refused to end a claim.
+    The attribute `statements` lists the SQL that it may send, so that connections can prepare it. `refusal` is set to
+    the error if the server refuses to end a claim. `dead_letter` names the queue for dead letters, and `lease` is in
+    seconds.
     """
 
     def __init__(
@@ -70,6 +77,8 @@ class ClaimCommit:
         """
         now = asyncio.get_running_loop().time()
         for is_retry in (False, True):
+            # The arrays of the statement: ids, lease tokens (0, because locked rows need none), actions, delays and
+            # headers.
             columns = (
                 [row.id for row in not_acked],
                 [0] * len(not_acked),
@@ -82,4 +91,4 @@ class ClaimCommit:
             if not not_acked or is_retry:
                 break  # rows whose dead letter queue is still unknown stay unchanged, and are delivered again
             await connection.execute(self._sql.ensure_queue, self._dead_letter)
-        return 1 + 2 * is_retry
+        return 1 + 2 * is_retry  # a retry has sent `ensure_queue` and the write again

@@ -1,7 +1,10 @@
 """Claims whose rows are locked by an open transaction, and the connections that hold them.
 
-A claim consists of the rows of one transaction. Their outcomes are recorded in it and written together at its end (see
-`source`). A connection has one claim at a time.
+A `LockedClaim` consists of the rows that one transaction has locked. Their outcomes are recorded in it, and written
+together just before the commit (see `source`). A connection has one claim at a time. There are two kinds of connection:
+- An `OwnClaimConnection` locks rows for ordinary handlers, which run outside its transaction. `ClaimConnections` keeps
+  those of a source.
+- A `HandlerClaimConnection` locks a row for a transactional handler, which runs inside its transaction.
 
 If the connection is lost, the server rolls the transaction back and the rows are free at once. So a statement for a
 claim must never run on a later connection, because it would change rows of other processes.
@@ -35,7 +38,12 @@ WriteOutcomes = Callable[[AnyConnection], Awaitable[int]]
 
 
 class NotAcked(NamedTuple):
-    """A recorded outcome that is no acknowledgement. `kind` and `after`: see `Ending`. `headers`: the new column."""
+    """A recorded outcome other than an acknowledgement, such as a retry or a dead letter.
+
+    - `kind`: the action of its `RowUpdate`, such as `RETRY`.
+    - `after`: its delay in seconds, counted from `recorded_at`, a time of the event loop.
+    - `headers`: the new value of the row's column ``headers``.
+    """
 
     id: int
     priority: int
@@ -55,7 +63,8 @@ async def write_nothing(_: AnyConnection) -> int:
 
 
 class LockedClaim(Claim):
-    """A claim whose rows are locked by its transaction. It has no deliveries, because those refer to their claim.
+    """A claim whose rows are locked by its transaction. It keeps no list of its deliveries. Each delivery refers to its
+    claim instead.
 
     - `holder`: the connection with that transaction.
     - `until`: when the server may end the session.
@@ -113,7 +122,10 @@ class ClaimConnection(ABC):
     """
 
     idle_timeout = math.inf
-    """The seconds after which the server ends its session for us. A handler's session has no such limit."""
+    """The seconds without a statement after which the server ends the session.
+
+    A handler's session has no such limit.
+    """
 
     def __init__(self, on_lost: Callable[[LockedClaim], None]) -> None:
         self._on_lost = on_lost
@@ -139,10 +151,13 @@ class ClaimConnection(ABC):
 
 
 class OwnClaimConnection(ClaimConnection):
-    """A borrowed connection, which claims again and again. In between, each commit begins the next transaction.
+    """A connection for one claim after another, on a session that it borrows from the process's pool.
 
-    `end_statements`: the statements that end a claim. They are prepared before any row is locked. Between preparing a
-    statement and executing it, the server does not count a session as idle, so a blocked process would keep its rows.
+    While claims keep finding rows, each commit begins the next transaction.
+
+    `end_statements` are the statements that end a claim. They are prepared before any row is locked. Between preparing
+    a statement and executing it, the server does not count a session as idle. So a process that was blocked at that
+    point would escape the idle timeout, and keep its rows.
     """
 
     def __init__(
@@ -163,16 +178,17 @@ class OwnClaimConnection(ClaimConnection):
         """See `ClaimConnection.fetch`."""
 
         async def claim(connection: asyncpg.Connection) -> list[asyncpg.Record]:
-            if connection is not self._session:
+            if connection is not self._session:  # a new session was borrowed
                 self._session = connection
                 self.in_transaction = False
                 connection.add_termination_listener(self._on_session_ended)
             if not self.in_transaction:
                 await connection.execute(f"begin; {self.borrowed.settings_sql}")
-                for statement in self._end_statements:  # unlike `prepare`, this fills the cache
+                # Unlike `prepare`, asyncpg's private `_get_statement` fills its statement cache.
+                for statement in self._end_statements:
                     await connection._get_statement(statement, None)  # type: ignore[attr-defined]
                 self.in_transaction = True
-                self.borrowed.statements += 1
+                self.borrowed.statements += 1  # counts the statements sent
             rows: list[asyncpg.Record] = await connection.fetch(sql, *args)
             return rows
 
@@ -182,7 +198,7 @@ class OwnClaimConnection(ClaimConnection):
         """See `ClaimConnection.end`."""
 
         async def finish(connection: asyncpg.Connection) -> None:
-            if connection is not self._session or claim is not self.claim:
+            if connection is not self._session or claim is not self.claim:  # the claim's transaction is gone
                 raise _Stale
             self.borrowed.statements += await work(connection)
             await connection.execute(f"commit and chain; {self.borrowed.settings_sql}" if chain else "commit")
@@ -192,7 +208,7 @@ class OwnClaimConnection(ClaimConnection):
             await self._run(finish)
         except _Stale:
             if self.claim is None:
-                await self.drop()  # the session that was borrowed for this
+                await self.drop()  # returns the session that `_run` has just borrowed
             raise Cut("Postgres: the connection that held these rows was lost") from None
 
     def return_session_if_idle(self) -> None:
@@ -232,7 +248,7 @@ class OwnClaimConnection(ClaimConnection):
 
 
 class _Stale(Exception):
-    """The connection belongs to another claim by now."""
+    """The claim's transaction no longer exists: the connection has another session or another claim by now."""
 
 
 class ClaimConnections:
@@ -342,7 +358,7 @@ class HandlerClaimConnection(ClaimConnection):
                 rows: list[asyncpg.Record] = await self.connection.fetch(sql, *args)
             return rows
         except DRIVER_ERRORS as error:
-            if refuses_writes(error):
+            if refuses_writes(error):  # the server has become read-only, as after a failover
                 self.pool.end_stale(self.connection)
             raise translate_error(error, "claiming for a handler's transaction") from error
 

@@ -1,4 +1,9 @@
-"""Claims rows of the standard table by locking them in a transaction. The module `source` explains the whole form."""
+"""Claims rows of streamfw's queue table by locking them in a transaction. The module `source` explains the whole form.
+
+`RowLocker.claim` takes a connection, locks rows, and lists them in the journal that counts deliveries after a crash
+(`AttemptJournal`). Then it hands the open claim to `OpenClaims`, which ends it later. Some rows are unsuitable for a
+lock; see `RowLocker._needs_lease`. Then the locks are released, and None tells the source to claim by lease.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +35,12 @@ _TRANSACTION = 9
 
 
 class RowLocker:
-    """Makes the claims of one source. `is_for_handlers`: each handler runs in the transaction that locks its row."""
+    """Makes the claims of one source.
+
+    - `claimer`: makes the source's claims by lease. Both kinds of claim share its size estimates and its rows to skip.
+    - `range_starts`: the positions in the queue's index at which claims start.
+    - `is_for_handlers`: each handler runs in the transaction that locks its row, so each claim has one row.
+    """
 
     def __init__(
         self,
@@ -87,7 +97,7 @@ class RowLocker:
         if not deliveries:
             if errors := [result for result in results if isinstance(result, BaseException)]:
                 raise errors[0]
-            if None in results:
+            if None in results:  # a row needs a lease
                 return None
         self._parallel_claims = 2 * claim_count if len(deliveries) == claim_count else 1
         return Claimed(deliveries, found_rows=any(claimed.found_rows for claimed in claims))
@@ -103,16 +113,21 @@ class RowLocker:
         holder.claim = claim
         try:
             rows = await self._lock_rows(holder, row_limit, max_body)
+            # No rows, or rows that must not be kept: release them. This case continues after the `try`.
             if not rows or self._connections.is_stopped or self._needs_lease(rows, holder):
                 await holder.end(claim, write_nothing)
+            # Some rows were in a claim that crashed. Release them, count that delivery, and let the caller claim again.
             elif journal and not await self._write_entry(journal, claim, rows):
-                await self._open_claims.commit_claim(claim)  # before folding, which skips locked rows
+                # Release the rows first, because the counting (`fold`) skips locked rows.
+                await self._open_claims.commit_claim(claim)
                 await journal.fold_after_refusal()
                 return Claimed([])
+            # The session may have ended meanwhile. No handler has seen the rows, so their journal entry must not count.
             elif claim.lost or time.monotonic() >= claim.until:
                 self._open_claims.mark_void(claim)
                 raise BrokerUnavailable("Postgres: the connection of a claim was lost before its first handler began")
             else:
+                # The usual case: the claim stays open while the handlers run.
                 batch = self._to_deliveries(rows, claim)
                 self._open_claims.add(claim, batch)
                 self._claimer.update_body_estimate(batch)
@@ -122,7 +137,8 @@ class RowLocker:
             self._open_claims.mark_ended(claim)
             await holder.drop()
             if isinstance(error.__cause__, asyncpg.SerializationError):
-                return Claimed([])  # a handler's transaction with a stricter isolation=; the next one sees the change
+                # With a stricter isolation=, a row has changed since the snapshot. The next claim sees the change.
+                return Claimed([])
             raise
         self._open_claims.mark_ended(claim)
         if rows and not self._connections.is_stopped:
@@ -154,11 +170,13 @@ class RowLocker:
         # A row beyond its attempts may break the transaction that holds it, so it is settled with a lease.
         if attempts is not None and max([row[_ATTEMPT] for row in rows]) > attempts:
             return True
-        # A time limit of the database user ends the transaction that would store the delay of a retry, or the dead
-        # letter.
+        # The database user has a time limit for transactions. If a handler exceeds it, the server ends the transaction
+        # that would store the retry's delay or the dead letter. So only a first attempt that is not also the last runs
+        # under a lock.
         if holder.limits and attempts is not None and rows[0][_ATTEMPT] >= min(2, attempts):
             return True
-        return bool(max([row[_RECOVERED] for row in rows]))  # it was in a process that died
+        # A row was in a process that died, and may have caused that.
+        return bool(max([row[_RECOVERED] for row in rows]))
 
     def _to_deliveries(self, rows: list[asyncpg.Record], claim: LockedClaim) -> list[PostgresDelivery]:
         name = self._subscription.name

@@ -1,6 +1,13 @@
 """Tracks the open claims of a source in the row lock form: records their outcomes, and commits or loses them.
 
-A claim is a transaction that has locked some rows. It is *lost* if its connection ends before the commit. The module
+A claim is a transaction that has locked some rows. `RowLocker` makes it, and passes it to `OpenClaims.add`. Then it
+goes through these states:
+1. Open: `record` collects the outcomes in memory.
+2. Closed: its last row is settled, a row is released, or its time is up. `commit_claim` writes the outcomes, and gives
+   the unfinished rows a lease. `settle_late` handles the outcomes that arrive afterwards.
+3. Ended: the transaction is over, and the connection is free.
+
+A claim is *lost* if its connection ends before the commit. Its rows are then free for other processes. The module
 `source` explains the whole form.
 """
 
@@ -40,7 +47,14 @@ log = logging.getLogger("streamfw.postgres")
 
 
 class OpenClaims:
-    """The open `claims` of one source, and its `connections` for them. `on_locks_lost` is called after a lost claim."""
+    """The open `claims` of one source, and its `connections` for them.
+
+    - `committer`: writes a claim's outcomes. Its `journal` counts the deliveries of claims that were never committed.
+    - `claimer`: makes the source's claims by lease, and is told when rows become free.
+    - `messages`: encodes headers and classifies errors for the queue table.
+    - `outcomes`: settles rows that have a lease.
+    - `on_locks_lost`: is called after a lost claim.
+    """
 
     def __init__(
         self,
@@ -116,6 +130,7 @@ class OpenClaims:
     def _record_not_acked(self, claim: LockedClaim, delivery: PostgresDelivery, settlement: Settlement) -> None:
         update = update_for_outcome(delivery, settlement.outcome, self._source.subscription.dead_letter is not None)
         headers = self._messages.headers_column(update)
+        # A dropped message is simply deleted, unless the history has to record its outcome.
         if update.action == DONE and history_of(self._source.subscription) is None:
             claim.acked_ids.append(delivery.id)
             return
@@ -123,7 +138,11 @@ class OpenClaims:
         claim.not_acked.append(NotAcked(delivery.id, delivery.priority, update.action, update.delay, now, headers))
 
     async def settle_late(self, late: list[Settlement]) -> Sequence[SettleError]:
-        """Settle rows whose claim is over: they have a lease, or are lost."""
+        """Settle rows whose claim is over: they have a lease, or are lost.
+
+        A row of a lost claim is an error, unless its handler has succeeded. Such a *late success* is passed to
+        `settle_late_successes`, so that the message need not be handled again.
+        """
         leased: list[Settlement] = []
         errors: list[SettleError] = []
         handled: list[PostgresDelivery] = []
@@ -132,7 +151,7 @@ class OpenClaims:
             claim = delivery.claim
             if type(claim) is LockedClaim:
                 if not claim.ended.is_set():
-                    await claim.ended.wait()  # wait for a commit, not for a delivery
+                    await claim.ended.wait()  # a commit is under way, and decides whether the row has a lease
                 if claim.lost:
                     if settlement.outcome is ACK:
                         handled.append(delivery)
@@ -161,6 +180,7 @@ class OpenClaims:
         unfinished = self._unfinished_rows(claim) if claim.unfinished_count else []
         leased_ids = [] if release else [delivery.id for delivery in unfinished]
         lease = Claim(claim.token, asyncio.get_running_loop().time() + self.committer.lease) if leased_ids else None
+        # While there is work, the commit also begins the connection's next transaction, which saves a round trip.
         begins_next = self.connections.is_busy and not unfinished and not self.connections.is_stopped
 
         async def write(connection: AnyConnection) -> int:
@@ -185,7 +205,11 @@ class OpenClaims:
         return [delivery for delivery in self._source.in_flight.rows.values() if delivery.claim is claim]
 
     def _on_commit_failed(self, claim: LockedClaim, lease: Claim | None, error: BrokerError) -> None:
-        """Lose a claim. If only the reply was lost, its unfinished rows have `lease`, and have to be released."""
+        """Lose a claim whose commit has failed.
+
+        If the connection was lost, the commit may have succeeded. Then the unfinished rows have `lease`, so it is
+        recorded as in doubt, and those rows are released later.
+        """
         log.warning("%r: a claim could not be ended: %s", self._source, error)
         if not error.transient:
             self.committer.refusal = error
@@ -202,14 +226,14 @@ class OpenClaims:
             self._source.in_flight.remove([delivery.id for delivery in unfinished])
         for row in claim.not_acked:
             if row.kind in (RETRY, BACK, DEFER):
-                # The row may be stored as due later, even if the delay is over by now. Then it needs a scan of the
-                # queue.
+                # The row may be stored with a later due time, even if the delay is over by now. A delay above 0 makes
+                # the source scan the queue for it.
                 delay = max(0.001, row.remaining_delay(asyncio.get_running_loop().time())) if row.after else 0.0
                 self._outcomes.record_returned(row.priority, row.id, row.kind, delay)
         self.on_committed(claim)
 
     def on_committed(self, claim: LockedClaim) -> None:
-        """Called when a claim was committed."""
+        """Do nothing. It is called after a claim was committed, so that tests can observe commits by replacing it."""
 
     def mark_ended(self, claim: LockedClaim) -> None:
         """Record that a claim's transaction has ended, so its connection is free. May be called more than once."""
@@ -228,13 +252,14 @@ class OpenClaims:
         if claim not in self.claims:  # no handler has seen it
             return
         unfinished = self._unfinished_rows(claim)
+        # The acknowledgements were never committed. Remember them, so that these messages need not be handled again.
         if self._outcomes.accepts_late_success:
             self._outcomes.late_successes.add({row_id: claim.versions[row_id] for row_id in claim.acked_ids})
         if claim.not_acked:
             text = "%r: the retries and dead letters of %d messages were lost with their connection"
             log.warning(text, self._source, len(claim.not_acked))
         if self.journal is not None:
-            self.journal.cut_tokens.add(claim.journal_token)
+            self.journal.cut_tokens.add(claim.journal_token)  # counts as a delivery, but not as a crash
         self.mark_ended(claim)
         self._source.drop_lost(self._source.in_flight.lose(unfinished))
         self._on_locks_lost()

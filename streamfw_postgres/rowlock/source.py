@@ -1,22 +1,24 @@
-"""Source for the row lock form: an open transaction holds the claimed rows until their outcomes are committed.
+"""The source that claims a queue's rows by row locks: an open transaction holds them until their outcomes are
+committed.
 
-Theory of operation
-    A few connections (by default two) take turns. While the rows of one claim are handled, the next claim is under way.
-    `settle` records the outcomes. When the last row of a claim is settled, one commit writes all of them and begins the
-    connection's next transaction ("commit and chain"). If there is nothing to claim, no new transaction begins, because
-    an open one would keep table locks and show up in monitoring. The connections are borrowed from the process for that
-    time. If `pool_size` of them are lent already, rows are claimed by lease, so no queue waits for another.
+A few connections (by default two) take turns. While the rows of one claim are handled, the next claim is under way.
+`settle` records the outcomes. When the last row of a claim is settled, one commit writes all of them and begins the
+connection's next transaction ("commit and chain"). If there is nothing to claim, no new transaction begins, because an
+open one would keep table locks and show up in monitoring.
 
-    A claim ends after one second at the latest. Unfinished rows then get a lease in the same commit, and continue like
-    rows of the lease form. Special rows (suspects, which may have crashed a process, and large bodies) are released and
-    claimed again by lease.
+The connections borrow their sessions from the process's pool while they have a transaction. If `pool_size` sessions are
+lent already, rows are claimed by lease instead, so no queue waits for another. A *lease* is an expiry that is written
+into the row and renewed, and `QueueSource` implements it.
 
-    If a connection is lost, its rows are lost at that moment. Their deliveries are marked as lost, and uncommitted
-    outcomes have no effect, so another process handles the messages again.
+A claim ends after one second at the latest. Unfinished rows then get a lease in the same commit. Some rows are released
+at once and claimed again by lease: rows with large bodies, and *suspects*, which may have crashed a process.
 
-    With transactional handlers, each row is a claim of its own, on a connection of the handlers' pool. The handler runs
-    in the transaction that locks the row (see `transaction`). There are as many such claims as workers, and they are
-    not limited to one second.
+If a connection is lost, its rows are lost at that moment. Their deliveries are marked as lost, and uncommitted outcomes
+have no effect, so another process handles the messages again.
+
+With transactional handlers, each row is a claim of its own, on a connection of the handlers' pool. The handler runs in
+the transaction that locks the row (see `transaction`). There are as many such claims as workers, and they are not
+limited to one second.
 """
 
 from __future__ import annotations
@@ -70,6 +72,8 @@ class RowLockSource(QueueSource):
         super().__init__(connection, subscription, consumer, term_of(lease))
         if self._history is not None:
             statements = LockStatements(connection.settings.schema, self._history)
+        # A lock leaves no trace in its row. So a limit on attempts needs a journal, which counts the deliveries of
+        # crashed claims.
         journal = None
         if subscription.attempts is not None:
             journal = AttemptJournal(self._settle_connection, statements, consumer)
@@ -89,7 +93,8 @@ class RowLockSource(QueueSource):
         self.open_claims.committer.check_writable()
         if not self._claimer.in_crash_recovery and (claimed := await self.locker.claim(limit, max_bytes)) is not None:
             return claimed
-        # Suspects, rows beyond their attempts and large bodies are claimed by lease.
+        # Claim by lease: for suspects, rows beyond their attempts and large bodies, or if no session is free. First
+        # count the deliveries of crashed claims, so that the attempts are right.
         if self.open_claims.journal is not None:
             await self.open_claims.journal.fold()
         return await self._claimer.claim(limit, max_bytes)
@@ -103,6 +108,7 @@ class RowLockSource(QueueSource):
         self._check_open()
         self.open_claims.committer.check_writable()
         self._lost_rows.settling = settlements
+        # `late` has the settlements whose claim has already ended.
         late = self.open_claims.record(settlements)
         errors = await self.open_claims.settle_late(late) if late else ()
         self._record_settled()
@@ -117,13 +123,18 @@ class RowLockSource(QueueSource):
         self._timing.tick_now()
 
     def _check_leases(self) -> None:
-        """See `QueueSource._check_leases`. The server ends idle sessions, and a process that was suspended may not
-        know it yet."""
+        """Also give up the claims whose sessions the server may have ended for being idle.
+
+        A process that was suspended may not have noticed that yet.
+        """
         self.open_claims.lose_expired()
         super()._check_leases()
 
     def _on_dropped(self, deliveries: Sequence[PostgresDelivery]) -> None:
-        """See `QueueSource._on_dropped`. Locked rows are already free, and only their journal entry counts."""
+        """Handle lost deliveries whose handlers had not started.
+
+        Rows that were locked are already free. The journal only has to know that they do not count as delivered.
+        """
         locked_ids = [delivery.id for delivery in deliveries if type(delivery.claim) is LockedClaim]
         if self.open_claims.journal is not None:
             self.open_claims.journal.unstarted_ids.update(locked_ids)
@@ -199,6 +210,7 @@ class MessageTransaction(LockedTransaction):
         self._lock_source.open_claims.record_handler_commit(self._claim, self._delivery)
 
     async def _on_rolled_back(self) -> None:
+        # The connection is alive but has no transaction, so the handler has sent `commit` or `rollback` itself.
         was_ended_by_handler = not is_ended(self.connection) and not self.connection.is_in_transaction()
         self._lock_source.leases_before_handling |= was_ended_by_handler
         self._lock_source.open_claims.lose(self._claim)

@@ -1,10 +1,14 @@
-"""SQL statements of the row lock form.
+"""The SQL for claiming rows of streamfw's queue table by row locks.
 
-They run in transactions that began with the end of the previous one (``commit and chain``). So ``now()`` is outdated
-and would hide newer messages. ``statement_timestamp()`` is also stable, so an index can be used with it.
+The statements run in transactions that began with the end of the previous one (``commit and chain``). So ``now()`` is
+outdated, and would hide newer messages. They use ``statement_timestamp()``, which is also stable, so an index can be
+used with it.
 
-A claim changes nothing. Ending a row needs no token, because the row is locked. The attempt is counted when a row is
-released or leased, or by the journal if the process dies.
+A claim writes nothing. Settling a row needs no lease token, because the row is locked. The attempt is counted when a
+row is released or leased. If the process dies, the table ``claim_journal`` counts it; see `attempt_journal`.
+
+The column `recovered` counts how often a row was in a process that died. A `token` other than 0 in a claimable row is
+an expired lease, which adds one to that count.
 """
 
 from __future__ import annotations
@@ -14,8 +18,11 @@ from streamfw_postgres.history.tables import History, delete_with_history, histo
 from streamfw_postgres.schema.identifiers import DEFAULT_SCHEMA, with_schema
 from streamfw_postgres.schema.row_ages import due_mark_sql
 
-# $1 consumer, $2 limit, $3 largest body to return, $4..$6 the ranges, $7 ids to skip, as in the lease form. The last
-# column is the transaction id, for the journal.
+# Locks ready rows. $1 consumer, $2 limit, $3 largest body to return, $7 ids to skip. $4 to $6 are the ranges of the
+# index to scan: each starts after a priority ($4) and id ($5), and ends before a priority ($6).
+#
+# Returns id, attempt, recovered, priority, creation time, message id, key, headers, body, and the transaction id for
+# the journal.
 _CLAIM = """
 select c.id, c.attempt + 1, c.recovered + (c.token <> 0)::int, c.priority, date_part('epoch', c.created_at),
   c.message_id, c.key, c.headers, case when octet_length(c.body) <= $3 then c.body end, {transaction}
@@ -33,12 +40,14 @@ update {schema}.message set token = $2, attempt = attempt + 1, recovered = recov
   lease_until = statement_timestamp() + $3::float8 * interval '1 s'
 where id = any($1::bigint[])"""
 
-# $1 ids of rows whose handlers were interrupted. The end of their claims has written nothing.
+# $1 ids of rows whose handlers were interrupted. The end of their claims has written nothing, so this records that they
+# are due from now on.
 _INTERRUPTED = f"""
 update {{schema}}.message set lease_until = {due_mark_sql("statement_timestamp()")} where id = any(array(
   select id from {{schema}}.message where id = any($1::bigint[]) and token = 0 for no key update skip locked))"""
 
-# Fills the placeholders of `SETTLE_OTHERS`.
+# Fills the placeholders of `SETTLE_OTHERS`, the statement for all outcomes but acknowledgements. `u.what = 1` is a
+# retry, the only action that uses up an attempt.
 _FRAGMENTS_FOR_LOCKED_ROWS = {
     "attempt": "m.attempt + (u.what = 1)::int",
     "recovered": "(m.recovered + (m.token <> 0)::int)",
@@ -47,10 +56,11 @@ _FRAGMENTS_FOR_LOCKED_ROWS = {
     "fence": "",
 }
 
-# Writes a claim's entry into the journal of attempts; see `attempt_journal`. $1 consumer, $2 token, $3 transaction, $4
-# ids. Returns the ids in the abandoned entries with tokens from $5 to $6, or from $7 on. It need not wait for the disk:
-# a crash of the *server* ends the session as well, and only forgets that a delivery had begun. The subqueries hide the
-# bounds, or the server would plan the statement for each claim.
+# Writes a claim's entry into the journal of attempts. $1 consumer, $2 token, $3 transaction, $4 ids. Returns the ids in
+# the *abandoned* entries, whose transaction was rolled back, with tokens from $5 to $6, or from $7 on.
+#
+# The commit need not wait for the disk: a crash of the *server* ends the session as well, and only forgets that a
+# delivery had begun. The subqueries hide the bounds, or the server would plan the statement for each claim.
 _WRITE_ENTRY = """
 with hurry as materialized (select set_config('synchronous_commit', 'off', true)),
 noted as (
@@ -62,10 +72,18 @@ select coalesce(array_agg(i.id), '{}') from (
   select xid, ids from {schema}.claim_journal where consumer = $1 and token >= (select $7::bigint)) j
 cross join unnest(j.ids) i (id) where {abandoned}"""
 
-# $1 consumer, $2 tokens of claims that only lost their connection, $3 tokens of claims that no handler has seen, $4
-# rows of $2 whose handler had not started. The last two do not count. Counts a delivery for each row in abandoned
-# entries. A locked row stays in its entry, because another claim has it, and that one checks the entries before its
-# handler starts. Returns the number of counted rows, and the tokens of remaining entries.
+# Counts a delivery for each row in abandoned entries. Returns the number of counted rows, and the tokens of the entries
+# that remain.
+#
+# $1 is the consumer. $2 has the tokens of claims that only lost their connection, which count as a delivery but not as
+# a crash. $3 has the tokens of claims that no handler has seen, and $4 the rows of $2 whose handler had not started.
+# Those two do not count at all.
+# - `dead`: the abandoned entries.
+# - `taken`: each of their rows, with its numbers of deliveries and of crashes.
+# - `free`, `counted`: lock these rows if possible, and add the numbers.
+# - `locked`, `later`: a row that another claim has locked stays in its entry. That claim checks the entries before its
+#   handler starts.
+# - `over`: deletes the other entries.
 _FOLD = """
 with dead as materialized (
   select j.token, case when j.token = any($2::bigint[])
@@ -98,7 +116,7 @@ _ATTEMPT = "g.attempt + 1"  # of a removed row, because a claim does not write i
 
 
 class LockStatements:
-    """All statements of this form, for one schema.
+    """All statements for claims by row lock, for one schema.
 
     With a `history`, those that remove messages also record them there.
     """

@@ -1,8 +1,11 @@
-"""Transactions of handlers in the row lock form.
+"""Transactions of handlers whose rows are claimed by row locks.
 
-The transaction that locks a row is also the one that the handler runs in: lock, run, delete and commit on one
-connection. The handler's writes are below a savepoint. So they can be rolled back while the row stays locked, and a
-retry or a dead letter is settled in the same transaction.
+In a `LockedTransaction`, the transaction that locks a row is also the one that the handler runs in: lock, run, delete
+and commit on one connection. The handler's writes come after a savepoint. So they can be rolled back while the row
+stays locked, and a retry or a dead letter is settled in the same transaction.
+
+A `LeasedTransaction` is for rows that share their claim with other rows. They get a lease first, and the handler runs
+in a separate transaction.
 """
 
 from __future__ import annotations
@@ -102,6 +105,8 @@ class LockedTransaction(PostgresUnit):
                 raise ConnectionError("the connection was lost")
             self._prepared = link.prepared
             with self._holder.deadline():
+                # Set the savepoint, restore the user's session settings for the handler, and open the guard against a
+                # commit by the handler. `_run_with_marks` also writes the inbox's deduplication marks.
                 await self._run_with_marks(
                     ["savepoint streamfw", link.restore_settings_sql(), *self._guard_statements()]
                 )
@@ -110,7 +115,7 @@ class LockedTransaction(PostgresUnit):
             await self._abandon()
             raise translate_error(error, "beginning a handler's transaction") from error
         self._has_savepoint = True
-        self._hand_over()
+        self._hand_over()  # starts watching the handler's statements
         return self
 
     async def finish(self, outcome: Outcome) -> None:
@@ -122,12 +127,13 @@ class LockedTransaction(PostgresUnit):
             if errors:
                 raise errors[0]
             return
-        await self._take_back()
+        await self._take_back()  # waits for the handler's publishes, and stops watching its statements
         try:
             if not self.connection.is_in_transaction():
                 await self._abandon()
                 raise BrokerRefused("Postgres: a handler said commit or rollback itself, which let go of its message")
-            # Deferred constraints come first: a failure at the commit would release the rows.
+            # Deferred constraints are checked first, because a failure at the commit would release the rows.
+            # `RESET_ROLE` undoes a role that the handler has set.
             script = [
                 CLOSE_GUARD,
                 "set constraints all immediate",
@@ -139,7 +145,9 @@ class LockedTransaction(PostgresUnit):
                 await run_script(self.link, [*script, "commit"], self._prepared)
         except DRIVER_ERRORS as error:
             broker_error = self._holder.time_limit_error() or translate_error(error, "ending a handler's transaction")
-            # After a serialization failure, this snapshot can never be committed.
+            # If the server has only refused a statement, the transaction stays open, so that the failure can be settled
+            # in it. Any other error ends it. That includes a serialization failure, after which this snapshot can never
+            # be committed.
             if not isinstance(broker_error, BrokerRefused) or is_ended(self.connection):
                 await self._abandon()
             raise broker_error from error
@@ -149,7 +157,7 @@ class LockedTransaction(PostgresUnit):
             raise
         self._has_savepoint = False
         self._holder.has_handler = False
-        forget_transaction(self.link)
+        forget_transaction(self.link)  # tells asyncpg that the script has committed
         await self._holder.drop()
         self._publisher.committed()
         await self._on_committed()

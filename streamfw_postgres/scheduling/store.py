@@ -1,6 +1,9 @@
 """The schedule store on Postgres: keeps the rule and the last firing of each schedule, and publishes firings.
 
 A *firing* is one run of a schedule, as a message.
+
+Every process may try to fire a schedule. It advances the schedule's time with a compare-and-set, in the same
+transaction that stores the firing. So exactly one process succeeds.
 """
 
 from __future__ import annotations
@@ -26,8 +29,8 @@ __all__ = ["ADVANCE_SQL", "DEFINE_SQL", "LAST_FIRED_SQL", "SCHEDULES", "UNFINISH
 
 SCHEDULES: Final = MigrationSeries.read("schedules")
 
-# $1 name, $2 now. Returns the time of the last firing, and inserts a new schedule with now. The update also returns a
-# row that another process has inserted since this statement's snapshot.
+# $1 name, $2 now. Returns the time of the last firing. An unknown schedule is inserted with the time $2. The update
+# changes nothing, and only serves to return a row that another process has inserted since this statement's snapshot.
 LAST_FIRED_SQL: Final = """
 with known as (select fired from {schema}.schedule where name = $1),
 added as (
@@ -35,8 +38,9 @@ added as (
   on conflict (name) do update set fired = s.fired returning fired)
 select fired from known union all select fired from added"""
 
-# $1 names, $2 rules, $3 now. Returns each name, with its earlier rule if that was another one. All processes lock the
-# rows in the same order.
+# $1 names, $2 rules, $3 now. Stores the rules. A schedule whose rule has changed continues from now. Returns each name,
+# with its earlier rule if that was another one: the subquery still sees the old row. `order by` makes all processes
+# lock the rows in the same order.
 DEFINE_SQL: Final = """
 insert into {schema}.schedule as s (name, rule, fired)
 select * from unnest($1::text[], $2::text[], $3::float8[]) order by 1
@@ -68,7 +72,10 @@ class PostgresScheduleStore(ScheduleStore):
         self._combined_define = Combined[tuple[str, str, float], str | None](self._define)
 
     async def define_schedule(self, schedule: str, rule: str, now: float) -> str | None:
-        """See `ScheduleStore.define_schedule`."""
+        """Store a schedule's rule, and return its earlier rule if that was another one.
+
+        Concurrent calls share a statement.
+        """
         return (await self._combined_define([(schedule, rule, now)]))[0]
 
     async def _define(self, schedules: Sequence[tuple[str, str, float]]) -> list[str | None]:
@@ -81,11 +88,11 @@ class PostgresScheduleStore(ScheduleStore):
         return [earlier_rules[name] for name, _, _ in schedules]
 
     async def has_unfinished(self, name: str) -> bool:
-        """See `ScheduleStore.has_unfinished`."""
+        """Return whether the queue `name` has any message."""
         return bool(await self._access.admin_connection.value(with_schema(UNFINISHED_SQL, self._schema), name))
 
     async def fired(self, schedule: str, now: float) -> float:
-        """See `ScheduleStore.fired`."""
+        """Return the time of the schedule's last firing. An unknown schedule is stored with the time `now`."""
         await self._access.require_tables(SCHEDULES)
         last: float = await self._access.admin_connection.value(
             with_schema(LAST_FIRED_SQL, self._schema), schedule, now
@@ -95,7 +102,7 @@ class PostgresScheduleStore(ScheduleStore):
     async def fire(self, schedule: str, last: float, at: float, firings: Sequence[Outgoing]) -> bool:
         """Advance the schedule from `last` to `at` and store `firings`, in one transaction.
 
-        See `ScheduleStore.fire`.
+        Return False and store nothing if another process has advanced it first.
         """
         await self._access.require_tables(SCHEDULES)
         advance_sql = with_schema(ADVANCE_SQL, self._schema)
@@ -105,7 +112,8 @@ class PostgresScheduleStore(ScheduleStore):
                 return await connection.fetchval(sql, *values)
 
             async with connection.transaction():
-                await connection.execute("set local lock_timeout = '1s'")  # the other schedules wait behind this one
+                # The other schedules wait for this connection, so do not wait long for a lock.
+                await connection.execute("set local lock_timeout = '1s'")
                 if not await connection.fetchval(advance_sql, schedule, last, at):
                     return False
                 store = TransactionStore(
@@ -118,5 +126,6 @@ class PostgresScheduleStore(ScheduleStore):
 
         has_fired = await self._access.admin_connection.run(advance_and_publish)
         if has_fired:
+            # False: none of them is delayed.
             self._waking.notify_published({message.name: False for message in firings})
         return has_fired

@@ -9,11 +9,11 @@ from __future__ import annotations
 from typing import Final
 
 CONTENT_COLUMNS: Final = {"message_id": "text", "key": "text", "headers": "bytea", "body": "bytea"}
-"""The columns and their types, in the order of the values from `publish.encoding.prepared`."""
+"""The columns and their types, in the order of the values from `publish.encoding.encode_content`."""
 
 
 def content_params(first: int, arrays: bool = False) -> dict[str, str]:
-    """Return a parameter for each column, from the number `first` on."""
+    """Return a parameter for each column, from the number `first` on, such as `{"message_id": "$2::text", ..}`."""
     suffix = "[]" if arrays else ""
     return {
         column: f"${number}::{sql_type}{suffix}"

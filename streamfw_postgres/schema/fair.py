@@ -1,21 +1,23 @@
-"""Fair queues: each key gets the same share, however many messages it has waiting.
+"""SQL for fair queues, in which each key gets the same share, however many messages it has waiting.
 
-Theory of operation
-    Start-time fair queueing. A message gets a *turn* when it is published: one more than the last waiting message of
-    its key, and at least one more than the turn that is being handled (`consumer.fair_time`). Messages are handled by
-    turn, so each key has one message per turn. A key with a long backlog has many later turns, and a key that begins
-    now comes next.
+For example, one customer with 10,000 waiting messages must not delay the single message of another customer.
 
-    The turn is stored as the priority, above those that publishers may use. So claims read the same index as for other
-    queues, in the same way. A message with a priority of its own comes before all turns.
+The method is start-time fair queueing. A message gets a *turn* when it is published: one more than the last waiting
+message of its key, and at least one more than the turn that is being handled (`consumer.fair_time`). Messages are
+handled by turn, so each key has one message per turn. A key with a long backlog has many later turns, and a key that
+begins now comes next.
 
-    A trigger finds the turn, because it sees the rows that the same statement has already inserted. It does not run for
-    other queues. It reads only the messages behind the current turn, so it does not walk over finished ones.
+The turn is stored as the message's priority, in a range above the priorities that publishers may use. So claims read
+the same index as for other queues, in the same way. A message with a priority of its own comes before all turns. A
+group is fair if its `usual_priority`, the default for its messages, is `FIRST_TURN`.
 
-    A delayed message gets its turn when it is due. Messages from before the queue was fair get theirs in the commit
-    that makes it fair.
+A trigger finds the turn, because a trigger sees the rows that the same statement has already inserted. It does not run
+for other queues. It reads only the messages after the current turn, so it does not walk over finished ones.
 
-    Publishers do not lock anything. Two that publish for the same key at the same moment may use a turn twice.
+A delayed message gets its turn when it is due. Messages from before the queue was fair get their turns in the commit
+that makes it fair.
+
+Publishers do not lock anything. Two publishers of the same key at the same moment may use a turn twice.
 """
 
 from __future__ import annotations
@@ -27,13 +29,23 @@ FIRST_TURN: Final = 2**30
 LAST_TURN: Final = 2**31 - 1
 
 
-# $1 consumer, $2 whether it should be fair. Ends its fairness, or returns true if `MAKE_FAIR_SQL` has to start it.
+# $1 consumer, $2 whether it should be fair. If not, this ends its fairness. Returns true if it should be fair and is
+# not yet, so that `MAKE_FAIR_SQL` has to run.
 CHECK_FAIRNESS_SQL: Final = """
 with plain as (update {schema}.consumer set usual_priority = 0 where id = $1 and usual_priority <> 0 and not $2::bool)
 select $2 and usual_priority = 0 from {schema}.consumer where id = $1"""
 MAKE_FAIR_SQL: Final = "select {schema}.make_fair($1)"
-# $1 ids of claimed rows. Those without a turn, or with an unsure one, move back to the last turn of the earlier rows of
-# their key. All unsure turns of a key are checked together, so its backlog is read once. Returns whether any has moved.
+# Keeps the messages of a key in order if a turn is too early. That can happen to a row without a turn (priority 0), and
+# to a row with an *unsure* turn. A turn is unsure if the publisher's isolation was stricter than read committed, so
+# that it may not have seen the key's latest messages.
+#
+# $1 has the ids of claimed rows. Returns whether any of them has to move.
+# - `turns`: the right turn of each such row, which is the highest turn among the earlier rows of its key. All unsure
+#   turns of a key are checked together, so its backlog is read once.
+# - `free`: locks a limited number of these rows, and skips the locked ones.
+# - `moved`: stores their turns. A row whose turn changes gets a new `xid`, as if it had just arrived.
+#
+# `e.id + 0` keeps the planner from using the primary key instead of the index by key.
 JOIN_TURNS_SQL: Final = f"""
 with claimed as materialized (
   select id, consumer, key, priority, unsure_turn from {{schema}}.message where id = any($1::bigint[])),

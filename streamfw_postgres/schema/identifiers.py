@@ -8,7 +8,8 @@ from __future__ import annotations
 import re
 
 DEFAULT_SCHEMA = "streamfw"
-# `{schema}` stands for the quoted schema. Our SQL has no other braces.
+# `{schema}` stands for the quoted schema. Our SQL has no other braces. A match that includes the apostrophe is at the
+# start of a string literal, where the name needs further escaping.
 _SCHEMA_PLACEHOLDER = re.compile(r"'?\{schema\}")
 
 

@@ -1,4 +1,8 @@
-"""Checks, plans and applies the migrations of a feature's tables, on a connection of its own."""
+"""Checks, plans and applies the migrations of a feature's tables, on a connection of its own.
+
+The tables of each feature have their own `MigrationSeries`. The module `migrations` does the work on a given
+connection. This module opens that connection, and turns the driver's errors into `BrokerError`.
+"""
 
 from __future__ import annotations
 
@@ -50,6 +54,7 @@ async def require_tables(
 
     With `auto_migrate`, create or update them. Raises `BrokerError`.
     """
+    # `compatible_from` is the lowest version that a release must know to work with these tables.
     version, compatible_from = await checking.run(lambda connection: current_version(connection, schema, series))
     if auto_migrate and version < series.newest_version:
         await apply_migrations(connect, schema, series, tries=1)

@@ -95,7 +95,8 @@ _MIGRATION_LOCK = "select pg_advisory_xact_lock(7377, 1);"
 # All later statements wait behind a migration that waits for a table's lock. So it gives up soon and tries again.
 _SET_LOCK_TIMEOUT = "set local lock_timeout = '3s';"
 
-# The versions that this release can do without, by series, and what is wrong until they are applied.
+# The migrations that this release can work without, by series and version. Each text says what is wrong until that
+# migration is applied.
 _OPTIONAL_VERSIONS = {
     ("queues", 10): "a message's age counts from the beginning of its transaction, so max_age= may drop it too early",
     ("queues", 11): "processes get even shares of a limit, so a part of it may stay unused",
@@ -124,8 +125,8 @@ async def create_version_table_sql(
 ) -> str:
     """Return the SQL that creates a missing schema and the table of migrations of a series.
 
-    `has_earlier_sql`: other SQL before it creates the schema. ``create schema if not exists`` would need the privilege
-    to create schemas even if nothing has to be done.
+    `has_earlier_sql` says that earlier SQL of the same plan creates the schema. The schema is looked up, because
+    ``create schema if not exists`` would need the privilege to create schemas even if nothing has to be done.
     """
     exists = has_earlier_sql or await connection.fetchval(_SCHEMA_EXISTS, schema)
     return with_schema(
@@ -163,8 +164,10 @@ async def check_not_read_only(connection: asyncpg.Connection) -> None:
 def check_version(
     version: int, compatible_from: int, schema: str, known_version: int, series_name: str = "queues"
 ) -> None:
-    """Raise `BrokerRefused` unless a release that knows schema version `known_version` of this series can work with the
-    database. Warn if it works, but lacks a correction.
+    """Raise `BrokerRefused` unless this release can work with a series of tables in the database.
+
+    `version` and `compatible_from` are the database's values, from `current_version`. `known_version` is the newest
+    version that this release knows. If only optional migrations are missing, log a warning instead.
     """
     subject = f"schema {schema!r}" if series_name == "queues" else f"the part {series_name!r} of schema {schema!r}"
     missing = [(series_name, number) for number in range(version + 1, known_version + 1)]

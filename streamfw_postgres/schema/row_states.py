@@ -1,4 +1,11 @@
-"""The state of a row of the standard table, as conditions for the statements that count, list and change rows."""
+"""The state of a row of the standard table, as conditions for the statements that count, list and change rows.
+
+The table is streamfw's queue table, ``message``. The conditions refer to the aliases ``m`` for its row, ``c`` for the
+group's row in ``consumer``, and ``h`` for a row of ``held_key``.
+
+In an ordered queue, a message that waits for its retry *holds* its key, so that later messages of that key wait too.
+Its row stays in place and looks ready. A row of ``held_key`` has the hash of the key and the end of the wait.
+"""
 
 from __future__ import annotations
 
@@ -29,15 +36,19 @@ WAS_TRIED_SQL: Final = _TRIED.replace("{q}", "m")
 """Whether the row ``m`` has used an attempt, or has an error."""
 MAY_HOLD_KEY_SQL: Final = f"""h.consumer = m.consumer and h.key_hash = hashtextextended(m.key, 0) and m.run_at is null
   and {WAS_TRIED_SQL}"""
-"""Like `HOLDS_KEY_SQL`, but reads no other rows.
+"""Whether the row ``m`` has the key that ``h`` holds, and was tried before.
 
-So it is also true for later rows of the key that a killed process had tried.
+This is a cheaper approximation of `HOLDS_KEY_SQL`, which reads no other rows. So it is also true for later rows of the
+key that a killed process had tried.
 """
 
 HOLDS_KEY_SQL: Final = f"""{MAY_HOLD_KEY_SQL} and not exists (
     select from {{schema}}.message e where e.consumer = h.consumer and e.run_at is null
       and (e.priority, e.id) < (m.priority, m.id) and e.key = m.key and {_TRIED.replace("{q}", "e")} offset 0)"""
-"""Whether the row ``m`` is the retry for which the row ``h`` of ``held_key`` holds its key."""
+"""Whether the row ``m`` is the retry for which the row ``h`` of ``held_key`` holds its key.
+
+That is the first row of the key that was tried.
+"""
 
 COUNT_HELD_KEYS_SQL: Final = "(select count(*) from {schema}.held_key h where h.consumer = c.id and h.until > now())"
 """The number of retries that hold a key of the group ``c``. Their rows look like waiting ones."""
@@ -46,8 +57,9 @@ COUNT_HELD_KEYS_SQL: Final = "(select count(*) from {schema}.held_key h where h.
 def queue_counts(row: asyncpg.Record) -> tuple[int, int, float]:
     """Return the numbers of waiting and of delayed messages, and the age of the oldest waiting one.
 
-    `row` has the columns ``ready``, ``later``, ``holds``, ``oldest`` and ``in_outbox``. A retry that holds its key
-    looks ready, and is counted as delayed.
+    `row` has the columns ``ready`` and ``later`` (the numbers of ready and of delayed rows), ``holds``
+    (`COUNT_HELD_KEYS_SQL`), ``oldest`` (the age of the oldest ready row) and ``in_outbox`` (the age of an outbox's
+    oldest message). A retry that holds its key looks ready, and is counted as delayed.
     """
     held_retries = min(row["holds"], row["ready"])
     waiting = row["ready"] - held_retries

@@ -11,4 +11,5 @@ from typing import Final
 ALL_SHARDS: Final = (1 << 60) - 1
 
 # The shard of message `q`. Messages without a key have no order, so their ids spread them.
+# The `&` with 2**63 - 1 clears the sign bit, so that the remainder is not negative.
 SHARD_SQL: Final = "((hashtextextended(coalesce({q}.key, {q}.message_id), 0) & 9223372036854775807) % 60)::int"

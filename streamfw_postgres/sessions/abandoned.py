@@ -1,8 +1,11 @@
 """Prevents commits that this process has abandoned from piling up on the server.
 
-A commit that waits for a synchronous standby ignores time limits and the end of its connection, so its server process
-stays. Each replacement would add another one. So no session is opened while one of ours waits in this way. They are not
-cancelled, because that would show their commits to others before the standby has them.
+A commit that waits for a synchronous standby ignores time limits and the end of its connection. So when we time out and
+close the connection, its server process stays. Each new connection would add another such process, until the server has
+no connections left.
+
+Therefore `Database` opens no session while a session that it has terminated still waits in this way. The waiting
+commits are not cancelled, because that would show them to other sessions before the standby has them.
 """
 
 from __future__ import annotations
@@ -39,7 +42,10 @@ class AbandonedSessions:
         self._next_check_at = 0.0
 
     def before_connecting(self, purpose: str) -> None:
-        """While commits wait, let only a few connections check whether they still do. Raises `BrokerUnavailable`."""
+        """Raise `BrokerUnavailable` if abandoned commits were waiting at the last check.
+
+        One connection per `_RECHECK_INTERVAL` is let through, so that `admit` can check whether they still wait.
+        """
         if self._blocked and time.monotonic() < self._next_check_at:
             raise self._refusal_error(purpose)
         self._next_check_at = time.monotonic() + _RECHECK_INTERVAL
@@ -58,9 +64,9 @@ class AbandonedSessions:
         session.on_terminate = lambda pid: self._pids.add(pid)
 
     async def _read_active(self, session: Session, pids: list[int]) -> list[asyncpg.Record]:
-        """Return those of `pids` that are active, each with whether it waits for a standby.
+        """Return the sessions among `pids` that are active, each with whether it waits for a standby.
 
-        Without access, return none.
+        Return an empty list if the role may not read `pg_stat_activity`.
         """
         try:
             return await session.fetch(_ACTIVE_SESSIONS, pids)

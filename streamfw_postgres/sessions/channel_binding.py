@@ -1,9 +1,12 @@
-"""``channel_binding=require``: a login by SCRAM-SHA-256-PLUS, which asyncpg lacks.
+"""Implements ``channel_binding=require``: a login by SCRAM-SHA-256-PLUS, which asyncpg lacks.
 
-The proof of the password covers the server's certificate, so it is useless to a party that ends TLS in between. asyncpg
-parses the URL, starts TLS and sends the startup message. `_ScramPlusProtocol` answers the authentication requests with
-scramp, and hands the transport to asyncpg only after the server has proved that it knows the password too. Any other
-request, including an early "authentication ok", ends the connection (PostgreSQL manual, "SASL Authentication").
+With channel binding, the proof of the password also covers the server's TLS certificate. So the proof is useless to a
+man in the middle who terminates TLS.
+
+asyncpg parses the URL, starts TLS and sends the startup message. `_ScramPlusProtocol` answers the authentication
+requests with the library scramp. It hands the transport to asyncpg only after the server has proved that it knows the
+password too. Any other request, including an early "authentication ok", ends the connection (PostgreSQL manual, "SASL
+Authentication").
 
 This uses private functions of asyncpg, whose version is capped for that reason.
 """
@@ -34,7 +37,7 @@ async def connect_bound(
     connection_class: type[asyncpg.Connection] = asyncpg.Connection, **arguments: object
 ) -> asyncpg.Connection:
     """Like `asyncpg.connect` for one host, without a time limit. Raises `BrokerRefused` if the login is not bound."""
-    CHANNEL_BINDING.require()
+    CHANNEL_BINDING.require()  # raises if the private functions of asyncpg are missing
     (address,), parameters, config = parse_connect_arguments(**arguments)
     connection = await _connect(connection_class, address, parameters, config)
     try:
@@ -101,6 +104,7 @@ class _ScramPlusProtocol(asyncio.Protocol):
                 self._handle_message(message)
         except (scramp.ScramException, ValueError) as error:
             self._ready.set_exception(_refusal(str(error)))
+        # The login is complete, so asyncpg gets the transport and the remaining bytes.
         if self._expected_step > _AUTH_SASL_FINAL:
             self._transport.set_protocol(self._driver)
             data = self._buffer
@@ -109,6 +113,7 @@ class _ScramPlusProtocol(asyncio.Protocol):
 
     def _take_message(self) -> bytes:
         """Take a message from the buffer, or return nothing if it is incomplete."""
+        # A message has one byte for its type, and four for its length. The length counts itself, but not the type.
         end = 1 + int.from_bytes(self._buffer[1:5])
         if end > _MAX_MESSAGE_BYTES:
             raise ValueError("the server's answer is too long")
@@ -120,10 +125,12 @@ class _ScramPlusProtocol(asyncio.Protocol):
 
     def _handle_message(self, message: bytes) -> None:
         """Reply to the next authentication request. Raises `ValueError` for any other message but an error."""
-        if message[:1] == b"E":
+        if message[:1] == b"E":  # ErrorResponse: NUL-terminated fields, each starting with a letter for its kind
             fields = {chr(field[0]): field[1:].decode(errors="replace") for field in message[5:].split(b"\0") if field}
             self._ready.set_exception(asyncpg.PostgresError.new(fields))
             return
+        # An authentication request has the type R. After the header come four bytes with its code, and then its
+        # content.
         step = int.from_bytes(message[5:9])
         content = message[9:]
         if (
@@ -142,6 +149,7 @@ class _ScramPlusProtocol(asyncio.Protocol):
             # The server takes the user from the startup message.
             self._scram = scramp.ScramClient([_MECHANISM.decode()], "*", self._password, channel_binding=channel)
             client_first = self._scram.get_client_first().encode()
+            # SASLInitialResponse: the mechanism's name, and then the length and the bytes of the first SCRAM message.
             self._send(_MECHANISM + b"\0" + struct.pack("!i", len(client_first)) + client_first)
         elif step == _AUTH_SASL_CONTINUE:
             self._scram.set_server_first(content.decode())

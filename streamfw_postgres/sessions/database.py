@@ -1,11 +1,15 @@
-"""Connects to the database that a URL names.
+"""`Database` opens all sessions to the database that a URL names, and notices failovers.
 
 The URL names an external server, or a directory for an embedded one. An embedded server runs from `start` to `stop`. If
 it is killed, the next connection starts it again.
 
-A former primary may be frozen, or stay up. Its sessions then meet no error, or only after their time limit, which can
-be minutes. So the first connection that reaches another server ends all sessions of the former one. A process may have
-no other reason to connect, as during a migration, so a long statement of ours opens such a connection.
+After a failover, the former primary may be frozen, or stay up. Its sessions then meet no error, or only after their
+time limit, which can be minutes. So each new session reads the *identity* of its server. The first session that reaches
+another server ends all sessions of the former one. A process may have no other reason to connect, as during a
+migration. So while one of our statements waits long for its reply, a connection is opened just for this check.
+
+A *pooler* is a proxy such as PgBouncer. In transaction mode it gives each transaction another server process, so such
+sessions are `PoolerSession`s.
 """
 
 from __future__ import annotations
@@ -76,24 +80,28 @@ class Database:
         if host is not None:
             name, _, port = host.rpartition(":") if ":" in host else (host, "", "")
             self._fixed_host = {"host": name, "port": int(port or 5432), "target_session_attrs": "any"}
+        # The secret is the password of the URL's user, so it does not apply to another user.
         if direct_url is not None and _has_own_login(direct_url, url):
             secret = None
         self._direct = None if direct_url is None else Database(direct_url, timeout, secret=secret)
         self._embedded_server: EmbeddedServer | None = None  # set by `start`
         self._embedded_stack = AsyncExitStack()
+        # Tracks whether the server refuses logins.
         self._admission = Admission(log, self._try_login if host is None else None)
         self._has_replicated = False  # a replication connection has worked, so a later refusal counts as an outage
+        # Compares the server identities of new sessions, and calls its listeners after a possible failover.
         self.watch = ServerWatch()
         self.watch.listeners.append(self._end_former_primary_sessions)
         # The open sessions, with the identity of their server.
         self._sessions = WeakKeyDictionary[Session, str | None]()
+        # Calls `_check_for_failover` for sessions whose statement has had no reply for a while.
         self._failover_checks = SilenceCheck(FAILOVER_CHECK_INTERVAL, Supervisor())
-        self._abandoned = AbandonedSessions()
+        self._abandoned = AbandonedSessions()  # terminated sessions whose commits may still wait for a standby
         self._should_detect_pooler = pool_mode == "auto"  # only the first connection does that
         self.pooled = pool_mode == "transaction"
         """True behind a pooler of transactions. Known after the first connection."""
         self.needs_primary = False
-        """True if a standby counts as an outage."""
+        """True if reaching a standby counts as an outage. It is set once the URL has led to a primary."""
 
     @property
     def direct(self) -> Database:
@@ -153,16 +161,21 @@ class Database:
         return await self._connect(purpose, settings)
 
     async def connect_direct(self, purpose: str, settings: Mapping[str, str]) -> Session:
-        """Like `connect`, for a session that keeps its server process."""
+        """Like `connect`, for a session that needs the same server process throughout, as for locks or `listen`."""
         session = await self.direct.connect(purpose, settings)
         if session.pooled:
             session.terminate()
             raise _needs_session_error(purpose)
-        self._sessions[session] = self.direct.watch.identity  # the pooler's side may meet the new server first
+        # Also tracked here, because a connection through the pooler may notice a failover first.
+        self._sessions[session] = self.direct.watch.identity
         return session
 
     def _end_former_primary_sessions(self, is_other: bool) -> None:
-        """End the sessions of the server that another one has replaced."""
+        """End the sessions of the server that another one has replaced.
+
+        `is_other` is True if `watch` has seen a new server identity. A session behind a pooler gets some time, because
+        the pooler may move it to the new server.
+        """
         if not (is_other and self.needs_primary):
             return
         for session, identity in list(self._sessions.items()):
@@ -189,6 +202,8 @@ class Database:
         except BrokerRefused as error:
             if self._has_replicated:
                 raise BrokerUnavailable(str(error)) from error.__cause__
+            # This raises if ordinary logins are refused too, and then replication is not the reason. Otherwise try once
+            # more.
             await self.direct._try_login()  # if all connections are refused, replication is not the reason
             connection = await self.direct._connect_for_replication(purpose, settings)
         self._has_replicated = True
@@ -238,10 +253,11 @@ class Database:
 
     async def _open_session(self, purpose: str, settings: Mapping[str, str], host_arguments: HostArguments) -> Session:
         """Connect to one host, detect a pooler, check the server, and apply `settings`."""
+        # Behind a pooler, no statement may be cached, because the next transaction has another server process.
         open_pooled = partial(
             self._log_in, purpose, {}, host_arguments, connection_class=PoolerSession, statement_cache_size=0
         )
-        # There are few different statements, and they live as long as their connection.
+        # Cached statements never expire, because there are only a few different ones.
         open_plain = partial(
             self._log_in, purpose, {}, host_arguments, connection_class=Session, max_cached_statement_lifetime=0
         )
@@ -254,17 +270,19 @@ class Database:
             if self._should_detect_pooler and await detect_transaction_pooler(session, open_pooled):
                 self.pooled = True
             self._should_detect_pooler = False
-            if self.pooled and not session.pooled:
+            if self.pooled and not session.pooled:  # a pooler was just detected, so this session is of the wrong class
                 session.terminate()
                 session = await open_pooled()
             await self._refuse_standby(session, purpose)
             if not session.pooled:
                 await initialize_session(session, settings)
-                await self._abandoned.admit(session, purpose)  # a pooler limits the processes by itself
+                # Not behind a pooler, which limits the server processes by itself.
+                await self._abandoned.admit(session, purpose)
             elif settings:
                 await apply_settings(session, settings)
             await self._watch_server(session)
-            if settings and self.needs_primary:  # the pool of handlers watches its own sessions
+            # Only sessions for our own statements have settings. The pool of handlers watches its sessions itself.
+            if settings and self.needs_primary:
                 self._failover_checks.add(session, self._check_for_failover)
                 session.add_termination_listener(lambda _: self._failover_checks.remove(session))
         except BaseException:
@@ -285,6 +303,7 @@ class Database:
 
         During a failover, an endpoint may lead to a standby. A session would stay there.
         """
+        # The server reports `in_hot_standby` at the login. Only if it does not say "off" is a query needed.
         if getattr(session.get_settings(), "in_hot_standby", "on") == "off":
             self.needs_primary = not self._fixed_host
         elif self.needs_primary and await session.execute("select where pg_catalog.pg_is_in_recovery()") == "SELECT 1":
@@ -295,6 +314,7 @@ class Database:
     ) -> Session:
         """Connect to one host, with `startup` as the settings of the startup message."""
         ASYNCPG.require()
+        # The server's limit for `application_name`.
         name = f"streamfw {purpose}".encode()[:63].decode("utf-8", "ignore")
         options["server_settings"] = {"application_name": name, **startup}
         if self._embedded_server is None:

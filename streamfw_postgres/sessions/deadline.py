@@ -1,4 +1,4 @@
-"""A time limit for the server that does not blame it for a blocked event loop."""
+"""`Deadline`: a time limit for the server's reply, which is extended if this process's own event loop was blocked."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable
 
-_LATE_SECONDS = 0.25  # seconds by which a timer is late only if the loop was blocked, or the process suspended
+_LATE_SECONDS = 0.25  # A timer is later than this only if the loop was blocked, or the process suspended.
 _MAX_EXTENSIONS = 3
 
 

@@ -1,4 +1,4 @@
-"""A connection for one purpose, which reconnects by itself.
+"""`DedicatedConnection`: a connection for streamfw's own statements, with time limits and automatic reconnection.
 
 It connects when it is first used, and once more within a call if it was lost. An interrupted statement is never
 repeated here, because it is unknown whether it took effect, and only the caller can decide what to do.
@@ -79,7 +79,8 @@ class DedicatedConnection:
         self._is_closed = False
         self._has_timed_out = False  # the deadline has terminated the connection
         self.pid = 0  # of the session's server process
-        self.refused: dict[str, float] = {}  # see `fetch_facts`
+        # The functions and views that the server has refused; see `optional_facts.fetch_facts`.
+        self.refused: dict[str, float] = {}
         self.statements = 0  # counts the calls
 
     @property
@@ -112,12 +113,16 @@ class DedicatedConnection:
         try:
             return await self._run(work, timeout)
         except BrokerError as error:
-            if task.cancelling() > cancellations:  # the error of a failed rollback has replaced it
+            # The task was cancelled, but the error of a failed rollback has replaced the `CancelledError`.
+            if task.cancelling() > cancellations:
                 raise asyncio.CancelledError from error
             raise
 
     async def atomically(self, work: Callable[[asyncpg.Connection], Awaitable[T]], timeout: float | None = None) -> T:
-        """Run several statements in a transaction: the open one, or a new one that counts as a single statement."""
+        """Run `work` in a transaction: the open one, or else a new one.
+
+        Unlike `run`, this counts as a single statement, so a `SharedConnection` repeats it after a lock timeout.
+        """
 
         async def in_transaction(connection: asyncpg.Connection) -> T:
             if connection.is_in_transaction():
@@ -142,10 +147,7 @@ class DedicatedConnection:
         return self._call(partial(_terminate_if_cancelled, work), timeout)
 
     def register_lease(self, term: float) -> None:
-        """Record that this connection renews leases of `term` seconds.
-
-        Only `SharedConnection.register_lease` acts on that.
-        """
+        """Do nothing. `SharedConnection` overrides this to learn that it renews leases of `term` seconds."""
 
     async def connect(self) -> None:
         """Connect if necessary. Raises `BrokerError`."""
@@ -175,7 +177,7 @@ class DedicatedConnection:
             self._has_timed_out = False
             return Cut(f"Postgres: {self._name}: no answer for {timeout or self._timeout:g} s")
         if isinstance(error, asyncpg.ReadOnlySQLTransactionError):
-            self.terminate()  # the address may lead to the primary by now
+            self.terminate()  # After a failover, this server is read-only. A new connection may reach the new primary.
         broker_error = translate_error(error, self._name)
         return Cut(str(broker_error)) if broker_error.transient and may_have_broken_connection(error) else broker_error
 

@@ -50,18 +50,23 @@ class Hosts:
 
         Raises `BrokerUnavailable` with the fault of each host, or an error of `attempt` that is no outage.
         """
+        # Parse the URL only for its hosts and options. `ssl=False` keeps asyncpg from loading TLS files.
         parsed_addresses, parameters, _ = parse_connect_arguments(dsn=self._dsn, ssl=False, direct_tls=False, **fixed)
         addresses = list(map(_to_host, parsed_addresses))
         wanted_attrs = parameters.target_session_attrs.value
+        # Try the last working host first, and the hosts that have failed lately last.
         if wanted_attrs in ("primary", "read-write"):
             addresses = healthy_first(sorted(addresses, key=lambda address: address != self._primary))
+        # "prefer-standby" takes two passes. The first accepts only a standby, and other hosts are tried again with
+        # "any".
         tries = [(address, "standby" if wanted_attrs == "prefer-standby" else wanted_attrs) for address in addresses]
         faults: dict[Host, str] = {}
         failure: Exception | None = None
         while tries:
             address, attrs = tries.pop(0)
             host, port = address
-            # A line of the password file serves all hosts, if it names any of them.
+            # Pass the password that asyncpg has found for the whole URL. A line of the password file serves all hosts,
+            # if it names any of them.
             host_arguments = {
                 "host": host,
                 "port": port,
@@ -85,6 +90,8 @@ class Hosts:
             else:
                 self._primary = address
                 return result
+        # No host has worked. If the last error is already explained or is no outage, it says more than the list of
+        # faults.
         if failure is not None and (
             isinstance(failure, BrokerError) or not translate_error(failure, purpose).transient
         ):

@@ -23,6 +23,7 @@ from streamfw.errors import BrokerRefused, BrokerUnavailable
 from .hosts import Hosts
 
 CHANNEL_BINDING_MODES: Final = ("disable", "prefer", "require")
+# For each parameter of libpq: the level and the name of its socket option.
 KEEPALIVE_OPTIONS: Final = {
     "keepalives": (socket.SOL_SOCKET, "SO_KEEPALIVE"),
     "keepalives_idle": (socket.IPPROTO_TCP, IDLE_OPTION),
@@ -54,18 +55,23 @@ class Login:
         self.hosts = Hosts(self._dsn, timeout)
 
     async def connect(self, **arguments: Any) -> Any:
-        """Return a connection, for these further arguments of `asyncpg.connect`. Raises `BrokerError` beside the
-        errors of that function. A fault of TLS files or of channel binding is terminal only at the first login."""
+        """Return a connection, for these further arguments of `asyncpg.connect`.
+
+        Raises `BrokerError` besides the errors of that function. A fault of the TLS files or of channel binding is a
+        permanent error only before the first successful login. Afterwards it counts as an outage, so the caller tries
+        again.
+        """
         parameters = self.parameters()
         arguments["dsn"] = self._dsn
         arguments["timeout"] = None  # `hosts` limits the time
         if self._secret:
-            # Ends before the caller's limit, so that the error can name the function.
+            # Reading the secret times out before the caller does, so that the error can name the secret as the cause.
             arguments["password"] = await self._secret.read(0.9 * self._timeout)
         try:
             connection = await _connect(parameters, arguments)
         except (*_FILE_ERRORS, asyncpg.ConnectionDoesNotExistError) as error:
-            mistake = _file_mistake(parameters) if isinstance(error, _FILE_ERRORS) else None  # the error names no file
+            # The error names no file, so each file is tried to find the faulty one.
+            mistake = _file_mistake(parameters) if isinstance(error, _FILE_ERRORS) else None
             if alert := certificate_alert(error):
                 mistake = f"{alert}; check sslcert and sslkey"
             if mistake is None:
@@ -142,7 +148,8 @@ def _load_tls_file(context: ssl.SSLContext, name: str, parameters: Mapping[str, 
 
 def _file_mistake(parameters: Mapping[str, str]) -> str | None:
     """Try to load each TLS file, and return what is wrong with the first that fails, or None."""
-    for name in reversed(_TLS_FILE_PARAMETERS):  # the key before the certificate that loads it
+    # Check the key first, because loading the certificate also loads the key.
+    for name in reversed(_TLS_FILE_PARAMETERS):
         path = parameters.get(name)
         if path is None or (name, path) == ("sslrootcert", "system"):
             continue

@@ -1,8 +1,16 @@
-"""The pool of connections for handlers' transactions. It is created when the first one is needed.
+"""The pool of connections for handlers' transactions. It is created when the first connection is needed.
 
-It wraps asyncpg's pool, and ends connections whose server has stopped replying. A *warm* connection is one that a
-handler has just released, and that waits here for the next one. A *link* is a driver's connection itself, not its
-proxy. A *lender* is an ORM that supplies the connection of a transaction.
+`HandlerPool` wraps asyncpg's pool, and adds three things:
+- A shortcut for speed. A released connection stays *warm* for a moment: the next handler gets it directly, without
+  passing through asyncpg's pool.
+- Time limits for streamfw's own statements in a handler's transaction (`deadline`).
+- Detection of dead connections. A handler's statement may take any time. So if it has no reply for long, another
+  connection asks the server whether it still works on it (`watch`). If not, the connection is *silent*, and is ended.
+
+A *link* is a driver's connection itself, as opposed to the pool's proxy for it. A *lender* is an ORM that supplies the
+connection of a transaction, and None as a lender stands for this pool. Behind a pooler such as PgBouncer, a connection
+does not know its server process. Then its transaction takes an advisory lock as a *mark*, by which the process is
+found.
 """
 
 from __future__ import annotations
@@ -34,7 +42,10 @@ _TICKS_PER_TIMEOUT = 8
 
 
 class _TickDeadline:
-    """A time limit without a timer of its own. It counts ticks, so a blocked event loop is not blamed on the server."""
+    """A time limit without a timer of its own. `HandlerPool._tick` advances all deadlines with one timer.
+
+    It counts ticks instead of seconds, so a blocked event loop is not blamed on the server.
+    """
 
     __slots__ = ("_running", "connection", "ticks")
 
@@ -49,11 +60,15 @@ class _TickDeadline:
 
 
 class _CountingPool(asyncpg.Pool):
-    """Counts the tasks that are taking a connection. Handlers that have borrowed the pool come through `_acquire`,
-    and their statements are watched."""
+    """asyncpg's pool, which also counts the tasks that are taking a connection.
+
+    A handler can get this pool as a parameter, and take connections itself. Those calls come through `_acquire`, which
+    starts watching the connection's statements. `HandlerPool` calls `take` instead, and sets the three attributes
+    below.
+    """
 
     waiter_count = 0
-    reclaim_warm: Callable[[], None]
+    reclaim_warm: Callable[[], None]  # returns the warm connections to this pool
     # Starts watching a connection, and returns the function that stops that.
     watch: Callable[[Pooled], Callable[[], None]]
     unwatch: dict[object, Callable[[], None]]  # those functions, by proxy
@@ -89,12 +104,14 @@ class HandlerPool:
         self._url = url
         self.size = size
         self.lenders: set[object] = set()  # ORMs that are known to use this database
-        self.limits: dict[object, Mapping[str, float]] = {}  # the time limits of their sessions, if known
-        # Those whose connections know their process id; None stands for our own.
+        self.limits: dict[object, Mapping[str, float]] = {}  # by lender: the time limits of its sessions, if known
+        # The lenders whose connections know their real process id, so they are not behind a pooler.
         self.direct_lenders: set[object] = set()
-        self.preparing_lenders: set[object] = set()  # those whose connections keep our prepared statements
+        self.preparing_lenders: set[object] = set()  # the lenders whose connections keep our prepared statements
         self.stale = WeakSet[object]()  # the connections that `end_stale` has ended
-        self.uses_guard = True  # whether transactions for other brokers have `OPEN_GUARD`
+        # Whether transactions for other brokers' messages open the cursor `OPEN_GUARD`, which makes a handler's own
+        # commit fail.
+        self.uses_guard = True
         self.silence_check = SilenceCheck(timeout, owner)
         self.timeout = timeout
         self._salt = secrets.randbits(60)  # distinguishes this pool's marks from those of others
@@ -119,7 +136,8 @@ class HandlerPool:
                 connection.terminate()  # frees its slot in asyncpg's pool
         try:
             pool = self._pool or await self.asyncpg_pool()
-            # A timeout costs a task, and connecting has its own.
+            # Use a timeout only if the pool is exhausted. A timeout costs a task, and connecting has its own time
+            # limit.
             must_wait = pool.get_size() - pool.get_idle_size() + pool.waiter_count >= self.size
             return cast(Pooled, await pool.take(self.timeout if must_wait else None))
         except TimeoutError as error:
@@ -131,7 +149,10 @@ class HandlerPool:
             raise translate_error(error, "connecting for a handler's transaction") from error
 
     async def connect(self, blocking: bool) -> object:
-        """Open a connection beside the pool; see `streamfw.contracts.store.sql.Origin`."""
+        """Open a connection that is not part of the pool, for an ORM; see `streamfw.contracts.store.sql.Origin`.
+
+        If `blocking`, it is a synchronous psycopg connection.
+        """
         session = await self._connect("handler", {})
         if not blocking:
             return session
@@ -199,14 +220,18 @@ class HandlerPool:
         return deadline
 
     def mark_statements(self, link: Pooled, lender: object) -> list[str]:
-        """Return the statements by which the server can find the transaction of `link` behind a pooler."""
+        """Return the statement that marks the transaction of `link`, or an empty list if its process id is known."""
         if lender in self.direct_lenders:
             return []
         self._has_marked = True
         return [TransactionMark(link, self._salt).sql]
 
     def watch(self, watch: StatementWatch, link: Pooled, lender: object, is_marked: bool) -> None:
-        """Add a connection to `silence_check`, if the server can find its session: by its process id, or by a mark."""
+        """Let `silence_check` probe a connection whose statement has no reply.
+
+        That is possible only if the server can find its session: by its process id, or because the transaction
+        `is_marked`.
+        """
         if hasattr(link, "report_waits"):  # a `PsycopgLink`
             cast(Any, link).report_waits(watch)
         else:
@@ -242,12 +267,16 @@ class HandlerPool:
         self.end_stale(connection)
 
     def end_stale(self, connection: Pooled) -> None:
-        """End a silent or read-only connection, and the idle ones. Each of them would cost a timeout or an attempt."""
+        """End a silent or read-only connection, and all idle connections of the pool.
+
+        The idle connections lead to the same server, so each of them would cost a timeout or an attempt.
+        """
         if is_ended(connection):
             return
         self.stale.add(getattr(connection, "_con", connection))
         connection.terminate()
         self._return_warm()
+        # asyncpg keeps each connection of its pool in a private holder.
         for holder in cast(Any, self._pool)._holders if self._pool is not None else ():
             if holder._in_use is None:
                 holder.terminate()
@@ -276,13 +305,14 @@ class HandlerPool:
         session = proxy._con
         if session.is_in_transaction():
             end_connection(connection)
+        # Use asyncpg's own release if the connection needs cleaning up, or if another task waits for it.
         elif session._protocol._is_cancelling() or session._listeners or self.has_waiters():
             try:
                 await self._pool.release(proxy, timeout=self.timeout)
             except DRIVER_ERRORS:
                 end_connection(connection)
         else:
-            # The way through asyncpg's pool costs as much as a round trip.
+            # Keep it warm, because the way through asyncpg's pool costs as much as a round trip.
             self._warm.append(with_new_proxy(connection))
             if not self._is_cooling:
                 self._is_cooling = True

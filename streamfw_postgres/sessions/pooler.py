@@ -1,15 +1,17 @@
 """Detects and supports poolers that give each transaction another server process, as PgBouncer does with
 ``pool_mode=transaction``.
 
-Theory of operation
-    Anything that outlives a transaction would reach other applications. So statements have no name, and our settings
-    are local to each transaction. A single statement has them sent ahead of it, before the same Sync message, which
-    makes both one transaction. ``begin`` and ``commit`` around it would triple the round trips, and a suspended process
-    would keep its locks.
+Behind such a pooler, anything that outlives a transaction would reach other applications. So a `PoolerSession` gives
+its prepared statements no name, and applies streamfw's settings to each transaction instead of the session. For a
+single statement, the settings are sent ahead of it, before the same Sync message of the protocol, which makes both one
+transaction. ``begin`` and ``commit`` around the statement would triple the round trips, and a suspended process would
+keep its locks.
 
-    A pooler can also lead a session to another server, without ending it. So the settings come with a guard, which
-    fails there. The session then reports the new server, and sends its statement again. A session that still waits for
-    the former server is ended.
+After a failover, a pooler can also lead a session to another server without ending it. So the settings come with a
+*guard*: an expression that fails on any other server. The session then reports the new server, and sends its statement
+again. A session that still waits for the former server is ended.
+
+The class overrides private methods of asyncpg.
 """
 
 from __future__ import annotations
@@ -56,7 +58,8 @@ class PoolerSession(Session):
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        self._server_caps = self._server_caps._replace(jit=False)  # or asyncpg sets it for the session, to read types
+        # Otherwise asyncpg would change `jit` for the whole session when it looks up types.
+        self._server_caps = self._server_caps._replace(jit=False)
         self._settings: dict[str, str] = {}
         self._described: dict[str, object] = {}  # the described statements, by their SQL
         self._settings_script = ""  # goes before a statement without arguments
@@ -69,7 +72,7 @@ class PoolerSession(Session):
         self._server_identity = identity
         self._on_move = on_move
         if self._settings:
-            self.configure({})
+            self.configure({})  # rebuilds the guard
 
     def end_unless_moved(self, seconds: float) -> None:
         """End the session unless it sends a statement within `seconds`, because its server was replaced.
@@ -90,6 +93,7 @@ class PoolerSession(Session):
     def configure(self, settings: Mapping[str, str]) -> None:
         """Apply these settings to each later transaction."""
         self._settings.update(settings)
+        # A default has no effect on the current transaction. `_SET_ISOLATION` replaces it.
         self._settings.pop("default_transaction_isolation", None)
         if self.get_server_version().major >= 17:
             self._settings["transaction_timeout"] = "0"
@@ -98,6 +102,7 @@ class PoolerSession(Session):
         if self._server_identity is not None:
             guard = server_guard_sql(self._server_identity)
             calls += f", {guard}"
+            # Both `select where` statements only evaluate their calls, and return no row.
             self._settings_script += f"select where {guard} is null; "
         self._settings_messages = _protocol_messages(_SET_ISOLATION) + _protocol_messages(
             f"select where array[{calls}] is null"
@@ -124,10 +129,14 @@ class PoolerSession(Session):
             self._on_move(identity)
 
     async def _get_statement(self, query: str, timeout: float | None, **options: object) -> object:
-        """Describe a statement without naming it. Only our own are remembered, because the server would not notice
-        that the types of a handler's statement have changed."""
+        """Ask the server for a statement's types, without giving the statement a name.
+
+        The result is cached only on sessions for streamfw's own statements, which have settings. The server would not
+        notice that the types of a handler's statement have changed.
+        """
         if query in self._described:
             return self._described[query]
+        # The statement must be described under our settings, and those last only for a transaction.
         needs_own_transaction = bool(self._settings) and not self.is_in_transaction()
         try:
             if needs_own_transaction:
@@ -161,7 +170,9 @@ class PoolerSession(Session):
             try:
                 return await executor(statement, timeout)
             finally:
-                if protocol.queries_count == queries_before:  # its arguments were refused, so no Sync has followed
+                # asyncpg has refused the arguments and sent nothing. The settings are left without a Sync, so the
+                # session is unusable.
+                if protocol.queries_count == queries_before:
                     self.terminate()
 
         try:
@@ -174,6 +185,8 @@ class PoolerSession(Session):
 
 def _protocol_messages(sql: str) -> bytes:
     """Return Parse, Bind and Execute for an unnamed statement without arguments."""
+    # All other fields are zero bytes. Parse: no name, the SQL, no parameter types. Bind: no names, formats or values.
+    # Execute: no portal name, no row limit.
     bodies = {b"P": b"\0" + sql.encode() + bytes(3), b"B": bytes(8), b"E": bytes(5)}
     return b"".join(message_type + struct.pack("!i", 4 + len(body)) + body for message_type, body in bodies.items())
 
@@ -183,15 +196,19 @@ async def detect_transaction_pooler(session: Session, connect: Callable[[], Awai
     `PoolerSession`. Without a pooler this is one round trip."""
     if await _runs_in_process(session, session.get_server_pid()):  # a pooler invents the id that it reports
         return False
+    # There is a pooler, but it may keep each client on one process. Test that with a second connection.
     other = await connect()
     try:
         async with other.transaction():
             pid = await other.fetchval("select pg_catalog.pg_backend_pid()")
         for round_ in range(_DETECTION_ROUNDS):
-            for _ in range(2 + round_):  # processes may take turns, and an even rhythm could match theirs
+            # Does `other` ever get another process? The count varies, because an even rhythm could match a rotation of
+            # the processes.
+            for _ in range(2 + round_):
                 if not await _runs_in_process(other, pid):
                     return True
-            async with session.transaction():  # gets the process that was used last
+            # Can `session` get the process of `other`? A pooler tends to hand out the process that was used last.
+            async with session.transaction():
                 if await _runs_in_process(session, pid) or not await _runs_in_process(other, pid):
                     return True
         return False

@@ -21,14 +21,16 @@ async def connect_psycopg_like(session: Session, url: str, timeout: float) -> ps
     """Open a psycopg connection like the asyncpg `session`, which has found the primary, the current password and any
     pooler. TLS is as in `url`.
     """
-    # Asyncpg has no public way to these.
+    # These attributes are private in asyncpg.
     server = cast(Any, session)._addr
     login = cast(Any, session)._params
+    # A str is the path of a Unix socket, which ends with the port.
     host, port = server.rsplit("/.s.PGSQL.", 1) if isinstance(server, str) else server
     password = login.password() if callable(login.password) else login.password
     settings = dict(login.server_settings)
     name = settings.pop("application_name")
     options = [settings.pop("options", "")]
+    # Libpq takes server settings as `-c name=value`, with spaces and backslashes escaped.
     options += ["-c " + re.sub(r"[\\\s]", r"\\\g<0>", f"{key}={value}") for key, value in settings.items()]
     conninfo = psycopg.conninfo.make_conninfo(
         "",
@@ -42,7 +44,7 @@ async def connect_psycopg_like(session: Session, url: str, timeout: float) -> ps
         connect_timeout=math.ceil(timeout),
         **_transport_parameters(url),
     )
-    prepare_threshold = None if session.pooled else 5  # behind a pooler, prepare no statements
+    prepare_threshold = None if session.pooled else 5  # 5 is psycopg's default. Behind a pooler, prepare no statements.
     return await in_thread(lambda: psycopg.connect(conninfo, prepare_threshold=prepare_threshold))
 
 

@@ -1,4 +1,9 @@
-"""Identifies a server by its start time, so that a failover behind one address is noticed."""
+"""Identifies a server by its start time, so that a failover behind one address is noticed.
+
+An *identity* is a text such as `1700000000.123456@base/5/1259`: the server's start time, and a path that identifies the
+database. A *guard* is an SQL expression that fails on a server with another identity. `PoolerSession` sends it with
+each transaction.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +31,7 @@ async def read_identity(session: asyncpg.Connection) -> str | None:
         if not refuses_statement(error):
             raise
         return None
+    # An identity is later put into SQL, so only a text of the expected form is accepted.
     return identity if _GUARD_ERROR.fullmatch(_GUARD_ERROR_PREFIX + identity) else None
 
 
@@ -40,7 +46,10 @@ def is_other_server(earlier: str | None, later: str | None) -> bool:
 
 
 def server_guard_sql(identity: str) -> str:
-    """Return an expression of type text that fails on any other server. `identity_from_error` reads its error."""
+    """Return an expression of type text that fails on any other server. `identity_from_error` reads its error.
+
+    It fails by casting a text with the new identity to an integer, so the server's error contains that identity.
+    """
     return (
         f"(case when {_IDENTITY_SQL} = '{identity}' then '0' else '{_GUARD_ERROR_PREFIX}' || "
         f"{_IDENTITY_SQL} end)::int::text"

@@ -1,9 +1,12 @@
-"""Session settings for our own connections and for handlers' transactions.
+"""Session settings for streamfw's own connections and for handlers' transactions, and the connection class `Session`.
 
 Our statements need settings that a database administrator may have changed: plans that use an index despite old
 statistics, a safe ``search_path``, and time limits below the client's. Connections with only our statements have these
-settings for the whole session. On a handler's connection they apply from ``BEGIN`` to the end of our first statement,
-which restores the database user's own values. That costs no round trip, because a statement is planned before it runs.
+settings for the whole session.
+
+A handler's statements must run with the database user's own settings. So on a handler's connection, our settings apply
+only from ``BEGIN`` to the end of our first statement. That statement itself restores the user's values. This costs no
+round trip, and works because a statement is planned before it runs.
 """
 
 from __future__ import annotations
@@ -61,10 +64,12 @@ OWN_SESSION_SETTINGS: Final = {
     "idle_in_transaction_session_timeout": "0",
 }
 NO_TRANSACTION_TIMEOUT: Final = "transaction_timeout = '0'"  # PostgreSQL 17 and later
+# Texts that our SQL puts into the errors that it raises on purpose, so that they can be recognised.
 LEASE_LOST: Final = "streamfw: a lease was lost"
 COMMIT_FORBIDDEN: Final = "streamfw: a handler must not commit the transaction of its message"
 
 _TIME_LIMITS: Final = ("transaction_timeout", "idle_in_transaction_session_timeout")
+# Returns two arrays: the current values of the settings named in $1, and the `_TIME_LIMITS` in milliseconds.
 _READ_USER_SETTINGS: Final = f"""
 select array(select pg_catalog.current_setting(n) from pg_catalog.unnest($1::text[]) n),
   array(select (select s.setting::int8 from pg_catalog.pg_settings s where s.name = n)
@@ -92,6 +97,9 @@ Isolation = Literal["read_committed", "repeatable_read", "serializable"]
 class Session(asyncpg.Connection):
     """Our subclass of asyncpg's connection, for all sessions that streamfw opens.
 
+    While a handler has the connection, `watch` is set and sees each of its statements. For that, the class overrides
+    the private methods through which asyncpg sends statements.
+
     - `last_status`: the status of its last command. If a statement of a transaction has failed, the server replies to a
       commit with ROLLBACK, which asyncpg does not report.
     - `user_settings`: the names of the settings that we change, and the database user's own values for them.
@@ -106,12 +114,14 @@ class Session(asyncpg.Connection):
     _transport: asyncio.Transport
     _appended_sql = ""  # see `append_to_next_command`
     _was_closed_by_us = False
-    prepared: set[str] | None = None  # statements known by SQL's PREPARE; None where that would leak
+    # The statements that this session has prepared by SQL's PREPARE. None where they would reach other clients, as
+    # behind a pooler.
+    prepared: set[str] | None = None
     watch: StatementWatch | None = None  # while a handler has it
 
     async def execute(self, query: str, *args: Any, timeout: float | None = None) -> str:
         """See `asyncpg.Connection.execute`."""
-        if LEAKS_CANCELLATIONS:
+        if LEAKS_CANCELLATIONS:  # a workaround for a bug of asyncpg 0.31
             await wait_for_cancellation(self)
         if self._appended_sql and not args:
             query = f"{query.rstrip('; ')}; {self._appended_sql}"
@@ -126,12 +136,17 @@ class Session(asyncpg.Connection):
         except asyncpg.InvalidTextRepresentationError as error:
             if COMMIT_FORBIDDEN not in str(error):
                 raise
-            self.last_status = "ROLLBACK"  # as for any commit that cannot succeed; the next use is refused
+            # The handler has tried to commit, and our guard has made that fail. Report it like any commit that cannot
+            # succeed. The next use of the connection is refused.
+            self.last_status = "ROLLBACK"
         return self.last_status
 
     async def _do_execute(self, *args: object, **options: object) -> object:
-        """Every statement with arguments passes here. If the connection is terminated between preparing and executing
-        it, asyncpg uses the protocol that it has just dropped."""
+        """Execute a statement with arguments under `watch`. asyncpg sends every such statement through this method.
+
+        If the connection is terminated between preparing and executing the statement, asyncpg uses the protocol that it
+        has just dropped. That `AttributeError` is turned into an `InterfaceError`.
+        """
         if LEAKS_CANCELLATIONS:
             await wait_for_cancellation(self)
         try:
@@ -143,7 +158,10 @@ class Session(asyncpg.Connection):
             raise asyncpg.InterfaceError("connection is closed") from error
 
     async def _prepare(self, *args: object, **options: object) -> object:
-        """Prepared statements and copies of records pass only here."""
+        """Report a use to `watch`.
+
+        Explicitly prepared statements and copies of records pass only through this method.
+        """
         if self.watch is not None:
             self.watch.use()
         return await super()._prepare(*args, **options)  # type: ignore[misc]
@@ -176,7 +194,7 @@ class Session(asyncpg.Connection):
 
     @property
     def state(self) -> ConnectionState:
-        """See `ServerWatch`."""
+        """Whether the session is open, was closed by us, or was lost. `ServerWatch` uses that to detect failovers."""
         if not self.is_closed():
             return "open"
         return "closed" if self._was_closed_by_us else "lost"
@@ -260,4 +278,4 @@ def _escaped(value: str) -> str:
     return value.replace("'", "''")
 
 
-keep_names(__name__)
+keep_names(__name__)  # keeps former names of this module importable

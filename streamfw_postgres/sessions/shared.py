@@ -1,12 +1,13 @@
-"""Sessions that all subscribers of a process share.
+"""Database sessions that all subscribers of a process share, so that many subscribers need few connections.
 
-Theory of operation
-    A `SharedConnection` takes a session from a `SessionPool` for each call. It has one call at a time, and calls are
-    served in their order, so a busy queue gets no more turns than any other.
+A `SessionPool` has the sessions. There are two ways to use it:
+- A `SharedConnection` takes a session for each call. It has one call at a time, and the pool serves calls in their
+  order, so a busy queue gets no more turns than any other.
+- A `BorrowedConnection` keeps a session across calls, for a transaction.
 
-    A statement that waits for a lock would keep its session from the others. So the server gives up after 10 ms, which
-    rolls the statement back, and it is repeated after a delay without a session. Slow work has a pool of its own, and
-    waits on the server.
+A statement that waits for a lock would keep its session from the other subscribers. So the server gives up after 10 ms,
+which rolls the statement back. The statement is repeated after a delay, during which it has no session. Slow work has a
+pool of its own, and waits for its locks on the server.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ T = TypeVar("T")
 _SHORT_LOCK_TIMEOUT = "10"  # milliseconds
 _SURPLUS_IDLE_SECONDS = 1.0  # until an unused session beyond the size is closed
 _MAX_TIMEOUT_FACTOR = 64.0
-_SHRINK_SECONDS = 5.0  # for so long, a pool makes do with its sessions after the server has refused another one
+_SHRINK_SECONDS = 5.0  # After the server has refused a new session, a pool makes do with its existing ones for so long.
 
 
 def _terminate(session: Session) -> None:
@@ -41,12 +42,15 @@ def _terminate(session: Session) -> None:
 
 
 class SessionPool:
-    """A pool of at most `size` sessions, beside those that are lent. They open when needed.
+    """A pool of at most `size` sessions, besides those that are lent. They are opened when needed.
 
-    A session is *acquired* for one call, or *lent* for a transaction. `timeout`: seconds per statement.
+    A session is *acquired* for one call, or *lent* for a transaction. An acquired session occupies one of `size` slots.
+    A lent session frees its slot, so the pool may open another one. Surplus sessions are closed after they were idle
+    for a moment.
 
-    `for_own_tables`: the sessions work on a service's own tables. So they keep its ``search_path``, and plan with the
-    current sizes.
+    - `timeout`: seconds per statement.
+    - `for_own_tables`: the sessions work on tables of the user's service. So they keep the user's ``search_path``, and
+      plan each statement for the tables' current sizes.
     """
 
     def __init__(self, name: str, connect: Connector, size: int, timeout: float, for_own_tables: bool = False) -> None:
@@ -58,13 +62,16 @@ class SessionPool:
         self.short_lock_settings = {**self.settings_for(timeout), "lock_timeout": _SHORT_LOCK_TIMEOUT}
         self.settings_by_session: dict[Session, Mapping[str, str]] = {}
         """All sessions, with their current settings."""
-        self.lent_count = 0  # includes the loans that still wait for their session
+        self.lent_count = 0  # includes the calls of `lend` that still wait for their session
         self.statements = 0  # counts the calls of all its `SharedConnection`s
         self._withheld_slots = 0  # by how many the pool has shrunk, because the server refused sessions
         self.timeout_factor = 1.0
-        """Factor on time limits below `timeout`. A new session needs several round trips to prepare a statement. If
-        those took too long each time, no session would ever get that far."""
-        self.pace = RenewalTimeouts()
+        """The factor by which short time limits are stretched, up to `timeout`.
+
+        It doubles after each timeout, and decays after each success. A new session needs several round trips to prepare
+        a statement. If those took too long each time, no session would ever get that far.
+        """
+        self.pace = RenewalTimeouts()  # shortens the time limits if the pool's sessions renew leases
         self._slots = asyncio.Semaphore(size)
         self._idle: dict[Session, float] = {}  # the unused sessions, each with the monotonic time of its return
         self._trim_timer: asyncio.TimerHandle | None = None  # runs while there are more sessions than `size`
@@ -98,10 +105,12 @@ class SessionPool:
             try:
                 return await self._take_or_connect()
             except BaseException as error:
+                # Shrinking helps only if the pool has a session that is not lent, and would keep at least one slot.
                 can_shrink = len(self.settings_by_session) > self.lent_count and self._withheld_slots < self._size - 1
                 if not (can_shrink and isinstance(error.__cause__, asyncpg.PostgresError)):
                     self._slots.release()
                     raise
+            # Keep the slot occupied for a while, and wait for another one.
             self._withheld_slots += 1
             asyncio.get_running_loop().call_later(_SHRINK_SECONDS, self._restore_slot)
 
@@ -194,8 +203,9 @@ class SessionPool:
 class SharedConnection(DedicatedConnection):
     """A connection that takes a session from a pool for the length of each call.
 
-    - `timeout`: seconds for slow work, which waits for locks on the server, as `run` always does.
-    - `lock_wait`: seconds for which other statements are repeated behind a lock.
+    - `timeout`: if given, the connection is for slow work. Its calls have so many seconds, and wait for locks on the
+      server. `run` always waits there.
+    - `lock_wait`: without `timeout`, the seconds for which a statement is repeated after it has failed on a lock.
     - `last_duration`: seconds of the last call, without waiting for a session.
     """
 
@@ -215,7 +225,8 @@ class SharedConnection(DedicatedConnection):
     def register_lease(self, term: float) -> None:
         """Record that this connection renews leases of `term` seconds.
 
-        Other connections must not keep the pool's sessions from it, so the `RenewalTimeouts` applies to them too.
+        A call without a reply must not block a session until the leases expire. So the shorter time limit of
+        `RenewalTimeouts` applies to all connections of the pool.
         """
         self._pool.pace.add_term(term)
 
@@ -257,6 +268,8 @@ class SharedConnection(DedicatedConnection):
         """Run `work` once, on a session of the pool that has these `settings`."""
         pool = self._pool
         self._check_open()
+        # Choose the time limit. A caller's own limit is stretched by `timeout_factor`, up to the pool's limit. If the
+        # pool renews leases, short statements are also limited to `reply_timeout`, stretched likewise.
         timeout = timeout and max(timeout, min(timeout * pool.timeout_factor, pool.timeout))
         if (max_silence := pool.pace.reply_timeout * pool.timeout_factor) < (
             timeout or self._timeout
@@ -270,6 +283,7 @@ class SharedConnection(DedicatedConnection):
             self.pid = session.get_server_pid()
             self._connection = session
             self._has_timed_out = False
+            # The session's last user may have had other settings.
             if pool.settings_by_session[session] is not settings and pool.settings_by_session[session] != settings:
                 pool.settings_by_session[session] = {}  # unknown, in case the next line fails
                 await apply_settings(session, settings)
@@ -285,7 +299,7 @@ class SharedConnection(DedicatedConnection):
                 pool.timeout_factor = min(2 * pool.timeout_factor, _MAX_TIMEOUT_FACTOR)
                 pool.pace.is_failing = True
             if self._has_timed_out or isinstance(error, asyncpg.ReadOnlySQLTransactionError):
-                pool.end_idle()  # they lead to the same server
+                pool.end_idle()  # the idle sessions lead to the same faulty server
             raise self._to_broker_error(error, timeout) from error
         except asyncio.CancelledError:
             session.terminate()  # or the next caller would wait for the cancellation, and might be hit by it
@@ -311,7 +325,8 @@ class BorrowedConnection(DedicatedConnection):
         differing = {
             name: value for name, value in self._session_settings.items() if pool.short_lock_settings.get(name) != value
         }
-        # For a direct session, and for one behind a pooler.
+        # Indexed by `Session.pooled`. A direct session lacks only the differing settings. Behind a pooler, all are
+        # needed.
         self._settings_sql = set_local_sql(differing), set_local_sql(self._session_settings)
 
     @property
@@ -325,7 +340,7 @@ class BorrowedConnection(DedicatedConnection):
         return self._settings_sql[self._connection is not None and self._connection.pooled]
 
     async def _borrow(self, _name: str, _settings: Mapping[str, str]) -> Session:
-        self.return_session()  # a lost one
+        self.return_session()  # this is called only if the previous session, if any, was lost
         return await self._pool.lend()
 
     def return_session(self) -> None:

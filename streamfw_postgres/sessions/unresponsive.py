@@ -1,9 +1,14 @@
-"""Finds out whether the server still works on a statement that has no reply, and ends the session if it does not. Such
-a session is *silent*.
+"""Finds out whether the server still works on a statement that has no reply, and ends the session if it does not.
 
-A pooler makes the process id up. There, a handler's transaction holds an advisory lock as its *mark*, which the server
-lists with the real id. Of another user's session, the server only shows whether it exists, unless the broker's user has
-``pg_read_all_stats``. A ``copy`` that has begun counts as active for as long as the server has its session.
+A handler's statement may take any time, so a missing reply proves nothing. But if the network has dropped the statement
+or its reply, the session is idle on the server and keeps its locks. Such a session is *silent*. `end_if_silent` looks
+it up in `pg_stat_activity`, from a new connection.
+
+A pooler reports a made-up process id. Behind a pooler, a handler's transaction therefore holds an advisory lock as its
+*mark*, which `pg_locks` lists with the real process id.
+
+There are two limits. For another user's session, the server only shows whether it exists, unless the broker's user has
+``pg_read_all_stats``. And a ``copy`` that has begun counts as active for as long as the server has its session.
 """
 
 from __future__ import annotations
@@ -19,13 +24,15 @@ from .dedicated import Connector, DedicatedConnection
 from .settings import Pooled
 
 log = logging.getLogger("streamfw.postgres")
-# $1 pid, $2 seconds. No row: after a failover, the server has no such session, or a newer one with that number. The
-# state of another user's session is null.
+# $1 pid, $2 the seconds that the statement has waited. Returns whether the session has been idle for half of that time,
+# or null for another user's session. It returns no row if the server has no such session, or only a newer one with that
+# pid, as after a failover.
 _IS_IDLE: Final = """
 select state like 'idle%' and state_change < now() - $2::float8 / 2 * interval '1 s' from pg_stat_activity
 where pid = $1 and datname = current_database()
   and (backend_start < now() - $2::float8 * interval '1 s') is not false"""
 _TERMINATE: Final = "select pg_terminate_backend(pid) from pg_stat_activity where pid = $1 and state like 'idle in tr%'"
+# $1 the key of a mark. 7379 is the first key of all marks, and `objsubid` 2 means a lock with two keys.
 _PID_OF_MARK: Final = (
     "select pid from pg_locks where locktype = 'advisory' and (classid, objid, objsubid) = (7379, $1, 2)"
 )
@@ -56,7 +63,10 @@ async def has_real_pid(link: Pooled) -> bool:
 async def end_abandoned(
     connect: Connector, timeout: float, session: int | TransactionMark, abandoned_at: float
 ) -> bool:
-    """Like `end_if_silent`, for a connection that we have closed. A proxy may answer its keepalive probes for ever."""
+    """Like `end_if_silent`, for a connection that we have closed.
+
+    Its session may otherwise stay for ever, if a proxy answers the server's keepalive probes.
+    """
     return await end_if_silent(connect, timeout, session, lambda: True, time.monotonic() - abandoned_at)
 
 
@@ -76,6 +86,7 @@ async def end_if_silent(
     try:
         pid = await connection.value(_PID_OF_MARK, session.key) if isinstance(session, TransactionMark) else session
         rows = await connection.fetch(_IS_IDLE, pid, timeout + extra_seconds)
+        # The reply has come meanwhile, or the session is not known to be idle.
         if not still_waits() or (rows and not rows[0][0]):
             return False
         if rows:

@@ -1,6 +1,11 @@
-"""The journal of one group in Postgres: the append-only record from which shared readers learn its claims and progress.
+"""The journal of one consumer group in Postgres, by the contract `Journal`.
 
-The module `tables` explains the routines in the database.
+With `streamfw.Shared`, the processes of a group share the records of a log. They coordinate through a *journal*: an
+append-only sequence of numbered rows with the group's claims and progress. Each reader applies all rows to its own copy
+of the state, and sometimes saves that state as a snapshot.
+
+A reader names the last row that it has applied by its number (`seen`) and its time (`stamp`). Times are in
+microseconds. The module `tables` explains the routines in the database.
 """
 
 from __future__ import annotations
@@ -11,14 +16,18 @@ from streamfw.contracts.logs import Removed
 from streamfw.contracts.store.journals import Journal, Tail
 from streamfw_postgres.log.log_table import LogHost, cached_with_schema
 
+# These three take $1 journal, $2 seen, $3 stamp, and $4 the data. `_READ` passes null as the data, and so adds nothing.
 _APPEND = "call {schema}.journal_append($1, $2, $3, $4, null, null)"
 _READ = "select times, unseen from {schema}.journal_add($1, $2, $3, $4)"
 _SAVE = "select {schema}.journal_save($1, $2, $3, $4)"
 _SNAPSHOTS = "select number, at, data from {schema}.journal_snapshot where journal = $1 order by number desc"
-# Each subscriber has a row under the negative id of its journal, where `at` is the end of its presence. A table of its
-# own would need a migration and new grants. $1 journal, $2 subscriber, $3 seconds. Counts the other subscribers.
+# The presence of subscribers is stored in ``journal_row`` too, because a table of its own would need a migration and
+# new grants. Each subscriber has a row under the *negative* id of its journal. `number` is the subscriber, and `at` the
+# time until which it counts as present.
 _NOW = "(date_part('epoch', statement_timestamp()) * 1000000)::bigint"
 _FROM_OTHERS = "from {schema}.journal_row where journal = -$1::int and number <> $2"
+# $1 journal, $2 subscriber, $3 seconds. Renews this subscriber's row, and deletes expired ones. Returns the number of
+# other present subscribers, or no row if the journal is gone.
 _ATTEND = f"""
 with expired as (
   delete from {{schema}}.journal_row
@@ -27,10 +36,11 @@ insert into {{schema}}.journal_row (number, at, journal, data)
 select $2, {_NOW} + ($3::float8 * 1000000)::bigint, -id, '' from {{schema}}.journal where id = $1
 on conflict (journal, number) do update set at = excluded.at
 returning (select count(*) {_FROM_OTHERS} and at > {_NOW})"""
+# Returns the number of present subscribers, and the seconds since the last one left.
 _ATTENDANCE = f"""
 select count(*) filter (where at > {_NOW}), greatest(0, {_NOW} - max(at)) / 1e6::float8
 from {{schema}}.journal_row where journal = -$1::int having count(*) > 0"""
-# $1 log, $2 group, or null for all.
+# $1 log, $2 group, or null for all. Drops the journals with their rows of presence, and returns their ids.
 DROP_JOURNALS = """
 with j as (select id from {schema}.journal where log = $1 and ($2::text is null or grp = $2)),
 absent as (delete from {schema}.journal_row where journal = any(array(select -id from j)))
@@ -55,6 +65,7 @@ class PostgresJournal(Journal):
         self._unwatch: Callable[[], None] = lambda: None
 
     def serve(self, term: float) -> None:
+        """Record that this journal renews leases of `term` seconds, so that its statements get shorter time limits."""
         self._connection.register_lease(term)
 
     def watch(self, changed: Callable[[], None]) -> None:
@@ -72,8 +83,10 @@ class PostgresJournal(Journal):
         return [(number, at, data) for number, at, data in rows]
 
     async def exchange(self, seen: int, stamp: int, row: bytes | None) -> Tail | None:
+        """Append `row` if it is given, and return the rows after `seen`. Return None if the row `seen` is gone."""
         sql = cached_with_schema(_READ if row is None else _APPEND, self._schema)
-        # A read also gets the present, as the last of `times`.
+        # `rows` are the rows of other writers, and `times` has one more element. That is the time of the appended row,
+        # or for a read the server's current time.
         times, rows = await self._connection.row(sql, self._id, seen, stamp, row)
         if times is None:
             return None
@@ -83,6 +96,7 @@ class PostgresJournal(Journal):
         await self._connection.fetch(cached_with_schema(_SAVE, self._schema), self._id, seen, stamp, snapshot)
 
     async def attend(self, reader: int, seconds: float) -> int:
+        """Count `reader` as present for `seconds`, and return the number of present subscribers."""
         rows = await self._connection.fetch(cached_with_schema(_ATTEND, self._schema), self._id, reader, seconds)
         return int(rows[0][0]) + (seconds > 0) if rows else 0
 

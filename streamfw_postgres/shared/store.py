@@ -1,6 +1,11 @@
 """Creates, finds and drops the log tables and journals of a connection.
 
-A *log* stores each message once for all groups. A *journal* stores the progress of one group that shares a reader.
+A *log* is a table that stores each message once for all consumer groups, like a Kafka topic. Its *intake* is a special
+group in the ordinary queue tables. Every publish to the log's name reaches the intake, and its messages are moved into
+the log later. So a name is a log exactly if it has an intake.
+
+A *journal* is the append-only record in which the processes of one `streamfw.Shared` group keep their claims and
+progress on a log.
 """
 
 from __future__ import annotations
@@ -37,14 +42,17 @@ from .tables import JOURNALS
 
 logger = logging.getLogger("streamfw.postgres")
 
-# A publisher checks for new logs only when it has passed both of these limits since its last check: the number of
-# messages to names that are not known as logs, and the seconds.
+# A publisher that knows of a log appends to it directly, instead of by way of the intake. It looks for new logs only
+# when it has passed both of these limits since its last look: the number of messages to names that are not known as
+# logs, and the seconds.
 _CHECK_AFTER_MESSAGES: Final = 5000
 _CHECK_AFTER_SECONDS: Final = 30.0
-# $1 a name, or null for any.
+# $1 a name, or null for any. Returns a row if there is such a log. It reads only the queue tables, because the tables
+# of logs may not exist.
 _HAS_LOG = f"select from {{schema}}.consumer where grp = '{INTAKE}' and ($1::text is null or queue = $1) limit 1"
 _HAS_QUEUE = "select from {schema}.consumer where queue = $1 and grp = $2"
 _HAS_LOG_BUT_NO_QUEUE = f"select where exists ({_HAS_LOG}) and not exists ({_HAS_QUEUE})"
+# This and the next statement return id, name, number of partitions and intake of each log.
 _LIST_LOGS = "select id, name, cardinality(starts), intake from {schema}.log where $1::text is null or name = $1"
 _CREATE_LOG = "select id, name, cardinality(starts), intake from {schema}.log_create($1, $2, $3)"
 _LOCK_LOG = "select from {schema}.log_locked($1)"
@@ -66,6 +74,7 @@ class _LogWatcher:
         self._intake = intake
 
     def poll_request(self, is_extra: bool) -> PollRequest | None:
+        """Ask the poller to check the intake, but only in the extra polls that `Poller.poll_soon` requests."""
         return PollRequest(self._intake, None, False) if is_extra and self._intake is not None else None
 
     def record_shared_request(self, sent_at: float, got_reply: bool) -> None:
@@ -141,7 +150,7 @@ class PostgresLogs(JournalStore):
         await self._access.require_tables(JOURNALS)
         await self._access.require_tables(LOGS)
         (row,) = await self._fetch(_CREATE_LOG, log.name, log.partitions, log.keep and log.keep.total_seconds())
-        if log.partitions not in (None, row[2]):
+        if log.partitions not in (None, row[2]):  # `row[2]` is the number of partitions that the log really has
             raise BrokerRefused(
                 f"Postgres: log {log.name!r} has partitions={row[2]}, and {log.partitions} would break the order of "
                 "its keys: leave the option out, or use another name"
@@ -156,6 +165,7 @@ class PostgresLogs(JournalStore):
             async with connection.transaction():
                 await connection.execute(cached_with_schema(_LOCK_LOG, schema), table.id)
                 await connection.execute(cached_with_schema(_DROP_LOG, schema), table.id)
+                # The journals of its groups, and of its removed groups.
                 for identity in (table.identity, table.identity + FORGOTTEN_SUFFIX):
                     await connection.execute(cached_with_schema(DROP_JOURNALS, schema), identity, None)
                 await connection.execute(cached_with_schema(_REMOVE_INTAKE, schema), table.name)
@@ -210,6 +220,7 @@ class PostgresLogs(JournalStore):
                 with suppress(BrokerError):  # the database user may only have the privilege to publish
                     if await self._access.publishing.fetch(cached_with_schema(_HAS_LOG, self.settings.schema), None):
                         await self.logs()
+        # A log does not store priorities.
         if (table := self.log_tables.get(name)) is None or any(message.priority for message, _ in items):
             return False
         try:
@@ -218,7 +229,7 @@ class PostgresLogs(JournalStore):
             self.log_tables.pop(name, None)
             return False
         except BrokerError as error:
-            if is_lock_timeout(error):  # the intake needs no lock
+            if is_lock_timeout(error):  # The caller publishes by way of the intake, which needs no lock.
                 return False
             raise
         return True

@@ -1,6 +1,12 @@
-"""The store of the SQS server on Postgres. Each SQS queue is a log table, a journal, and a row with its definition.
+"""The store of streamfw's SQS server on Postgres.
 
-The *intake* of a log is the queue in which delayed and published messages wait until they move into the log.
+Each SQS queue consists of three parts:
+- A log table with its messages. The log's *intake* is the queue in which delayed and published messages wait until they
+  move into the log.
+- The journal of the consumer group `GROUP`, which records the received and deleted messages.
+- A row of ``sqs_queue`` with its definition.
+
+Ordinary subscribers can read the same log with other groups.
 """
 
 from __future__ import annotations
@@ -56,11 +62,16 @@ class PostgresSqsQueue(StoredQueue):
         self._table = table
 
     async def save(self, keep: int | None = None) -> bool:
-        """See `StoredQueue.save`. A new delay of a FIFO queue also applies to its waiting messages."""
+        """Store `definition`, and `keep` as the new retention if it is given.
+
+        Return False and change nothing if the queue has changed since it was read. A new delay of a FIFO queue also
+        applies to its waiting messages.
+        """
         old_definition = msgspec.json.decode(self._stored_definition, type=Definition)
         new_definition = self.definition
         text = msgspec.json.encode(new_definition).decode()
-        # Otherwise new messages of a FIFO queue would pass those with the older, longer delay.
+        # If a FIFO queue's delay changes, pass the old and the new one. Otherwise new messages would overtake those
+        # with the older, longer delay.
         delays = [
             int(definition.attributes["DelaySeconds"])
             for definition in (old_definition, new_definition)
@@ -72,7 +83,7 @@ class PostgresSqsQueue(StoredQueue):
         values = (
             self._stored_definition,
             text,
-            new_definition.redrive[0],
+            new_definition.redrive[0],  # the name of the dead-letter queue
             new_definition.moving,
             keep,
             delay_change,
@@ -89,6 +100,7 @@ class PostgresSqsQueue(StoredQueue):
         return await self._table.append(messages, tokens)
 
     async def open(self, budget: Budget | None = None) -> SharedReader:
+        """Join the queue's group, and return a reader for it. Raises `Removed` if the queue was deleted."""
         await self.trim()
         if not (rows := await self._table.fetch(tables.JOIN_GROUP, GROUP, self.created)):
             raise Removed(f"Postgres: queue {self.name!r} was deleted")
@@ -102,13 +114,15 @@ class PostgresSqsQueue(StoredQueue):
         await self._table.trim()
 
     async def purge(self) -> None:
+        """Forget the deduplication tokens, and delete the log's messages unless other groups read it."""
         if not await self._table.fetch(tables.HAS_OTHER_GROUPS, GROUP):
             await self._table.purge()
         await self._table.fetch(tables.FORGET_TOKENS)
 
     async def delete(self) -> None:
+        """Delete the queue and its group. The log is deleted too, unless other groups read it."""
         log_stays = bool(await self._table.fetch(tables.HAS_OTHER_GROUPS, GROUP))
-        if log_stays:  # for a subscriber that creates the group again
+        if log_stays:  # remember the group's position, for a subscriber that creates the group again
             await mark_forgotten(OpenLog(self._table), self._host, GROUP)
         for row in await self._table.fetch(tables.DELETE_QUEUE, log_stays, GROUP):
             self._host.notify_available(channel_of_journal(row[0]))
@@ -131,17 +145,20 @@ class PostgresSqsCatalog(Catalog):
         return PostgresSqsQueue(self._host, rows[0]) if rows else None
 
     async def create(self, name: str, definition: Definition, keep: int | None, cooldown: float) -> None:
+        """Create a queue, unless it exists or was deleted in the last `cooldown` seconds."""
         if await self._fetch(tables.IS_NAME_TAKEN, name, cooldown):
             return
         host = self._host
         existing_logs = await host.logs(name)
         (table,) = existing_logs or [await host.create_log(Log(name, keep=timedelta(seconds=keep or RETENTION)))]
         await host.open_journal(table.identity, GROUP)
-        await OpenLog(table).locate("latest")  # empties the intake, whose messages would be stored after the start
+        # Empty the intake now. Otherwise its older messages would enter the log after the queue's start.
+        await OpenLog(table).locate("latest")
         await table.fetch(
             tables.CREATE_QUEUE, name, msgspec.json.encode(definition).decode(), definition.redrive[0], keep
         )
-        # Apply the start of the queue, before a subscriber applies its own.
+        # The log already existed. Open the queue once, so that its group begins at the queue's start, before a
+        # subscriber can set another one.
         if existing_logs and (queue := await self.get(name)) is not None and queue.start:
             with suppress(Removed):
                 await (await queue.open()).close()

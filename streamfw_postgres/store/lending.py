@@ -1,6 +1,11 @@
-"""Lends the broker's pool to handlers, and checks the connections that ORMs supply for handlers' transactions.
+"""Shares database connections between streamfw and handlers, in both directions.
 
-A *loan* is a transaction's connection while an ORM uses it. A *link* is that connection with the methods of asyncpg.
+A handler can receive the broker's pool as a parameter (`Pool`, `SyncPool`).
+
+An ORM, the *lender*, can supply the connection for a handler's transaction. A `Loan` describes that connection while
+the transaction lasts. streamfw sends its own statements through the same connection, by a *link*: an object with the
+methods of asyncpg, whichever driver the ORM has. The functions here create the link, and check that the connection is
+suitable.
 """
 
 from __future__ import annotations
@@ -61,7 +66,7 @@ class BlockingPool:
         return self._wait(self._pool.fetchval(query, *args))
 
     def _wait(self, work: Coroutine[object, object, T]) -> T:
-        if asyncio._get_running_loop() is self._loop:
+        if asyncio._get_running_loop() is self._loop:  # the call comes from the event loop's own thread
             work.close()
             raise RuntimeError("a SyncPool would block the event loop: use it only in the handler's thread")
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
@@ -82,7 +87,7 @@ def link_of(loan: Loan, isolation: Isolation) -> tuple[Pooled, Isolation]:
 
 def _to_link(driver: object) -> Pooled:
     """Return a driver's connection with the methods of asyncpg. Raises `BrokerRefused` for an unknown driver."""
-    if hasattr(driver, "pgconn"):
+    if hasattr(driver, "pgconn"):  # psycopg 3
         from .psycopg import PsycopgLink
 
         return cast(Pooled, PsycopgLink(cast(Any, driver)))
@@ -92,7 +97,10 @@ def _to_link(driver: object) -> Pooled:
 
 
 def orm_watch(pool: HandlerPool, lender: object) -> OrmWatch:
-    """Return the watch for an ORM that lends a connection, or takes it back."""
+    """Return a context manager that guards an ORM's call to lend a connection, or to take it back.
+
+    The ORM may send statements of its own then. If the server does not answer them, the connection is ended.
+    """
 
     async def is_silent(driver: object, still_waits: Callable[[], bool]) -> bool:
         return lender in pool.direct_lenders and await pool.is_silent(_to_link(driver), None, still_waits)
@@ -101,7 +109,10 @@ def orm_watch(pool: HandlerPool, lender: object) -> OrmWatch:
 
 
 async def refuse_standby(loan: Loan, link: Pooled) -> None:
-    """End a connection that the ORM has made to a standby during a failover. Its pool would keep it for ever."""
+    """End a connection that the ORM has made to a standby during a failover, and raise `BrokerUnavailable`.
+
+    The ORM's pool would otherwise keep that read-only connection for ever.
+    """
     driver = cast(Any, loan.driver)
     if link.is_closed():
         return

@@ -1,4 +1,8 @@
-"""A connection of psycopg 3 with the methods and errors of asyncpg that a transaction uses."""
+"""An adapter that gives a connection of psycopg 3 the methods and errors of asyncpg.
+
+When an ORM supplies the connection of a handler's transaction, streamfw runs its own statements on it. That code is
+written for asyncpg. `PsycopgLink` has only the methods that it uses.
+"""
 
 from __future__ import annotations
 
@@ -45,6 +49,7 @@ class PsycopgLink:
     async def _run(self, sql: str, values: Sequence[object], wants_rows: bool) -> tuple[str, list[TupleRow]]:
         """Execute SQL with ``$n`` parameters, and return its last status and its rows. Raises the errors of asyncpg."""
         driver = self._driver
+        # Turn `$1` into psycopg's named placeholder `%(1)s`, because a parameter may be used more than once.
         parameters = {str(number): _with_uniform_numbers(value) for number, value in enumerate(values, 1)} or None
         text = _PARAMETER.sub(r"%(\1)s", sql.replace("%", "%%")) if values else sql
         autocommit = driver.autocommit
@@ -61,12 +66,14 @@ class PsycopgLink:
                 cursor = await in_thread(lambda: blocking.execute(text, parameters, prepare=False), self.terminate)
                 rows = cursor.fetchall() if wants_rows and cursor.description else []
         except psycopg.Error as error:
-            # SQLSTATE: data exception, or connection failure.
+            # An error of the client has no SQLSTATE. It counts as a data exception (22000) or a connection failure
+            # (08006).
             state = error.sqlstate or ("22000" if isinstance(error, psycopg.DataError) else "08006")
+            # The protocol's fields for code and message.
             raise asyncpg.PostgresError.new({"C": state, "M": str(error)}) from error
         finally:
             force_autocommit(driver, autocommit)
-        while cursor.nextset():
+        while cursor.nextset():  # move to the result of the last statement
             pass
         return cursor.statusmessage or "", rows
 

@@ -38,8 +38,12 @@ def _array_element(value: object) -> str:
 def run_script(
     connection: asyncpg.Connection, script: Sequence[Statement], prepared: set[str] | None
 ) -> Awaitable[str]:
-    """Run `script`, and return the status of its last statement. `prepared`: the statements that this session has
-    prepared. None if it may be shared with other clients."""
+    """Run `script`, and return the status of its last statement.
+
+    `prepared` has the statements that this session has already prepared. A statement with values is prepared at its
+    first use, and added to that set. If `prepared` is None, the session may be shared with other clients. Then nothing
+    is prepared, and the values are put into the SQL.
+    """
     parts: list[str] = []
     for index, statement in enumerate(script):
         if isinstance(statement, str):
@@ -60,7 +64,8 @@ async def _prepare_first(
 
     `earlier_sql` runs first, because it may set the role that has the rights for `sql`.
     """
-    # The planner would plan every execution again if it could see how short the arrays are.
+    # Wrap each array parameter in a subquery. The planner would plan every execution again if it could see how short
+    # the arrays are.
     with_hidden_arrays = _ARRAY_PARAMETER.sub(r"(select \g<0>)\1", sql)
     try:
         await connection.execute(";".join([*earlier_sql, f"prepare {_prepared_name(sql)} as {with_hidden_arrays}"]))

@@ -1,4 +1,19 @@
-"""A handler's transaction, in two round trips: our own statements are sent with ``BEGIN`` and ``COMMIT``.
+"""The transaction in which a transactional handler runs, on a connection of the handlers' pool or of an ORM.
+
+The handler's writes, its publishes and, where possible, its acknowledgement commit together. `PooledTransaction` has
+these steps:
+1. `__aenter__` takes a connection, and sends ``BEGIN`` together with streamfw's first statements.
+2. The handler runs. A `StatementWatch` sees its statements, so that a dead connection can be detected.
+3. `finish` sends streamfw's last statements together with ``COMMIT``, or rolls back.
+4. `__aexit__` rolls back if `finish` was not called, and explains the error if the connection was lost.
+
+The code uses these terms:
+- The *guard* is a cursor that makes a handler's own ``COMMIT`` fail. With ``transactional="db"``, a handler that sets
+  its isolation level turns the guard off, with a warning.
+- The *lender* is the ORM that supplies the connection, if any, and the *loan* describes that connection.
+- The inbox's *marks* are the rows by which duplicate messages are recognised.
+- `terms` are the options of this transaction. It is `shared` if several handlers run in it, and `internal` if it has no
+  handler.
 
 A transaction costs two round trips on top of the handler's statements and publishes. If n messages share it, each costs
 2 / n. With leases and a backlog, each commit begins the next transaction, which leaves one round trip. That needs a
@@ -6,9 +21,7 @@ handler without ORM, order, limit, timeout, pooler or serializable isolation. Ro
 claim, and one with ``attempts=``. The inbox adds none if the message id is ASCII and the message is new.
 
 If the server limits the time of transactions, any connection that is lost after that time fails the attempt. The
-exception is a shutdown that the server reports, which asyncpg 0.31 does not pass on. With ``transactional="db"``, a
-handler that sets its isolation level turns off the *guard*, with a warning. The guard is a cursor that makes a
-handler's own ``COMMIT`` fail.
+exception is a shutdown that the server reports, which asyncpg 0.31 does not pass on.
 """
 
 from __future__ import annotations
@@ -49,19 +62,23 @@ _ENDED_BY_HANDLER: Final = (
     "Postgres: a handler's transaction was rolled back, or ended, within the handler: a statement of it failed and the "
     "handler went on (try it below a savepoint, db.transaction()), or it said commit or rollback itself"
 )
-# A handler's own COMMIT would store a part of its writes, and the settlement of its message. A commit evaluates this
-# cursor and fails, unless we have closed it. Closing fails in any other transaction, and in an aborted one.
+# A handler's own COMMIT would store a part of its writes, and the settlement of its message. A commit evaluates a
+# cursor `with hold`, and this one fails by an invalid cast. So only a commit after `CLOSE_GUARD` succeeds. Closing
+# fails in any other transaction, and in an aborted one.
 OPEN_GUARD: Final = f"declare streamfw_guard cursor with hold for select pg_catalog.concat('{COMMIT_FORBIDDEN}')::int"
 CLOSE_GUARD: Final = "close streamfw_guard"
-# Statements after the handler must not run under its `set local role`. An ORM may have set a role for its session.
+# Statements after the handler must not run under its `set local role`. An ORM may have set a role for its session, so
+# on its connection the role is saved and restored instead.
 RESET_ROLE: Final = "set local role to default"
 _SAVE_ROLE: Final = "select pg_catalog.set_config('streamfw.role', pg_catalog.current_setting('role'), true)"
 _RESTORE_ROLE: Final = "select pg_catalog.set_config('role', pg_catalog.current_setting('streamfw.role'), true)"
-# A former primary may stay up, read-only. Only a new connection leads to its successor.
+# Rolls back, and returns a row if the server is read-only. A former primary may stay up in that state, and only a new
+# connection leads to its successor.
 _ROLLBACK_AND_CHECK_READ_ONLY: Final = "rollback;select where pg_catalog.current_setting('transaction_read_only')::bool"
 _IDLE_LIMIT: Final = "idle_in_transaction_session_timeout"
 _MAX_IDLE_SECONDS: Final = 2_147_483.0  # seconds; the server takes milliseconds as an int4
-_SHUTDOWN_CODES: Final = ("57P01", "57P02")  # by an administrator or a crash, so by no time limit
+# The server was shut down by an administrator or a crash, and no time limit was reached.
+_SHUTDOWN_CODES: Final = ("57P01", "57P02")
 _SHUTDOWN_TEXT: Final = "terminating connection due to administrator command"  # early psycopg 3.2 has no code for it
 _SETS_ISOLATION: Final = (
     "Postgres: a handler sets the isolation of its transaction, so a handler's own commit cannot be prevented any "
@@ -117,7 +134,7 @@ class PostgresUnit(UnitOfWork):
     _publisher: Publisher
     _pool: HandlerPool
     _prepared: set[str] | None = None  # the statements that the session has prepared; None if it must not prepare any
-    _is_guarded = True
+    _is_guarded = True  # whether this transaction has opened `OPEN_GUARD`
 
     async def execute(self, sql: str, values: Sequence[object]) -> None:
         """See `UnitOfWork.execute`."""
@@ -130,6 +147,7 @@ class PostgresUnit(UnitOfWork):
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         """See `UnitOfWork.publish`."""
+        # `refusals` returns an error per message if the transaction has already ended, and otherwise an empty list.
         return await refusals(self, messages) or await self._publisher.publish(self.link, messages)
 
     async def emit(self, messages: Sequence[Outgoing], group: str) -> Sequence[PublishError | None]:
@@ -140,20 +158,21 @@ class PostgresUnit(UnitOfWork):
         return WaitingMessages(self._publisher.schema, self.fetch)
 
     def _hand_over(self) -> None:
-        """Start watching the statements, because the handler gets the connection.
-
-        A lost connection raises its own error.
-        """
+        """Start watching the statements, because the handler now gets the connection."""
         link = self.link
         watch = StatementWatch() if self.loan is None else self.loan.watch
         self.watch = watch
+        # A closed connection counts as open here, so that its use raises the driver's own error.
         watch.is_open = lambda: link.is_closed() or link.is_in_transaction()
         if hasattr(link, "watch"):  # an ORM's own connection has none
             link.watch = watch
         self._pool.watch(watch, link, self.terms.lender, is_marked=self._is_guarded)
 
     def _guard_statements(self) -> list[str]:
-        """Return `OPEN_GUARD`, and the mark that a transaction needs behind a pooler. Both count as its first query."""
+        """Return the statements that open the guard, and that let the transaction be found behind a pooler.
+
+        Either of them counts as the transaction's first query, after which its isolation level cannot change.
+        """
         return [*self._pool.mark_statements(self.link, self.terms.lender), OPEN_GUARD]
 
     async def _take_back(self) -> None:
@@ -186,7 +205,10 @@ class PostgresUnit(UnitOfWork):
             await run_script(self.link, script, self._prepared)
 
     def _last_statements(self) -> list[Statement]:
-        """Return the statements that go with ``COMMIT``."""
+        """Return the statements to send with ``COMMIT``.
+
+        Here, they remove the marks of messages that have not reached the inbox.
+        """
         return [] if self.terms.marks is None else cast(TransactionMarks, self.terms.marks).unused()
 
 
@@ -224,19 +246,22 @@ class PooledTransaction(PostgresUnit):
             if lender is not None:
                 await self._check_lender(lender)
             script: list[Statement] = []
-            if not self.link.is_in_transaction():  # a listener of an engine may have begun
+            # An event listener of the ORM's engine may already have begun the transaction.
+            if not self.link.is_in_transaction():
                 script.append(f"begin isolation level {isolation.replace('_', ' ')}")
                 self._register_with_asyncpg(isolation)
             if self.terms.internal:
                 script += self._extend_idle_limit()
-            if self.terms.shared:
+            if self.terms.shared:  # A handler must not wait long for a lock, because the other handlers wait for it.
                 script.append(f"set local lock_timeout = {LOCK_WAIT * 1000:.0f}")
             if self.loan is not None and (self.terms.shared or self._writes_after_handler):
                 script.append(_SAVE_ROLE)
+            # Only the plain transaction of a single handler may go without the guard. Subclasses also settle messages.
             self._is_guarded = pool.uses_guard or self.terms.shared or type(self) is not PooledTransaction
             await self._begin([*script, *self._guard_statements()] if self._is_guarded else script)
             self._hand_over()
         except BaseException as error:
+            # These errors mean that the session's prepared statements are not what `_prepared` says.
             was_reset = isinstance(
                 error, asyncpg.InvalidSQLStatementNameError | asyncpg.DuplicatePreparedStatementError
             )
@@ -296,7 +321,7 @@ class PooledTransaction(PostgresUnit):
     def _adopt_connection(self, connection: Pooled) -> None:
         """Use a connection of the handlers' pool for this transaction."""
         self.connection = connection
-        # The handler's proxy costs a lookup per call.
+        # Use the connection behind the pool's proxy, because the proxy costs a lookup per call.
         link = self.connection._con
         self.link = link
         self._limits = link.limits
@@ -309,7 +334,8 @@ class PooledTransaction(PostgresUnit):
         preamble: list[Statement] = [CLOSE_GUARD] if self._is_guarded else []
         if self.terms.shared or self._writes_after_handler:
             preamble.append(RESET_ROLE if self.loan is None else _RESTORE_ROLE)
-        prepared = self._prepared if self.loan is None else None  # a reset by an ORM must not cost the handler's work
+        # An ORM may have reset its prepared statements, and a failure now would lose the handler's work.
+        prepared = self._prepared if self.loan is None else None
         return run_script(self.link, [*preamble, *self._last_statements(), "commit"], prepared)
 
     def was_ended(self) -> bool:
@@ -342,17 +368,18 @@ class PooledTransaction(PostgresUnit):
         try:
             if not link.is_closed() and not link.is_in_transaction():
                 raise BrokerRefused(_ENDED_BY_HANDLER)
-            if await self._commit() != "COMMIT":
+            if await self._commit() != "COMMIT":  # the server replies ROLLBACK if a statement has failed
                 raise BrokerRefused(_ENDED_BY_HANDLER)
             self._is_committed = True
             self._after_commit()
+        # The guard could not be closed.
         except (asyncpg.InvalidCursorNameError, asyncpg.InFailedSQLTransactionError) as error:
             raise BrokerRefused(_ENDED_BY_HANDLER) from error
         except DRIVER_ERRORS as error:
             limit_error = self._time_limit_error(error) if is_ended(link) else None
             raise limit_error or translate_error(error, "committing a handler's transaction") from error
         except asyncio.CancelledError:
-            end_connection(link)  # or the request to cancel could hit the next transaction
+            end_connection(link)  # Otherwise the request to cancel could hit the next transaction.
             raise
         finally:
             deadline.cancel()
@@ -387,6 +414,7 @@ class PooledTransaction(PostgresUnit):
             if self.loan is None:
                 await self._pool.release(self.connection)
             else:
+                # Tell the ORM's adapter what has become of its connection, and give the connection back.
                 self.loan.begun(None)
                 self.loan.lost |= self.link.is_closed()
                 self.loan._is_stale = self.loan.lost and self.link in self._pool.stale
@@ -422,6 +450,8 @@ class PooledTransaction(PostgresUnit):
             return
         if error is not None and self.watch is not None:
             error = self.watch.ungrouped(error)
+        # Classify the error before `_release` gives the connection away. An ORM wraps the driver's errors, so with an
+        # ORM any exception counts.
         is_lost = isinstance(error, DRIVER_ERRORS if self.loan is None else Exception) and is_ended(self.link)
         publish_was_cut = isinstance(error, BrokerError | PublishError) and is_ended(self.link)
         was_refused = isinstance(error, Exception) and self.watch is not None and refuses_writes(self.watch.error)
@@ -429,10 +459,11 @@ class PooledTransaction(PostgresUnit):
         await self._release()
         if self._is_read_only and (was_refused or refuses_writes(error)):
             raise BrokerUnavailable("Postgres: the server of a handler's transaction is read-only") from error
-        # 25001 is active_sql_transaction.
+        # The handler has tried to set the isolation level, which the server refuses after the first query (25001,
+        # active_sql_transaction). That query was the guard, so later transactions go without it.
         came_too_late = getattr(getattr(error, "__cause__", None) or error, "sqlstate", None) == "25001"
         if came_too_late and "SET TRANSACTION" in str(error) and self._is_guarded and type(self) is PooledTransaction:
-            self._pool.uses_guard = False  # the guard counts as the first query
+            self._pool.uses_guard = False  # for all later transactions of this pool
             raise BrokerUnavailable(_SETS_ISOLATION) from error
         if (is_lost or publish_was_cut) and (limit_error := self._time_limit_error(error)):
             raise limit_error from error

@@ -1,7 +1,10 @@
 """Publishes unique messages outside of transactions, and removes the keys of finished ones.
 
-A *sweep* reads the table of unique keys in pages, and deletes those whose messages are gone. A *window* is the time
-during which a key stays taken.
+A *unique message* has a unique key, and only one message with that key waits at a time. The table ``unique_key`` has a
+row for each key. A *window* is a time during which the key stays taken, even after its message was handled.
+
+Handling a message does not delete its key. A periodic *sweep* reads the table in pages, and deletes the keys whose
+messages are gone and whose window is over.
 """
 
 from __future__ import annotations
@@ -51,10 +54,14 @@ class UniqueKeys:
         self._connection = connection
         self._sql = statements
         self._settings = settings
-        self._try_lock = asyncio.Lock()  # other publishes queue behind one try at most
+        # Only one unique publish uses the connection at a time, so other publishes wait behind at most one.
+        self._try_lock = asyncio.Lock()
 
     async def publish(self, message: Outgoing) -> PublishError | None:
-        """Store a unique message, after any open transaction that holds its key. Raises `BrokerError`."""
+        """Store a unique message. Raises `BrokerError`.
+
+        If an open transaction has locked its key, try again with a backoff, for at most `command_timeout` seconds.
+        """
         settings = self._settings
         delay = 0.01
         deadline = time.monotonic() + settings.command_timeout
@@ -88,12 +95,12 @@ class UniqueKeys:
             trouble.worked()
         except BrokerClosed:
             raise
-        except BrokerError as error:  # an early retry would delay the publishes
+        except BrokerError as error:  # Only log it, because an early retry would delay the publishes.
             trouble.failed(error)
 
     async def _sweep(self) -> None:
         if await self._connection.value(with_schema(MAY_SWEEP_SQL, self._settings.schema)):
-            last_key = ["", ""]
+            last_key = ["", ""]  # a queue and a key, before all others
             sweep_sql = with_schema(SWEEP_SQL, self._settings.schema)
             while last_key := await self._connection.value(sweep_sql, *last_key):  # noqa: ASYNC110
                 await asyncio.sleep(_PAGE_DELAY)

@@ -1,7 +1,7 @@
-"""Finds the slots that stay unread on the primary after ``log_host=`` was added.
+"""Finds the replication slots that stay unread on the primary after the setting ``log_host=`` was added.
 
-With that option, the app reads a slot of the same name on a standby. The primary keeps its log for the old slot until
-it is dropped.
+With that setting, the app reads a slot of the same name on a standby. The old slot makes the primary keep its
+write-ahead log until the slot is dropped, which can fill the disk.
 """
 
 from __future__ import annotations
@@ -12,7 +12,8 @@ from typing import Final
 from .plans import LogServer
 from .setup import SlotStatus, read_slots
 
-# A synced slot is the standby's copy of a failover slot.
+# The names of a server's logical slots. Synced slots are left out, because they are only a standby's copies of failover
+# slots.
 _OWN_LOGICAL_SLOTS: Final = """
 select array(select slot_name::text from pg_replication_slots s
   where slot_type = 'logical' and not to_jsonb(s) @> '{"synced": true}')"""
@@ -24,8 +25,10 @@ async def reads_from_real_standby(server: LogServer) -> bool:
 
 
 async def abandoned_on_primary(server: LogServer, name: str | None = None) -> Sequence[SlotStatus]:
-    """Return the unread slots of the primary that the standby has too, or the one of that name. Raises
-    `BrokerError`."""
+    """Return the unread slots of the primary for which the standby has a slot of the same name.
+
+    With `name`, check only that slot. Raises `BrokerError`.
+    """
     unread = [slot for slot in await read_slots(server.primary, name) if not slot.active]
     if not unread or not await reads_from_real_standby(server):
         return []

@@ -1,12 +1,17 @@
-"""Passes a `Bookmark` from a reader that stops to the next one, in the record of their slot. A bookmark says how much
-of a partly handled transaction is finished, so that the next reader can skip that part.
+"""Passes a `Bookmark` from a reader that stops to the next reader of the same replication slot.
 
-A bookmark is valid only for the very next reader. If another one has repeated a part of the transaction, a row may have
-an older value again, and its later changes must be repeated too. So each reader removes the bookmark before it reads.
+A slot can confirm only whole transactions. If a reader stops after 900 of a transaction's 1,000 changes, the server
+sends all of them again. The bookmark says how much is finished, so that the next reader can skip that part. It is
+stored in the slot's *record*, its row in the table ``slot_record``.
 
-Release 0.7.0 knows no bookmarks, but replaces an outdated lineage (the stored identity of the slot's server) before it
-reads. So the bookmark is stored within the lineage, whose version is set to `BOOKMARKED`. A crash or failover replaces
-the lineage too.
+A bookmark is valid only for the very next reader. If another reader has repeated a part of the transaction, a
+subscriber's copy of a row may have an older value again, and the row's later changes must be repeated too. So each
+reader removes the bookmark before it reads. A bookmark is also valid only for the same subscribers and publication,
+which its *scope* identifies.
+
+Release 0.7.0 knows no bookmarks, so it would not remove one. But before it reads, it replaces an outdated *lineage*,
+the stored identity of the slot's server. So the bookmark is stored inside the lineage, whose version is set to
+`BOOKMARKED` to make it look outdated. A crash or failover replaces the lineage too.
 """
 
 from __future__ import annotations
@@ -28,7 +33,8 @@ from .slot_records import SlotRecord, SlotRecords
 
 log = logging.getLogger("streamfw.postgres")
 _STORE_TIMEOUT: Final = 3.0  # seconds
-# $1 slot, $2 the keys to add.
+# $1 slot, $2 a JSON object. Removes the bookmark from the lineage, restores the server's major version, and then adds
+# the keys of $2. The commit does not wait for a synchronous standby.
 _REPLACE_BOOKMARK: Final = """
 update {schema}.slot_record set lineage = lineage - 'bookmark' - 'scope'
   || jsonb_build_object('version', current_setting('server_version_num')::int / 10000) || $2::text::jsonb
@@ -56,9 +62,10 @@ class Bookmarks:
             self._scope = self._scope_digest(record)
             if record.bookmark is None:
                 return
+            # With unsettled changes, this process continues from its own state.
             if record.scope == self._scope and not positions.unsettled_count:
                 positions.progress.resume(record.bookmark)
-            await self._records.write(_REPLACE_BOOKMARK, self._plan.slot, "{}")
+            await self._records.write(_REPLACE_BOOKMARK, self._plan.slot, "{}")  # removes the bookmark
 
     def end_stream(self) -> None:
         """Store nothing until the next `restore`, because another process may read meanwhile."""
@@ -68,19 +75,23 @@ class Bookmarks:
         """Store the bookmark if a transaction is partly finished. Call it while this process still reads the slot."""
         positions = self._distribution.positions
         bookmark = positions.progress.bookmark
+        # In the last case, its transaction is already confirmed.
         if self._scope is None or bookmark is None or bookmark.commit < positions.confirmed:
             return
         lineage_keys = msgspec.json.encode({"version": BOOKMARKED, "bookmark": bookmark, "scope": self._scope})
         try:
             async with asyncio.timeout(_STORE_TIMEOUT):
-                if await self._share.own(self._plan.shard):
+                if await self._share.own(self._plan.shard):  # this process still has the slot's lock
                     await self._records.write(_REPLACE_BOOKMARK, self._plan.slot, lineage_keys.decode())
         except (BrokerError, TimeoutError) as error:
             text = "slot %s: the next reader may repeat the finished part of a transaction: %s"
             log.warning(text, self._plan.slot, str(error) or "the server has not stored it in time")
 
     def _scope_digest(self, record: SlotRecord) -> str | None:
-        """Return a digest of all that decides which changes the subscribers get. None if that is unknown."""
+        """Return the scope: a digest of everything that decides which changes the subscribers get.
+
+        Return None if that is unknown.
+        """
         if record.lineage is None or record.lineage.host != self._log_host:
             return None
         subscribed = sorted(

@@ -1,8 +1,9 @@
-"""Moves a slot that nobody reads to the end of the log, if no change waits in it.
+"""Moves an unread replication slot to the end of the write-ahead log, if no change for its subscribers waits in it.
 
-``pg_upgrade`` refuses a slot if any transaction of its database has committed behind its position, whatever it wrote.
-An app writes after its reader's last confirmation: marks, dead letters, and the last writes of a relay that stops. So
-the rest of the log is decoded once more at the end, and is confirmed if it has nothing for the slot's subscribers.
+``pg_upgrade`` refuses a slot if any transaction of its database has committed after the slot's position, whatever it
+wrote. And an app always writes after its reader's last confirmation: the inbox's records, dead letters, and the last
+writes of an outbox that stops. So at the end, the rest of the log is decoded once more without consuming it. If it has
+nothing for the slot's subscribers, the slot is advanced.
 """
 
 from __future__ import annotations
@@ -32,21 +33,27 @@ _FLUSH_TIMEOUT: Final = 0.6
 _RELEASE_TIMEOUT: Final = 0.3  # seconds until the server has noticed the end of a reader
 _STANDBY_TIMEOUT: Final = 2.0  # seconds until a connected standby has the end of the log
 _POLL_INTERVAL: Final = 0.02  # seconds
-_MAX_PEEKED: Final = 10_000  # messages of the protocol that are inspected
+_MAX_PEEKED: Final = 10_000  # at most so many protocol messages are inspected. A slot with more is not moved
 _NOT_MOVED: Final = "slot %s may not be at the end of the log, as pg_upgrade needs it: %s"
 _INSERT_POSITION: Final = "select pg_current_wal_insert_lsn()::text"
 _IS_FLUSHED: Final = "select pg_current_wal_flush_lsn() >= $1::text::pg_lsn"
+# $1 slot. Returns whether it is being read, the end of the log, and the bytes between its position and that end.
 _SLOT_LAG: Final = """
 select active, pg_current_wal_flush_lsn()::text, (pg_current_wal_flush_lsn() - confirmed_flush_lsn)::bigint
 from pg_replication_slots where slot_name = $1 and wal_status <> 'lost' and confirmed_flush_lsn is not null"""
-# $1 slot, $2 end. Whether all standbys are connected that decoding would wait for. Null if it would not wait.
+# $1 slot, $2 end. Decoding a failover slot waits until the standbys in `synchronized_standby_slots` have the log up to
+# $2. Returns whether all standbys that still lack it are connected, or null if decoding would not wait.
 _STANDBYS_ARE_CONNECTED: Final = f"""
 select bool_and(s.active is true)
 from unnest({AWAITED_SLOTS_SQL}) name left join pg_replication_slots s on slot_name = name
 where (s.restart_lsn >= $2::text::pg_lsn and s.invalidation_reason is null) is not true
   and (select failover from pg_replication_slots where slot_name = $1)"""
-# $1 slot, $2 end, $3 publication, $4 prefixes, $5 limit. See the PostgreSQL manual, "Logical Replication Message
-# Formats": Begin, Commit and Origin are no changes, and the prefix of a Message begins at its eleventh byte.
+# Returns whether the slot has nothing for its subscribers up to a position. $1 slot, $2 end, $3 publication, $4 the
+# prefixes of wanted logical messages, $5 limit.
+#
+# The first byte of each protocol message is its type. Begin (B), Commit (C) and Origin (O) are no changes. A logical
+# Message (M) counts if its prefix is wanted, which begins at its eleventh byte. See the PostgreSQL manual, "Logical
+# Replication Message Formats".
 _IS_EMPTY: Final = r"""
 select count(*) < $5::int and count(*) filter (where case chr(get_byte(data, 0))
   when 'M' then exists (select from unnest($4::text[]) prefix, convert_to(prefix, pg_client_encoding()) bytes
@@ -74,6 +81,7 @@ async def advance_idle_slots(connection: DedicatedConnection, plans: Sequence[Sl
         release_deadline = time.monotonic() + _RELEASE_TIMEOUT
         standby_deadline = time.monotonic() + _STANDBY_TIMEOUT
         for plan in plans:
+            # Retry briefly, because the server may not have noticed yet that our reader has ended.
             while not await _advance_if_empty(session, plan, seconds, is_stopping, standby_deadline):
                 if time.monotonic() > release_deadline:
                     break
@@ -90,7 +98,7 @@ async def advance_idle_slots(connection: DedicatedConnection, plans: Sequence[Sl
 async def _wait_for_flush(session: asyncpg.Connection) -> None:
     """Wait briefly until the log is on the disk, because a slot reads only that part.
 
-    To force a flush would take a write, which holds back other slots.
+    Forcing a flush would need a write, and that write would itself lie after the positions of other slots.
     """
     written = await session.fetchval(_INSERT_POSITION)
     deadline = time.monotonic() + _FLUSH_TIMEOUT
@@ -101,7 +109,10 @@ async def _wait_for_flush(session: asyncpg.Connection) -> None:
 
 
 async def _wait_for_standbys(session: asyncpg.Connection, slot: str, end: str, deadline: float) -> bool:
-    """Return whether a slot can be decoded until `end`. Otherwise that would wait for a standby, and hold the slot."""
+    """Wait until a slot can be decoded up to `end` without waiting for a standby, and return whether it can.
+
+    Decoding that waits would keep the slot in use.
+    """
     while (are_connected := await session.fetchval(_STANDBYS_ARE_CONNECTED, slot, end)) is not None:
         if not are_connected or time.monotonic() > deadline:
             return False
@@ -129,10 +140,12 @@ async def _advance_if_empty(
         return True
     prefixes = [source.prefix for source in plan.sources if isinstance(source, WalMessages)]
     if plan.tables:
-        prefixes.append(COPY_PREFIX)  # the readers of tables wait for marks of their own
+        # Readers of tables also wait for streamfw's own messages, which mark copies and resharding.
+        prefixes.append(COPY_PREFIX)
     try:
         async with session.transaction():
-            await session.execute(f"set local statement_timeout = '{seconds:g}s'")  # or it would keep the slot after us
+            # Otherwise the statement could keep the slot in use after we have given up.
+            await session.execute(f"set local statement_timeout = '{seconds:g}s'")
             if await session.fetchval(_IS_EMPTY, plan.slot, end, quoted(plan.publication), prefixes, _MAX_PEEKED):
                 await session.execute(_ADVANCE, plan.slot, end)
     except asyncpg.ObjectInUseError:

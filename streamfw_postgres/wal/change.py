@@ -1,4 +1,6 @@
-"""`Wal` and `WalMessages`: subscribing to the changes of a table, and to messages in the log."""
+"""`Wal` and `WalMessages`: subscribe to the changes of a table, or to messages in the write-ahead log, by logical
+replication.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +17,10 @@ OPERATIONS: Final = ("insert", "update", "delete", "truncate")
 COPY_PREFIX: Final = "streamfw.copy"
 """The prefix of the messages that streamfw itself writes into the log."""
 MAX_SHARDS: Final = 64
+# A group or table name that can go into a slot's name as it is. It has no double underscore, which separates the parts.
 _PLAIN_NAME_PART: Final = re.compile(r"[a-z0-9]+(_[a-z0-9]+)*")
 _IDENTIFIER: Final = r'"(?:[^"\0]|"")+"|[^.\0]+'
+# Matches `table` or `schema.table`, each part plain or in double quotes.
 _TABLE: Final = re.compile(rf"(?:({_IDENTIFIER})\.)??({_IDENTIFIER})")
 _SLOT_NAME: Final = re.compile(r"[a-z0-9_]{1,63}")
 
@@ -52,7 +56,7 @@ class LogSource(msgspec.Struct, MayFanOut, frozen=True, kw_only=True, repr_omit_
 
     @property
     def _is_fan_out(self) -> bool:
-        """The readers of a fan-out have one publication, and a slot each."""
+        """Whether several readers get the same changes. They then share one publication, and each has its own slot."""
         return self.slot is not None and self.publication not in (None, self.slot)
 
     @property
@@ -75,7 +79,7 @@ class LogSource(msgspec.Struct, MayFanOut, frozen=True, kw_only=True, repr_omit_
         if not isinstance(cast(object, self.max_retained), int | float):
             mistakes.append(f"{class_name}(max_retained={self.max_retained!r}): a number of bytes is needed")
         for option in ("failover", "skip_other_tables", "snapshot", "reselect"):
-            # Any text counts as true.
+            # Any non-empty string is true in Python, so a text such as "false" would switch the option on.
             if isinstance(value := getattr(self, option, None), str) and value.lower() not in ("", "true", "yes", "1"):
                 mistakes.append(f"{class_name}({option}={value!r}): True or False is needed")
         return mistakes
@@ -88,7 +92,8 @@ class LogSource(msgspec.Struct, MayFanOut, frozen=True, kw_only=True, repr_omit_
             self.slot or (_PLAIN_NAME_PART.fullmatch(group) and _PLAIN_NAME_PART.fullmatch(self.name))
         ):
             return name
-        # With a hash, because two subscribers must not share a slot by accident.
+        # The name is too long, or has other characters. Simplifying it could make two subscribers share a slot, so a
+        # hash of the full name is appended. The result has at most 63 characters.
         plain = re.sub("[^a-z0-9_]", "_", name.lower())
         return f"{plain[:54]}_{hashlib.sha256(name.encode()).hexdigest()[:8]}"
 

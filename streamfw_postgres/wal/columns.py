@@ -1,7 +1,11 @@
-"""Completes the log's description of a table from the catalog: how to read its types, and sometimes its key.
+"""Completes the description of a table that logical replication sends (`Relation`) with facts from the catalog.
 
-The catalog describes a table as it is today, and the log as it was at a change. Columns keep their order when they are
-renamed or get another type, and dropped ones keep their place in the catalog. So the two are matched by position.
+The log names each column's type only by its oid, so the catalog must say how to read user-defined types. With `replica
+identity full` or `nothing`, the log does not say which columns are the primary key either.
+
+The catalog describes a table as it is today, and the log as it was at the time of a change. In between, columns may
+have been renamed, altered or dropped. Columns keep their order when they are renamed or get another type, and dropped
+ones keep their place in the catalog. So the two descriptions are matched by position.
 """
 
 from __future__ import annotations
@@ -17,15 +21,20 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from .pgoutput import Column, Relation
 from .values import built_in_types, user_defined_type
 
+# $1 oids. Returns each type's oid, its kind, its base type if it is a domain, and its element type if it is an array.
 _TYPES: Final = """
 select oid, typtype::text, typbasetype, case when typcategory = 'A' then typelem else 0 end
 from pg_type where oid = any($1::oid[])"""
 _BUILT_IN_TYPE: Final = "select oid from pg_type where typname = $1 and typnamespace = 'pg_catalog'::regnamespace"
 _TEXT_OID = 25
 _TEXT_ARRAY_OID = 1009
-# Replica identities with which the log says that all columns, or none, are the key.
+# The replica identities full (f) and nothing (n). With them, the log marks all columns as the key, or none.
 _IDENTITIES_WITHOUT_KEY: Final = "fn"
-# $1 table, $2 transaction, $3 publication. Old rows may have a negative age.
+# $1 table, $2 the transaction of a change, $3 publication. Returns the fields of `_Attribute` for each column.
+#
+# A catalog row's `xmin` is the transaction that last altered it. It is newer than the change if its age is smaller.
+# Very old rows may have a negative age, because transaction ids wrap around. The regular expression checks whether the
+# publication's column list has the column.
 _ATTRIBUTES: Final = """
 select attname::text, atttypid, attisdropped, age(a.xmin), coalesce(age(a.xmin) between 0 and change.age, false),
   attgenerated <> '' or exists (
@@ -57,25 +66,29 @@ class _Attribute(NamedTuple):
 
 
 def _match_columns(logged: Sequence[Column], attributes: Sequence[_Attribute]) -> dict[str, _Attribute]:
-    """Return the catalog's column for each one in the log.
+    """Return the catalog's column for each column in the log, by the name in the log.
 
-    It is unknown how many of the dropped columns were gone already, and whether unpublished ones were so then. The
-    match with most equal names wins, and then the one that fits the times of the drops.
+    Two things are unknown: how many of the dropped columns were already gone at the change, and whether today's
+    unpublished columns were unpublished then. So each possibility is tried, and its columns are paired by position. The
+    match with the most equal names wins. Among equal matches, the one that best fits the times of the drops wins.
     """
     names = {column.name for column in logged}
     # The dropped columns, the earliest drop first.
     drops = sorted(
         (attribute for attribute in attributes if attribute.is_dropped),
-        key=lambda attribute: attribute.age % 2**32,
+        key=lambda attribute: attribute.age % 2**32,  # makes a wrapped, negative age the oldest
         reverse=True,
     )
     drops_before_change = sum(not attribute.is_newer for attribute in drops)
     best_score = -1
+    # The fallback: match by name.
     best_match = {attribute.name: attribute for attribute in attributes if attribute.name in names}
+    # Try first without the unpublished columns, and then with all.
     for present in (
         [attribute for attribute in attributes if attribute.name in names or not attribute.is_unpublished],
         attributes,
     ):
+        # Assume that the first `count` drops came before the change. Try the most likely count first.
         for count in sorted(range(len(drops) + 1), key=lambda count: abs(count - drops_before_change)):
             gone = set(drops[:count])
             remaining = [attribute for attribute in present if attribute not in gone]
@@ -136,12 +149,14 @@ class RelationCompleter:
     def _primary_key_names(
         self, relation: Relation, attributes: Sequence[_Attribute], matched: dict[str, _Attribute]
     ) -> set[str]:
-        """Return the names that the columns of the primary key had in a description."""
+        """Return the names that the columns of the primary key had in the log's description, or an empty set if they
+        are unknown.
+        """
         current_key = {attribute.name for attribute in attributes if attribute.is_key}
         key = {name for name, attribute in matched.items() if attribute.is_key}
         if key != current_key and current_key <= matched.keys() and attributes[0].key_is_newer:
             key = current_key  # a new column has taken over the name and the key
-        elif len(key) == len(current_key) and attributes:
+        elif len(key) == len(current_key) and attributes:  # the usual case: the log has all columns of the key
             return key
         else:
             key = set()  # a part of a key identifies nothing
@@ -156,6 +171,8 @@ class RelationCompleter:
         if column.type_oid in self._types:
             return column
         schema, name = relation.type_names.get(column.type_oid, ("?", ""))
+        # The log has an empty schema for a built-in type, such as the base type of a domain. Any other type is read as
+        # text. The names of array types start with an underscore.
         if schema or (oid := await self._connection.value(_BUILT_IN_TYPE, name)) is None:
             oid = _TEXT_ARRAY_OID if name.startswith("_") else _TEXT_OID
             self._warn(f"the type of {column.name!r} in {relation.name!r} was dropped: earlier changes have its text")

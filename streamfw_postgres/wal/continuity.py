@@ -1,10 +1,18 @@
-"""Notices gaps that the log does not show: an altered publication, a replaced slot, or another server (`lineage`).
+"""Detects losses of changes that the write-ahead log itself does not show.
 
-A *gap* means that subscribers may have missed changes, or have got some that the database has lost. A slot's *record*
-is its row in the table ``slot_record``. Its *lineage* says on which cluster, timeline and server it is read. The server
-filters each change by the publication as it was then, and says nothing about what it has left out. But its catalog has
-a new row after each alteration, also after one that restores the old state. So the identities of these rows are stored
-for each slot, and compared at each start and while the slot is read.
+A *gap* means that subscribers may have missed changes, or have got changes that the database has since lost. Logical
+replication reports no error in these cases:
+- The publication was altered for a while. The server filters each change by the publication as it was then, and says
+  nothing about what it has left out.
+- The slot was dropped and created again.
+- The server has failed over, was restored, or was replaced.
+
+So each slot has a *record*, its row in the table ``slot_record``. `SlotContinuity` compares it with the present at each
+start and while the slot is read. The record has three parts for this:
+- The state of the publication. The catalog has a new row after each alteration, also after one that restores the old
+  state. So the identities of these rows are stored.
+- `noted_at`, the position of the log when the record was written. An unused slot that begins after it is a new one.
+- The slot's *lineage*: on which cluster, timeline and server it is read (see `lineage`).
 """
 
 from __future__ import annotations
@@ -28,14 +36,15 @@ from .plans import LogServer, SlotPlan
 from .slot_records import SlotRecord, SlotRecords
 from .table_copies import keep_copies_after_recovery, keep_copies_after_upgrade
 
-# $1 slot. Its beginning, if it has never decoded a transaction. A slot has no other sign of its age. A crash also
-# clears the statistics, but then the slot begins before the end of the recovery. After a restart, only
-# the `Lineage` tells of that crash.
+# $1 slot. Returns the slot's beginning, if its statistics say that it has never decoded a transaction. A slot has no
+# other sign of its age. A crash also clears the statistics, but then the slot begins before the end of the recovery,
+# which the last condition excludes. After a further restart, only the `Lineage` tells of that crash.
 _UNUSED_SLOT_START: Final = """
 select restart_lsn from pg_replication_slots left join pg_stat_replication_slots s using (slot_name)
 where slot_name = $1 and coalesce(s.total_txns, 0) = 0 and s.stats_reset is null
 and (pg_is_in_recovery() or restart_lsn >= coalesce(pg_last_wal_replay_lsn(), '0/0'))"""
-# $1 publication, $2 schemas, $3 tables. Not with pg_publication_tables, which waits for the locks of tables.
+# $1 publication, $2 schemas, $3 tables. Returns a `_PublicationState` as JSON. `%s` is replaced with `_BY_SCHEMA` or
+# null. The view pg_publication_tables is avoided, because it waits for the locks of tables.
 _PUBLICATION_STATE: Final = """
 select jsonb_build_object('publication', p.oid::text, 'version', p.xmin::text,
   'owner', pubowner::text, 'generated', to_jsonb(p) @> '{"pubgencols": "s"}',
@@ -48,11 +57,13 @@ select jsonb_build_object('publication', p.oid::text, 'version', p.xmin::text,
     from unnest($2::text[], $3::text[]) t (namespace, name) join pg_namespace n on n.nspname = t.namespace
     join pg_class c on c.relnamespace = n.oid and c.relname = t.name))::text
 from pg_publication p where pubname = $1"""
-# A table's dependency on its schema is rewritten when it moves.
+# Identifies how a table is published through its schema. The table's dependency on the schema is included, because that
+# row is rewritten when the table moves to another schema.
 _BY_SCHEMA: Final = """(select concat_ws(' ', s.oid, d.xmin) from pg_publication_namespace s join pg_depend d
   on classid = 'pg_class'::regclass and objid = c.oid and refclassid = 'pg_namespace'::regclass
   where pnpubid = p.oid and pnnspid = n.oid)"""
 _SCHEMAS_VERSION: Final = 15  # the first version that publishes schemas
+# In these two statements, `set_config` keeps the commit from waiting for a synchronous standby.
 _STORE_RECORD: Final = """
 insert into {schema}.slot_record select $1, $2::text::jsonb, pg_current_wal_insert_lsn()
 from set_config('synchronous_commit', 'local', true)
@@ -77,7 +88,9 @@ _ABANDONED_SLOT: Final = (
 class _TableState(msgspec.Struct):
     """The stored state of a published table.
 
-    `entry`: the oids of the table and of what publishes it. `key`: the numbers of its primary key's columns.
+    `entry` has the oid of the table, and then in braces the oids of the catalog rows that publish it. `key` has the
+    numbers of its primary key's columns. `key_is_logged` is true if the log names the key columns, as with the replica
+    identities default and index.
     """
 
     entry: str
@@ -88,8 +101,12 @@ class _TableState(msgspec.Struct):
 class _PublicationState(msgspec.Struct):
     """The state of a publication, as the slot's record stores it.
 
-    `version`: the transaction that has last altered the publication's options or owner. `generated`: it has the
-    generated columns. Records of earlier releases lack the last two values.
+    - `publication`: its oid.
+    - `version`: the transaction that has last altered its options or owner.
+    - `operations`: whether it publishes inserts, updates, deletes and truncations.
+    - `generated`: whether it publishes generated columns.
+
+    Records of earlier releases lack `owner` and `generated`.
     """
 
     publication: str
@@ -100,9 +117,13 @@ class _PublicationState(msgspec.Struct):
     generated: bool | None = None
 
     def _explains_version_of(self, current: _PublicationState) -> bool:
-        """Return whether the publication shows an alteration that hides nothing, and none that does."""
+        """Return whether a harmless alteration explains why `current` has another version.
+
+        Harmless alterations are a further operation, generated columns, or a new owner. Without such an explanation, an
+        operation may have been removed and added again.
+        """
         pairs = [*zip(self.operations, current.operations, strict=True), (self.generated, current.generated)]
-        if (True, False) in pairs:
+        if (True, False) in pairs:  # something is no longer published
             return False
         is_widened = (False, True) in pairs  # as for a new subscriber
         return is_widened or self.owner not in (None, current.owner)
@@ -125,10 +146,10 @@ class _PublicationState(msgspec.Struct):
         tables = {}
         for name, table in current.tables.items():
             before = self.tables.get(name, table)
-            if before.entry.partition("{")[0] == table.entry.partition("{")[0]:
+            if before.entry.partition("{")[0] == table.entry.partition("{")[0]:  # the same table oid
                 before = replace(before, entry=table.entry)
             tables[name] = before
-        version = current.version if current.operations == self.operations else ""
+        version = current.version if current.operations == self.operations else ""  # an empty version counts as altered
         return replace(current, version=version, operations=self.operations, tables=tables)
 
 
@@ -139,8 +160,8 @@ class _Findings(msgspec.Struct, frozen=True):
     before: Lineage | None
     is_moved: bool  # the database is in another cluster
     is_upgraded: bool  # and pg_upgrade has taken the slot along
-    is_recovered: bool  # only a crash or a failover makes the slot look unused
-    is_new: bool
+    is_recovered: bool  # a crash or a failover has cleared the statistics, so the slot only looks unused
+    is_new: bool  # the slot was created after its record
 
     @property
     def needs_new_record(self) -> bool:
@@ -166,16 +187,21 @@ class SlotContinuity:
     async def check(self, created: bool = False, quiet: bool = False, judged_timeline: int = 0) -> None:
         """Report possible gaps since the last check by any process. Call it before the slot is read.
 
-        `created`: the slot is known to be new. `quiet`: a new slot or an altered publication is no further gap.
-        `judged_timeline`: a timeline of which the caller knows whether it has lost anything. Raises `BrokerError`.
+        It checks whether the slot is new, then its lineage, and then its publication. Raises `BrokerError`.
+
+        - `created`: the slot is known to be new.
+        - `quiet`: do not report a new slot or an altered publication as a gap.
+        - `judged_timeline`: a timeline for which the caller has already decided whether changes were lost.
         """
         server = self._server
         plan = self._plan
         observed = await observe_lineage(server, plan)
         findings = await self._examine(observed, created)
+        # Even a new slot is no gap if it begins within the part that this process has already confirmed.
         has_missed_nothing = (
             observed is not None and not findings.is_moved and observed.lineage.since <= self.read_until
         )
+        # After an upgrade or a recovery, the slot only looks new. Tables that were copied need not be copied again.
         if findings.is_upgraded:
             await keep_copies_after_upgrade(server, plan)
         elif findings.is_recovered:
@@ -197,7 +223,7 @@ class SlotContinuity:
 
     async def _examine(self, observed: ObservedLineage | None, created: bool) -> _Findings:
         """Compare the slot with its record, and change nothing."""
-        # The slot before the record, because another process writes the record before it uses the slot.
+        # Read the slot before the record, because another process writes the record before it uses the slot.
         unused_from = await unused_slot_start(self._server, self._plan.slot)
         was_kept_by_upgrade = observed is not None and not created and await is_from_upgrade(self._server, self._plan)
         record = await self._read_record()
@@ -214,8 +240,11 @@ class SlotContinuity:
         return _Findings(record, before, is_moved, is_upgraded, is_recovered, is_new)
 
     async def check_upgrade(self, added: Collection[Wal]) -> None:
-        """Notice ``pg_upgrade`` before the publication is altered, which removes its signs. `added`: the tables that
-        the publication lacks. Raises `BrokerError`."""
+        """Check for a ``pg_upgrade`` now, because the publication is about to be altered, which removes the signs of an
+        upgrade.
+
+        `added` has the tables that the publication still lacks. Raises `BrokerError`.
+        """
         server = self._server
         plan = self._plan
         record = await self._read_record()
@@ -275,21 +304,23 @@ class SlotContinuity:
         current = observed.lineage
         if before is None:
             return current
-        if current.system != before.system:
+        if current.system != before.system:  # another cluster
             if is_upgraded:
                 return replace(current, upgraded_from=before.system)
             self.gaps.record(_OTHER_CLUSTER)
             return current
         if current.timeline != judged_timeline and observed.may_lack_delivered(before):
             self.gaps.record(_OTHER_TIMELINE.format(current.timeline))
-        # During a deployment, a process with the former log_host= may connect again.
+        # A changed log_host= is reported only at this process's first check. During a deployment, a process with the
+        # former setting may connect again.
         was_checked_before = self._lineage is not None
         if not was_checked_before and (old_host := observed.abandoned_slot_host(before, is_new)):
             self.gaps.record(_ABANDONED_SLOT.format(old_host, self._plan.slot))
         if current.host == before.host:
             return before.updated_with(current)
-        if not was_checked_before:
+        if not was_checked_before:  # this process has the newer log_host=
             return replace(current, upgraded_from=before.upgraded_from)
+        # Another process has stored a newer log_host=. Keep its host.
         return replace(before, timeline=current.timeline, awaited=current.awaited)
 
     async def _store_lineage(self, record: SlotRecord | None, lineage: Lineage) -> None:
@@ -297,6 +328,7 @@ class SlotContinuity:
         self._lineage = lineage
         if record is None:
             record = await self._read_record()
+        # An unstored gap must be noticed again at the next start, so the old lineage stays.
         if record is None or record.gaps is None or self.gaps.unstored:
             return
         if record.lineage not in (lineage, replace(lineage, version=BOOKMARKED)):
@@ -305,7 +337,11 @@ class SlotContinuity:
     async def _compare_publication(
         self, record: SlotRecord | None, is_outdated: bool = False, quiet: bool = False, is_upgraded: bool = False
     ) -> None:
-        """Compare the publication with its record. Store the gaps, and then the record, which is their evidence."""
+        """Compare the publication with its record, and store the gaps and then the new record.
+
+        The gaps come first, because the old record is their only evidence. `is_outdated` forces a new record. For
+        `quiet`, see `check`.
+        """
         plan = self._plan
         text = await self._server.primary.run(partial(_read_publication_state, plan))
         if text is None:  # the review of the publication reports that it is missing
@@ -319,7 +355,8 @@ class SlotContinuity:
             before = before.upgraded_to(current)
         if not quiet and (gaps := "; ".join((before or current).gaps_until(current))):
             if record is not None and (latest := await self._read_record()) and latest.published != record.published:
-                # `record_publication` came between the two reads.
+                # Another process has altered the publication without a gap (`record_publication`) between our two
+                # reads. Compare again.
                 await self._compare_publication(latest, is_outdated, quiet, is_upgraded)
                 return
             self.gaps.record(
@@ -329,9 +366,10 @@ class SlotContinuity:
         self._published = current
         if record is not None and self.gaps.unstored:
             return  # the next start notices them again
-        # Tables of other releases of the app stay, or the two would overwrite each other at each check.
+        # Keep the tables that only another release of the app subscribes to. Otherwise the two releases would overwrite
+        # each other's record at each check.
         to_store = replace(current, tables=(before or current).tables | current.tables)
-        # After a crash, the slot decodes our write, and so has statistics again.
+        # Also write after a crash (`recovered`). The slot then decodes this write, and so has statistics again.
         if is_outdated or record is None or record.recovered or to_store != before:
             await self._records.write(_STORE_RECORD, plan.slot, msgspec.json.encode(to_store).decode())
             if record is None and self.gaps.unstored:

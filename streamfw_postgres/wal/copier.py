@@ -1,19 +1,20 @@
-"""Copies the existing rows of a table with ``Wal(snapshot=True)``, while the changes go on.
+"""Copies the existing rows of a table to its subscriber, with ``Wal(snapshot=True)``, while the table's changes go on.
 
-Theory of operation
-    The rows are read in chunks, in the order of the primary key. The transaction that reads a chunk also writes a
-    message into the log, and the rows are delivered where that message is. So each row comes before its later changes,
-    and no slot has to wait for the copy. The transaction's lock keeps DDL and truncations from coming in between.
+The difficulty is that a copied row must never overwrite a newer change. This is a variant of the watermarks of DBLog
+(Andreakis and Papapanagiotou, 2020):
+1. `Copier.run` reads a *chunk* of rows, in the order of the primary key. The same transaction writes a marker message
+   into the log. Its lock keeps DDL and truncations from coming in between.
+2. Meanwhile the slot's reader passes each change to `Copier.record_change`.
+3. When the reader arrives at the marker, `Copier.on_message` delivers the rows. So each row comes before its later
+   changes, and no slot has to wait for the copy.
+4. When the rows are settled, the last key is stored. After a crash, the copy continues there.
 
-    A change before the message may be missing in the chunk. The chunk's snapshot says which transactions it does not
-    see. Rows that these have changed are left out, because their change has the newer state. If that change lacks a
-    large value, the chunk is read again.
+A change before the marker may be missing in the chunk. The chunk's snapshot says which transactions it does not see.
+Rows that these transactions have changed are left out, because their change has the newer state. If that change lacks
+an unchanged TOAST value, the chunk is read again instead.
 
-    A transaction is in the log before others can see it, and long before if it waits for a standby. So the copy first
-    waits for the table's current writers, whose changes may have passed before it began to remember them.
-
-    The key of the last handled row is stored. After a crash, the copy continues there. This is a variant of the
-    watermarks of DBLog (Andreakis and Papapanagiotou, 2020).
+A transaction is in the log before other sessions can see it, and long before if it waits for a standby. So the copy
+first waits for the table's current writers, whose changes may have passed before it began to remember changes.
 """
 
 from __future__ import annotations
@@ -45,20 +46,23 @@ from .tables import PublishedTable, describe_table, lock_table, unseen_by
 
 log = logging.getLogger("streamfw.postgres")
 _MAX_CHUNK_ROWS: Final = 1000
-_MAX_CHUNK_BYTES: Final = 8 * 1024 * 1024  # of a chunk, before its last row
+_MAX_CHUNK_BYTES: Final = 8 * 1024 * 1024  # a chunk ends with the row that exceeds this size
 _MAX_RECENT_CHANGES: Final = 100_000  # changes that are remembered while a table is copied
 _EMIT_MARKER: Final = "select pg_logical_emit_message(true, $1, $2::text)"
 _REQUEST_POLL_INTERVAL: Final = 5.0  # seconds between two polls for a copy that was requested
 _WRITERS_POLL_INTERVAL: Final = 0.1  # seconds between two polls of the writers
 _POLLS_UNTIL_WARNING: Final = 50
-_NO_TRANSACTION: Final = Transaction(0, 0.0, 0)  # that of a copied row, until its chunk is delivered
-# $1 publication, $2 schema, $3 table. The second value changes if the table is replaced, or was unpublished meanwhile.
+# A placeholder for the transaction of a copied row, until its chunk is delivered.
+_NO_TRANSACTION: Final = Transaction(0, 0.0, 0)
+# $1 publication, $2 schema, $3 table. Returns the table's oid and its *origin*, a text that changes if the table is
+# replaced, or was unpublished meanwhile.
 ORIGIN_SQL: Final = """
 select c.oid, concat_ws(' ', c.oid, (select r.oid from pg_publication_rel r
   join pg_publication p on p.oid = r.prpubid where p.pubname = $1 and r.prrelid = c.oid))
 from pg_class c join pg_namespace n on n.oid = c.relnamespace
 join pg_publication_tables t on t.pubname = $1 and t.schemaname = n.nspname and t.tablename = c.relname
 where n.nspname = $2 and c.relname = $3"""
+# $1 table. Returns the open transactions that have written to it or to its partitions.
 WRITERS_SQL: Final = """
 select virtualtransaction, pid from pg_locks where mode = 'RowExclusiveLock' and granted
 and database = (select oid from pg_database where datname = current_database())
@@ -87,6 +91,8 @@ class _CopyProgress(msgspec.Struct):
             key = table.primary_key
             return len(self.after) >= len(key) and all("(pg_catalog." in column.greater for column in key)
         stored_shape = msgspec.json.decode(self.shape, type=dict[str, str])
+        # Each column must have the same name and type as before. A new column is harmless only if it is null in old
+        # rows.
         return all(
             stored_shape[column] == current if column in stored_shape else column in table.blank
             for column, current in table.shape.items()
@@ -96,8 +102,10 @@ class _CopyProgress(msgspec.Struct):
 class _Chunk(msgspec.Struct):
     """Rows that were read, each with a text that identifies it.
 
-    `token` is the content of the log message that marks their position. `last_key` is the primary key of the last row.
-    `delivered` becomes False if they have to be read again.
+    - `token`: the content of the marker message that fixes their position in the log.
+    - `started`: when the copy began.
+    - `last_key`: the primary key of the last row.
+    - `delivered`: becomes True when the rows are delivered, or False if they have to be read again.
     """
 
     token: bytes
@@ -120,13 +128,16 @@ class Copier:
         self._schema = schema
         self._plan = plan
         self._chunk: _Chunk | None = None  # read, but its message has not arrived yet
-        # Lower after large rows, because the server also formats those that it cuts off.
+        # The row limit of the next chunk. It is lowered after large rows, because the server also formats the rows
+        # beyond the byte limit.
         self._chunk_rows = _MAX_CHUNK_ROWS
         self.place: tuple[str, str] | None = None
         """The schema and name of the table that is copied now."""
-        self._recent_changes: list[tuple[int, str | None, bool]] = []  # its changes: transaction, key, has all values
+        # The changes of that table that the last chunk's snapshot does not see: the transaction, the row's key, and
+        # whether the change has all values.
+        self._recent_changes: list[tuple[int, str | None, bool]] = []
         self._has_missed_changes = True  # changes have passed that are not in that list
-        # Whether the last chunk's snapshot does not see a transaction.
+        # Returns whether a transaction is invisible to the last chunk's snapshot.
         self._is_unseen: Callable[[int], bool] = lambda xid: True
 
     async def check_slot(self, server: LogServer) -> None:
@@ -166,11 +177,12 @@ class Copier:
         """Copy one chunk, and wait until it is handled. Return False if there is nothing to do."""
         origin_rows = await self._connection.fetch(ORIGIN_SQL, self._plan.publication, *source.place)
         if not origin_rows:
-            return False  # the reader reports it
+            return False  # the table is not published, which the reader reports
         ((oid, origin),) = origin_rows
         progress = _CopyProgress(*(await self._query_progress(table_copies.START_SQL, source))[0])
-        await self._query_progress(table_copies.CONFIRM_SQL, source, origin)
+        await self._query_progress(table_copies.CONFIRM_SQL, source, origin)  # also stores the origin of a new copy
         losses_before = self._distribution.loss_count
+        # `chunk` stays None if the table was replaced or altered since the copy began.
         chunk = None
         if progress.origin in (None, origin):
             if progress.finished:
@@ -178,7 +190,7 @@ class Copier:
             if self.place is None:
                 verb = "begins" if progress.after is None else "continues"
                 log.info("the snapshot of table %r %s (slot %s)", source.table, verb, self._plan.slot)
-            if self._has_missed_changes:
+            if self._has_missed_changes:  # start remembering changes
                 self.place = source.place
                 self._has_missed_changes = False
                 await self._wait_for_writers(source, oid)
@@ -186,7 +198,9 @@ class Copier:
         if chunk is None and origin_rows != await self._connection.fetch(
             ORIGIN_SQL, self._plan.publication, *source.place
         ):
-            return True  # a new number of shards replaces the stored origin too
+            # The origin has just changed. A change of the number of shards replaces the stored origin too, so look
+            # again.
+            return True
         if chunk is None:
             log.warning("table %r was replaced or altered, so its copy starts again", source.table)
             await self._query_progress(table_copies.RESTART_SQL, source, origin)
@@ -232,11 +246,13 @@ class Copier:
                     "Wal(snapshot=True) needs: leave out snapshot=, or choose operations=('insert',)"
                 )
             after = (progress.after or [])[:key_width]
-            # Each record has the primary key, the values, the bytes of the chunk so far, and the snapshot.
+            # Each record has the columns of the primary key, then the values, and as its last two columns the bytes of
+            # the chunk so far and the snapshot.
             records = await session.fetch(table.chunk_sql(bool(after), self._chunk_rows, _MAX_CHUNK_BYTES), *after)
             is_final = not records or (len(records) < self._chunk_rows and records[-1][-2] < _MAX_CHUNK_BYTES)
             self._chunk_rows = _MAX_CHUNK_ROWS if is_final else min(_MAX_CHUNK_ROWS, 2 * len(records))
-            insert_header = b"I" + oid.to_bytes(4) + b"N"  # as in an Insert message of pgoutput
+            # Copied rows are packed like Insert messages of pgoutput, so that the same code decodes them.
+            insert_header = b"I" + oid.to_bytes(4) + b"N"
             rows = []
             last_key = None
             for record in records:
@@ -257,12 +273,16 @@ class Copier:
     # -- events of the log during a copy
 
     def record_change(self, row: ChangedRow, is_delivered: bool) -> None:
-        """Remember a change, because its row may be outdated in the current chunk or in a later one."""
+        """Remember a change, because its row may be outdated in the current chunk or in a later one.
+
+        `is_delivered` says whether the subscriber gets this kind of change.
+        """
         xid = row.transaction.xid
         if (row.relation.schema, row.relation.table) != self.place or not self._is_unseen(xid):
             return
         if not is_delivered and row.operation != "delete":
             return  # the subscriber gets this row only from the copy
+        # Too many to remember, so the current chunk will be read again.
         if len(self._recent_changes) >= _MAX_RECENT_CHANGES:
             self._recent_changes = []
             self._has_missed_changes = True
@@ -277,6 +297,7 @@ class Copier:
             return
         self._chunk = None
         changed = {key: is_complete for _, key, is_complete in self._recent_changes}
+        # A changed row is left out below. That is possible only if its change has all values.
         is_usable = not self._has_missed_changes and all(changed.get(key, True) for key, _ in chunk.rows)
         if is_usable:
             for number, (_, row) in enumerate(chunk.rows):

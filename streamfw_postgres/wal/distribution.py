@@ -1,7 +1,12 @@
-"""Distributes the changes of one slot among the sources of this process, and counts them until they are settled.
+"""Distributes the changes of one replication slot among the subscribers of this process, and counts them until they are
+settled.
 
-Each wanted change gets a number, and goes to the feed of its table. If only the connection was lost, the server sends
-the changes that this process still has again. They are skipped.
+The slot's reader calls `put` or `put_message` for the changes that arrive, and then `finish_batch`. Each wanted change
+gets a consecutive *number*, and goes to the `Feed` of its table, which is the queue of one subscriber. When handlers
+finish, `settle` reports the numbers, and `ReaderPositions` derives the log position that may be confirmed.
+
+After a lost connection, the server sends the unconfirmed changes again. Those that this process still has are skipped.
+If another process may have taken the slot, `lose_all` gives them all up instead.
 """
 
 from __future__ import annotations
@@ -35,7 +40,7 @@ class Distribution:
         self.positions = ReaderPositions(plan.shard)
         self.capacity_freed = Signal()
         self.loss_count = 0
-        """How often all changes were lost."""
+        """How often `lose_all` was called. A caller can compare it to see whether its changes are still valid."""
         self.delivered_until = 0
         """The position behind the last change that any process is known to have got."""
         self.has_events_in_transit = False
@@ -83,12 +88,13 @@ class Distribution:
     def put(self, rows: list[ChangedRow], on_change: Callable[[ChangedRow, bool], None] | None) -> None:
         """Distribute consecutive changes of one transaction, table and operation.
 
-        `on_change`: `Copier.record_change`, while a table is copied.
+        While a table is copied, `on_change` is called for each change, with whether the subscriber wants it.
         """
         positions = self.positions
         first = rows[0]
         lsn = first.transaction.lsn
-        if not positions.record_if_new(lsn, first.number):  # some are here since before the connection was lost
+        # The first row was seen before the connection was lost, so check each row.
+        if not positions.record_if_new(lsn, first.number):
             rows = [row for row in rows if positions.record_if_new(row.transaction.lsn, row.number)]
         elif len(rows) > 1:
             positions.record_if_new(lsn, rows[-1].number)  # Record the others as seen too.
@@ -98,26 +104,30 @@ class Distribution:
         if on_change is not None:
             for row in rows:
                 on_change(row, is_wanted)
+        # The previous reader has finished the beginning of this transaction.
         if is_wanted and positions.progress.is_skipping:
             rows = list(dropwhile(positions.progress.should_skip, rows))
         if is_wanted and rows:
             if lsn >= self.delivered_until:
                 self.delivered_until = lsn + 1
             number = positions.allocate_numbers(len(rows))
-            if rows[-1].number > 0:  # a transaction with a single change needs no bookmark
+            # Track progress within the transaction, for a bookmark at a stop. A transaction with a single change needs
+            # none.
+            if rows[-1].number > 0:
                 positions.progress.add(number, rows)
             # ``__mod__`` fills the template with the index of a change in its transaction.
             self._uncounted_bytes += feed.put(rows, number, positions.id_template(lsn).__mod__)
 
     def put_message(self, message: LogicalMessage) -> None:
-        """Distribute a message of the log."""
+        """Distribute a message that was written with `pg_logical_emit_message`."""
         feed = self.routes.feeds_by_source.get(("", message.prefix))
         lsn = message.transaction.lsn
         if feed is not None and self.positions.record_if_new(lsn, message.number):
             progress = self.positions.progress
             if progress.is_skipping and progress.should_skip(message):
                 return
-            if lsn >= self.delivered_until:  # without a transaction, that is the end of the message
+            # A message outside of a transaction has no xid, and its `lsn` is already its end.
+            if lsn >= self.delivered_until:
                 self.delivered_until = lsn + 1 if message.transaction.xid else lsn
             self._uncounted_bytes += len(message.content)
             number = self.positions.allocate_numbers()
@@ -147,6 +157,7 @@ class Distribution:
         for key, row in rows:
             message_id = self.positions.copy_message_id(started, row.relation.name, key)
             feed = self.routes.feeds_by_source[row.relation.schema, row.relation.table]
+            # The last argument is a function that returns the row's message id.
             self._uncounted_bytes += feed.put(
                 [row], self.positions.allocate_numbers(), {row.number: message_id}.__getitem__
             )
@@ -154,8 +165,9 @@ class Distribution:
     async def wait_until_settled(self, losses_before: int) -> None:
         """Wait until all changes that are distributed by now are settled. Later changes do not count.
 
-        If changes were lost since `loss_count` was `losses_before`, wait until this copy is cancelled, because its rows
-        come again.
+        The `Copier` calls this before it stores its progress. If changes were lost since `loss_count` was
+        `losses_before`, the copied rows may never have been handled. Then this never returns, and the copy is cancelled
+        and reads them again.
         """
         end = self.positions.end
         while losses_before != self.loss_count or not self.positions.is_settled_until(end):

@@ -13,6 +13,7 @@ from streamfw.message import Headers, Outgoing
 
 from .change import WalMessages
 
+# A message in MessagePack: its id, key, header pairs and body.
 _Packed = tuple[str, str | None, tuple[tuple[str, bytes | None], ...], bytes]
 _DECODER: Final = msgspec.msgpack.Decoder(_Packed)
 

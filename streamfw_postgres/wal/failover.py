@@ -1,8 +1,12 @@
-"""Warns while a failover would lose a slot with ``failover=True``, or rows that were delivered.
+"""Warns if the servers are set up so that a failover would lose a replication slot with ``failover=True``, or would
+undo changes that were already delivered.
+
+Such a slot survives only if a standby keeps a synchronized copy of it, which needs several settings on both servers. A
+*fault* is a sentence about one missing condition.
 
 The primary shows which standbys follow it through a physical slot, whether they send feedback, and whether one has a
-session that synchronizes slots. Only a standby shows its settings and its copy of a slot, so those among the URL's
-hosts are queried too. See the PostgreSQL manual, "Replication Slot Synchronization".
+session that synchronizes slots. Only a standby shows its own settings and its copy of a slot, so the standbys among the
+URL's hosts are queried too. See the PostgreSQL manual, "Replication Slot Synchronization".
 """
 
 from __future__ import annotations
@@ -23,8 +27,9 @@ from .invalidation import REASON_SQL, describe_invalidation
 from .server_checks import FAILOVER_SLOTS_VERSION, ServerFacts, read_server_facts
 
 log = logging.getLogger("streamfw.postgres")
-CHECK_INTERVAL = 60.0  # seconds. A standby synchronizes at least every 30
+CHECK_INTERVAL = 60.0  # seconds. A standby synchronizes its slots at least every 30 seconds
 _STANDBY_TIMEOUT: Final = 3.0  # seconds for one standby
+# Returns each physical slot, whether a standby reads it, and whether that standby sends feedback.
 _PHYSICAL_SLOTS: Final = """
 select slot_name::text, active, xmin is not null from pg_replication_slots where slot_type = 'physical'"""
 # Whether a standby has a session that synchronizes slots. That session has a name of its own, unless primary_conninfo
@@ -75,15 +80,17 @@ class FailoverWatch:
         if facts.version < FAILOVER_SLOTS_VERSION:
             return
         physical = {name: (active, feedback) for name, active, feedback in await primary.fetch(_PHYSICAL_SLOTS)}
+        # `fetch_facts` tolerates views that the server refuses, and lists them in `refused`.
         ((synchronizes,),) = await fetch_facts(primary, _HAS_SYNC_SESSION)
         is_unknown = not primary.refused.keys().isdisjoint(("pg_stat_activity", "pg_stat_replication"))
-        # The reader alters the others.
+        # Only slots that already have the failover flag are checked. The reader sets the flag on the other slots.
         failover_slots = [name for (name,) in await primary.fetch(_FAILOVER_SLOT_NAMES, list(slots))]
         faults_by_host = await asyncio.gather(
             *(self._check_standby(host, sorted(failover_slots)) for host in self._hosts)
         )
         standby_faults = [fault for faults in faults_by_host for fault in faults]
         is_explained = any(_BLOCKS_SYNC in fault for fault in standby_faults)
+        # A missing synchronization is not reported if it cannot be seen, or if a standby's fault already explains it.
         faults = [*_faults_of_primary(facts, physical, synchronizes or is_unknown or is_explained), *standby_faults]
         for fault in faults:
             if fault not in self._logged_faults:
@@ -128,16 +135,15 @@ def _faults_of_primary(facts: ServerFacts, physical: dict[str, tuple[bool, bool]
     if not following:
         yield (
             f"no standby follows the primary through a physical slot, so {_LOSES_SLOT}: a standby needs "
-            "primary_slot_name, "
-            "hot_standby_feedback = on, sync_replication_slots = on, and a dbname in primary_conninfo"
+            "primary_slot_name, hot_standby_feedback = on, sync_replication_slots = on, and a dbname in "
+            "primary_conninfo"
         )
     elif not any(following.values()):
         yield f"no standby sends feedback, so {_LOSES_SLOT}: set hot_standby_feedback = on there"
     elif not synchronizes:
         yield (
             f"no standby synchronizes slots, so {_LOSES_SLOT}: if a standby was the primary before, drop its own "
-            "failover "
-            "slots there, which block that. Otherwise it needs sync_replication_slots = on, a dbname in "
+            "failover slots there, which block that. Otherwise it needs sync_replication_slots = on, a dbname in "
             "primary_conninfo, and wal_level = logical"
         )
     if not awaited:
@@ -161,6 +167,7 @@ def _faults_of_standby(facts: ServerFacts, physical: Collection[str]) -> Iterato
         "hot_standby_feedback = on": facts.settings["hot_standby_feedback"] == "on",
         "sync_replication_slots = on": facts.settings["sync_replication_slots"] == "on",
         "wal_level = logical": facts.settings["wal_level"] == "logical",
+        # `read_server_facts` reduces this setting to whether it has a dbname.
         "a dbname in primary_conninfo": facts.settings.get("primary_conninfo") != "false",
     }
     if lacking := [setting for setting, is_set in needed.items() if not is_set]:

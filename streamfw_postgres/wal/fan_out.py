@@ -1,8 +1,12 @@
-"""A *fan-out*: several readers get the same changes, and an inbox decides which of them handles each one. The readers
-have one publication, and each has a slot named ``PUBLICATION_NUMBER``.
+"""Supports a *fan-out*: several readers get the same changes, and an inbox (a deduplication table) decides which reader
+handles each change.
 
-A row's changes stay in order because every reader passes them in order, and passes one only when it has a mark in the
-inbox. So a new reader must not begin behind a change that is still waiting for the others.
+The readers share one publication, and each has a replication slot named ``PUBLICATION_NUMBER``, such as `orders_1` and
+`orders_2`.
+
+The changes of a row stay in order because every reader goes through them in order, and goes past a change only when the
+inbox has recorded it as handled. So a new reader's slot must not begin after a change that the other readers have not
+handled yet.
 """
 
 from __future__ import annotations
@@ -16,7 +20,8 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .change import LogSource, Wal
 
-# $1 publication. A slot with a publication of its own name reads that one.
+# $1 publication. Returns the valid slot of the fan-out that has confirmed the most. A slot is left out if a publication
+# has its exact name, because it then reads that publication.
 _FURTHEST_SLOT: Final = """
 select slot_name::text from pg_replication_slots
 where slot_name ~ ('^' || $1::text || '_[0-9]+$') and slot_name not in (select pubname from pg_publication)

@@ -1,8 +1,15 @@
-"""Turns the changes of one reader of the log into deliveries for one subscriber.
+"""Turns the changes that a replication slot's reader has received into deliveries for one subscriber.
 
-A subscriber has one `Feed` for each shard, because each shard has its own slot and reader. `Distribution` fills the
-feeds, and the subscriber's source fetches from their common queue. A feed also pauses the subscriber's pump while its
-slot is handed over, or may belong to another process.
+A table's changes can be divided into *shards*, each with its own slot and reader. A subscriber has one `Feed` for each
+shard. `Distribution` puts changes into the feeds, and the subscriber's `WalSource` fetches them from the feeds' common
+queue.
+
+A feed also controls the subscriber's *pump*, the loop that fetches deliveries and runs their handlers. (`hold` pauses
+the pump, and `release` resumes it.) The reader uses this in two situations:
+- It is unsure whether it still has the slot. It calls `suspend`, and later `resume` or `lose`.
+- It hands its shard over to another process. It calls `quiesce`, `finish_until`, `lose` and `wait_for_lost`.
+
+A delivery's *lane* is its ordering key: the deliveries of one lane run one after another.
 """
 
 from __future__ import annotations
@@ -45,10 +52,17 @@ class WalDelivery(Delivery, gc=False, kw_only=True):
     fetch_order: int = 0
     """Its position among the fetched changes of all shards."""
     other_key: str | Literal[True] | None = None
-    """The other key whose order it is part of: the one that its row had before. True: all keys."""
+    """A further key whose changes this one must not overtake, nor be overtaken by.
+
+    For an update of the primary key, it is the row's old key. For a truncation it is True, which stands for all keys.
+    """
 
     def stored_body(self) -> Any:
-        """See `Delivery.stored_body`. A change that is too large has only its key, or the slot would never advance."""
+        """Return the body for a dead letter.
+
+        A change that exceeds `max_body` keeps only its key, or nothing at all. Otherwise its dead letter could not be
+        stored, and the slot would never advance.
+        """
         body = self._whole_body()
         if len(body) <= self.max_body:
             return body
@@ -56,7 +70,7 @@ class WalDelivery(Delivery, gc=False, kw_only=True):
         return body if len(body) <= self.max_body else b""
 
     def origin_headers(self) -> Mapping[str, str]:
-        """See `Delivery.origin_headers`."""
+        """Return a header that says that the dead letter's body was left out, if it is too large."""
         if (size := len(self._whole_body())) <= self.max_body:
             return {}
         text = "the dead letter of message %s of %r goes without its body of %d bytes, because max_body=%d"
@@ -70,14 +84,14 @@ class WalDelivery(Delivery, gc=False, kw_only=True):
 class Feed:
     """The changes of one reader for one subscription.
 
-    All feeds of the subscription share `queue`, `arrived`, `valid_until` and `pausing_shards`.
-
-    - `decoder`: the handler's, if it takes rows.
-    - `max_body`: the broker's limit.
-    - `queue`: the changes that the source has not fetched. `wake` sets `arrived`.
-    - `valid_until`: until when the changes of each shard surely belong to this process, and what to call after that.
-    - `pausing_shards`: the shards that keep the subscriber from starting handlers, and whether each may belong to
-      another process.
+    `decoder` is the handler's decoder, if it takes rows, and `max_body` is the broker's limit for dead letters. All
+    feeds of the subscription share the other arguments:
+    - `queue`: the changes that the source has not fetched yet.
+    - `arrived`: the event that wakes the source.
+    - `valid_until`: for each shard, the time until which its changes surely belong to this process, and the function
+      that checks again after that time.
+    - `pausing_shards`: the shards that have paused the pump. The value is True if another process may already have the
+      shard.
     """
 
     def __init__(
@@ -100,13 +114,13 @@ class Feed:
         self._valid_until = valid_until
         self._name = subscription.name
         self._ordered_by = subscription.ordered_by
-        # That of all changes, unless they are ordered by key.
+        # The lane of all changes, unless they are ordered by key: the shard, or None without any order.
         self._lane = shard if self._ordered_by == "partition" else None
         self.wal = cast(LogSource, subscription.source)
         self.in_flight: dict[int, WalDelivery] = {}
         """The changes that workers have taken and not settled, by number."""
         self.is_standby = False
-        """Whether other processes handle these changes."""
+        """Whether other processes, which read the same changes from their own slots, currently handle them."""
         self._pausing_shards = pausing_shards
         # A handler that takes the new row gets no change without one.
         takes_all = decoder is None or decoder.takes_change
@@ -115,7 +129,10 @@ class Feed:
             for operation in (*(self.wal.operations if isinstance(self.wal, Wal) else ()), "snapshot")
             if takes_all or operation not in ("delete", "truncate")
         )
-        """The changes that the handler gets. Shards get only truncations from before the table was divided."""
+        """The kinds of change that the handler gets.
+
+        A shard's slot has a truncation only if it is from before the table was divided.
+        """
 
     def check(self, relation: Relation) -> None:
         """Raise `BrokerRefused` if the handler cannot take rows of this table."""
@@ -125,7 +142,8 @@ class Feed:
     def put(self, rows: Sequence[ChangedRow], number: int, message_id_of: Callable[[int], str]) -> int:
         """Queue changes of one transaction, table and operation, and return their bytes.
 
-        `number`: that of the first one. `message_id_of`: returns the message id for a position in the transaction.
+        `number` is the reader's number for the first change. `message_id_of` returns the message id for a change's
+        index in its transaction.
         """
         name = self._name
         shard = self._shard
@@ -136,7 +154,9 @@ class Feed:
         committed_at = rows[0].transaction.committed_at
         may_have_other_key = by_key and operation in ("update", "truncate")
         total_bytes = 0
-        has_timed_id = operation != "snapshot"  # a row that is copied again keeps its id
+        # An id from a log position can recur after a restore, so the inbox also compares the time. A copied row's id
+        # has no position.
+        has_timed_id = operation != "snapshot"
         for row in rows:
             key = key_of(row)
             size = len(row.data)
@@ -166,7 +186,7 @@ class Feed:
     def put_message(self, message: LogicalMessage, number: int, message_id: str) -> None:
         """Queue a message that was written into the log itself."""
         key: str | None = None
-        lane: str | None = ""
+        lane: str | None = ""  # plain messages have no key, and share one lane
         body = message.content
         headers = NO_HEADERS
         emitted = unpack_message(message.content) if isinstance(self.wal, EmittedMessages) else None
@@ -184,7 +204,8 @@ class Feed:
             number=number,
             shard=self._shard,
             size=len(message.content),
-            max_body=math.inf if emitted else self._max_body,  # an outbox has accepted it, and it can be requeued
+            # An outbox has already accepted this body, and a dead letter must be complete to be requeued.
+            max_body=math.inf if emitted else self._max_body,
             timed_id=emitted is None,
         )
         self._queue.append(delivery)
@@ -192,15 +213,15 @@ class Feed:
     def lose(self) -> None:
         """Forget all changes, because another process has them now."""
         self._valid_until.pop(self._shard, None)
-        kept = []
+        of_other_shards = []
         for delivery in self._queue:
             if delivery.shard == self._shard:
                 delivery.lost = True
             else:
-                kept.append(delivery)
+                of_other_shards.append(delivery)
         self._queue.clear()
-        self._queue.extend(kept)
-        self.wake()  # these may have waited for a lost change
+        self._queue.extend(of_other_shards)
+        self.wake()  # changes of other shards may have waited for a lost change
         for delivery in self.in_flight.values():
             delivery.lost = True
         if self.in_flight or self.is_pausing:
@@ -219,19 +240,24 @@ class Feed:
     def _resume_pump(self) -> None:
         """Drop lost changes, and resume the pump unless another shard pauses it.
 
-        The pump itself knows only one pause.
+        The pump does not count its pauses, so it is resumed and then paused again for the other shards.
         """
         pump = self._subscription.pump
         self._pausing_shards.pop(self._shard, None)
-        pump.hold()  # otherwise `release` would not inspect its queue
+        pump.hold()  # `release` drops deliveries only if the pump is paused
         pump.release(drop=_is_lost)
         if self._pausing_shards:
             pump.hold()
         if any(self._pausing_shards.values()):
-            pump.cancel_ordered(_is_lost)  # keeps the changes in middleware from their handlers again
+            # `release` has let the changes that are still in middleware go on. This stops them before their handlers
+            # again.
+            pump.cancel_ordered(_is_lost)
 
     def report_failure(self) -> None:
-        """Tell a paused pump that the reader has failed, because nothing will end this shard's pause."""
+        """Make a paused pump call `fetch`, which raises the reader's error.
+
+        Nothing else would end this shard's pause.
+        """
         if self.is_pausing:
             self._subscription.pump.fetch_failure()
 
@@ -243,6 +269,7 @@ class Feed:
     def suspend(self) -> None:
         """Run no handler until `resume` or `lose`, because another process may take the slot."""
         self._pause_pump(in_doubt=True)
+        # All changes of this shard.
         self._subscription.pump.cancel_ordered(lambda change: self._is_in_range(change, 0, math.inf))
 
     def resume(self) -> None:
@@ -251,7 +278,9 @@ class Feed:
             self._resume_pump()
 
     async def wait_for_lost(self, seconds: float) -> None:
-        """After `lose`, wait at most so long until its ordered handlers have ended."""
+        """After `lose`, cancel the ordered handlers of the lost changes, and wait at most `seconds` until they have
+        ended.
+        """
         await self._subscription.pump.hand_over(seconds, _is_lost)
 
     async def quiesce(self, seconds: float) -> bool:
@@ -263,16 +292,20 @@ class Feed:
         return await self._subscription.pump.quiesce(seconds)
 
     async def finish_until(self, end: float, seconds: float) -> None:
-        """After `quiesce`, handle the changes whose number is below `end`, and forget the others. Takes at most so
-        long."""
+        """After `quiesce`, handle this shard's changes whose number is below `end`, and forget its later ones.
+
+        That completes the transactions that are partly handled. It takes at most `seconds`.
+        """
         pump = self._subscription.pump
         queue = self._queue
+        # Take the later changes back from the pump, and remove them from the queue.
         for change in pump.take_back(lambda change: self._is_in_range(change, end, math.inf)):
             del self.in_flight[cast(WalDelivery, change).number]
         to_finish = [change for change in queue if self._is_in_range(change, 0, end)]
         of_other_shards = [change for change in queue if change.shard != self._shard]
         queue.clear()
         queue.extend((*to_finish, *of_other_shards))
+        # Let the paused pump run only the remaining changes.
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline and (
             any(number < end for number in self.in_flight) or (queue and self._is_in_range(queue[0], 0, end))
@@ -289,7 +322,11 @@ class Feed:
         self._arrived.set()
 
     def valid_for(self, seconds: float, check: Callable[[], None]) -> None:
-        """See `PumpControl.claims_valid_for`. The pump knows one time, which is the earliest of all shards."""
+        """Tell the pump that this shard's changes surely belong to this process for `seconds`.
+
+        Before the pump starts a handler after that time, `check` is called. The pump knows only one such time, so it
+        gets the earliest of all shards.
+        """
         self._valid_until[self._shard] = time.monotonic() + seconds, check
         earliest = min(until for until, _ in self._valid_until.values())
         self._subscription.pump.claims_valid_for(earliest - time.monotonic(), self._check_expired)

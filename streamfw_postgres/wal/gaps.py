@@ -1,8 +1,9 @@
 """Gaps: changes that a slot's subscribers may have missed, or have got although the database has lost them.
 
-The process that notices a gap stores it in the slot's record (see `slot_records`). Reading goes on, but each process of
-the slot is unhealthy until an operator accepts the gap. A gap that cannot be stored could not be accepted either, so it
-leaves health alone.
+For example, a replication slot was dropped and created again, or a failover has undone delivered changes. `continuity`
+and `log_comparison` detect such cases. The process that notices a gap stores it in the slot's *record*, its row in the
+table ``slot_record``. Reading goes on, but each process of the slot is unhealthy until an operator accepts the gap. A
+gap that cannot be stored could not be accepted either, so it leaves health alone.
 
 Besides the cases in the manual, these losses can go unnoticed:
 
@@ -38,7 +39,8 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from .slot_records import SlotRecords
 
 log = logging.getLogger("streamfw.postgres")
-# $1 slot, $2 reasons with their times. A known reason keeps its time.
+# $1 slot, $2 a JSON object of reasons with their times. A known reason keeps its time. The commit does not wait for a
+# synchronous standby.
 _ADD_GAPS: Final = """
 update {schema}.slot_record set gaps = $2::text::jsonb || gaps from set_config('synchronous_commit', 'local', true)
 where slot = $1 returning slot"""
@@ -81,7 +83,10 @@ async def accept_gaps(connection: DedicatedConnection, schema: str, gaps: Sequen
 
 
 class SlotGaps:
-    """The gaps of one slot, as this process knows them. `has_tables`: the slot has more than messages."""
+    """The gaps of one slot, as this process knows them.
+
+    `has_tables` is False if the slot has only logical messages, which changes the advice in the log.
+    """
 
     def __init__(self, records: SlotRecords, slot: str, has_tables: bool) -> None:
         self._records = records

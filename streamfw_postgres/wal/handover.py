@@ -1,17 +1,19 @@
-"""A reader's part in a change of the number of shards. `resharding` has the command's part.
+"""A reader's part in changing the number of shards. `resharding` has the command's part.
 
-Theory of operation
-    The server filters each change by the publication of its time. So the old slots still deliver what was committed
-    before the command, with the same ids, and the keys move at one position of the log. A message, the *mark*, shows
-    that position in each slot. A reader waits there until all old slots have *passed* it, which means that their
-    earlier changes are settled. So no change overtakes an earlier one of its key.
+With ``Wal(shards=)``, a table's changes are divided by key among several replication slots. When their number changes,
+a key moves to another slot. Its new changes there must not overtake its old changes in the former slot.
 
-    A table says which slots have passed. Their positions would not do, because a crash or failover of the server takes
-    each one back by another distance. A slot that has passed is moved forward again, or it would repeat old changes of
-    keys whose later changes another slot does not repeat.
+The server filters each change by the publication as it was at that time. So the old slots still deliver what was
+committed before the command, with the same ids, and all keys move at one position of the log. The command writes a
+message there, the *mark*, which every slot receives. A slot has *passed* the mark when its earlier changes are settled.
+Each reader waits at the mark until all old slots have passed it.
 
-    A *surplus* slot belongs to no shard any more. The app reads it until it has passed, and then drops it. Its gaps go
-    to the first shard, where they stay visible.
+The table ``shard_handover`` says which slots have passed. The slots' positions would not do, because a crash or
+failover of the server takes each one back by another distance. A slot that has passed is then moved forward again.
+Otherwise it would repeat old changes of keys whose later changes another slot does not repeat.
+
+After a reduction, a *surplus* slot belongs to no shard any more. The app reads it until it has passed, and then drops
+it. Its gaps (reports of missed changes) go to the first shard, where they stay visible.
 """
 
 from __future__ import annotations
@@ -47,11 +49,13 @@ _FORMER_SLOTS: Final = """
 select slot, shard, shards, system, position, passed from {schema}.shard_handover
 where first_slot = $1 and slot in (select pubname from pg_publication) order by shard"""
 _SET_PASSED: Final = "update {schema}.shard_handover set passed = true where slot = $1 and position <= $2"
-# A commit is in the log before others can see it, and long before if it waits for a standby.
+# $1 a transaction id. Returns a row while that transaction still counts as running. A commit is in the log before other
+# sessions can see it, and long before if it waits for a standby.
 _IS_COMMIT_INVISIBLE: Final = (
     "select true from pg_locks where transactionid::text = $1 and mode = 'ExclusiveLock' and granted"
 )
 _CONFIRMED_POSITION: Final = "select confirmed_flush_lsn from pg_replication_slots where slot_name = $1"
+# $1 slot, $2 position, $3 the cluster that the position belongs to. Does nothing in another cluster.
 _ADVANCE: Final = (
     "select pg_replication_slot_advance($1, $2) where $3 = (select system_identifier from pg_control_system())"
 )
@@ -62,7 +66,12 @@ class Retired(Exception):
 
 
 class FormerSlot(msgspec.Struct, frozen=True):
-    """A row of the table ``shard_handover``. `shards`: the new number. `system`: whose log `position` is in."""
+    """A slot from before the last change of the number of shards, as a row of ``shard_handover``.
+
+    - `shards`: the new number.
+    - `position`: where the mark is, in the log of the cluster `system`.
+    - `passed`: its changes before the mark are settled.
+    """
 
     slot: str
     shard: int
@@ -89,8 +98,7 @@ async def read_former_slots(server: LogServer, first_slot: str, is_required: boo
     if is_readable is False and is_required:
         raise BrokerRefused(
             f"Postgres: the number of shards of slot {first_slot!r} has changed: let the user select and update the "
-            "table "
-            f"{server.schema}.shard_handover"
+            f"table {server.schema}.shard_handover"
         )
     if not is_readable:
         return []
@@ -113,7 +121,7 @@ async def read_surplus_plans(server: LogServer, first_plan: SlotPlan) -> list[Sl
     return [
         surplus_plan(first_plan, former.slot, former.shard)
         for former in await read_former_slots(server, first_plan.slot)
-        if former.shard >= former.shards == first_plan.shards
+        if former.shard >= former.shards == first_plan.shards  # the slot is surplus, and the app has the new number
         and (not former.passed or await server.reader.fetch(_CONFIRMED_POSITION, former.slot))
     ]
 
@@ -134,8 +142,8 @@ async def needs_with_surplus(server: LogServer, plans: Sequence[SlotPlan]) -> li
 class ShardHandover:
     """Takes one reader through the changes of the number of shards.
 
-    `first_slot`: the slot of the first shard. Methods raise `BrokerError`, which is `BrokerRefused` if the app has an
-    old number.
+    The reader calls `prepare` before it reads, and `may_pass` while the mark is its next event. `first_slot` is the
+    slot of the first shard. Methods raise `BrokerError`, which is `BrokerRefused` if the app has an old number.
     """
 
     def __init__(self, server: LogServer, plan: SlotPlan, first_slot: str) -> None:
@@ -166,7 +174,11 @@ class ShardHandover:
         )
 
     async def check(self, is_required: bool = False) -> list[FormerSlot]:
-        """Return the old slots, if this reader is still wanted. Raises `Retired`."""
+        """Check that this reader is still wanted, and return the slots from before the last change of the number.
+
+        Raises `BrokerRefused` if the app has an old number, and `Retired` if this is a surplus slot that is no longer
+        listed.
+        """
         plan = self._plan
         former_slots = await read_former_slots(self._server, self._first_slot, is_required)
         if any(former.shards != plan.shards for former in former_slots):
@@ -176,14 +188,17 @@ class ShardHandover:
         return former_slots
 
     async def raise_if_resharded(self) -> None:
-        """Raise if the slot is missing because the number has changed. Raises `Retired`."""
+        """Raise `Retired` or `BrokerRefused` if the slot is missing because the number of shards has changed."""
         for former in await self.check():
             if self._plan.is_surplus and former.slot == self._plan.slot and former.passed:
                 raise Retired
 
     async def prepare(self) -> bool:
-        """Prepare the slot, which this process has locked. Return whether it has changes from before the mark. Raises
-        `Retired`."""
+        """Prepare the slot, which this process has locked, and return whether it still has changes from before the
+        mark.
+
+        A surplus slot that has passed is dropped, and `Retired` is raised.
+        """
         plan = self._plan
         reader = self._server.reader
         self.waiting_since = None
@@ -194,19 +209,24 @@ class ShardHandover:
         if not former.passed:
             if confirmed < former.position:
                 return True
-            await self._record_passed(confirmed)  # a slot that was created again never comes to the mark
+            # It is already beyond the mark. A slot that was created again never comes to the mark.
+            await self._record_passed(confirmed)
         if plan.is_surplus:
             await self._drop_surplus_slot()
             raise Retired
-        if confirmed < former.position:
+        if confirmed < former.position:  # it had passed, and a crash or failover has taken it back
             await reader.fetch(_ADVANCE, plan.slot, former.position, former.system)
         return False
 
     async def may_pass(self, mark: LogicalMessage, is_settled: bool) -> bool:
-        """Return whether the changes behind a mark may be handled. `is_settled`: this slot's earlier ones are."""
+        """Return whether the changes after a mark may be handled, and record that this slot has passed it.
+
+        `is_settled` says whether this slot's earlier changes are settled.
+        """
         plan = self._plan
         position = mark.transaction.lsn
         self.waiting_since = self.waiting_since or time.monotonic()
+        # The command's rows in the table can be read only once its commit is visible.
         if not is_settled or await self._server.primary.value(_IS_COMMIT_INVISIBLE, str(mark.transaction.xid)):
             return False
         reached = [former for former in await self.check(is_required=True) if former.position <= position]

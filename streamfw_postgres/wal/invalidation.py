@@ -9,7 +9,8 @@ import asyncpg
 from streamfw.errors import BrokerError, BrokerRefused
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
-# Postgres 17 names the reason. Before, only a slot without its log lacks a position, and 16 has conflicts of a standby.
+# Postgres 17 names the reason. For older servers it is derived: only a slot whose log was removed lacks `restart_lsn`,
+# and 16 has the column `conflicting` for slots on a standby. `to_jsonb` makes a missing column null.
 REASON_SQL: Final = """coalesce(to_jsonb(s) ->> 'invalidation_reason', case
   when s.wal_status = 'lost' and s.restart_lsn is null then 'wal_removed'
   when to_jsonb(s) ->> 'conflicting' = 'true' then 'conflicting' when s.wal_status = 'lost' then 'wal_removed' end)"""
@@ -36,8 +37,11 @@ def describe_invalidation(reason: str | None) -> str:
 
 
 async def refuse_lost_slot(connection: DedicatedConnection, slot: str, has_tables: bool = True) -> None:
-    """Raise `BrokerRefused` with the reason if the server has invalidated a slot. `has_tables`: it is not only for
-    messages. Raises other errors of `BrokerError` too."""
+    """Raise `BrokerRefused` with the reason if the server has invalidated a slot.
+
+    `has_tables` is False for a slot with only logical messages, which needs another remedy. May raise other errors of
+    `BrokerError` too.
+    """
     for (reason,) in await connection.fetch(_INVALIDATION_REASON, slot):
         if reason is None:
             continue
@@ -60,7 +64,7 @@ def with_remedy(error: BrokerError, slot: str) -> BrokerError:
         reason = "The server cannot send changes from a time without the publication"
     else:
         return error
-    if "pgoutput" not in (cause.context or ""):
+    if "pgoutput" not in (cause.context or ""):  # the error did not come from decoding a change
         return error
     return BrokerRefused(
         f"{error}. {reason}. Skip the slot's changes with "

@@ -1,9 +1,12 @@
-"""A slot's *lineage*: on which cluster, timeline and server it is read. `SlotContinuity` stores it, and reports a *gap*
-(possibly missed or undone changes) if it has changed in an unsafe way.
+"""A replication slot's *lineage*: on which cluster, timeline and server it is read.
 
-A promoted standby knows nothing of what its primary has delivered after their last contact. So a new timeline is a gap,
-unless something proves the opposite: the process that has read last, or a server that sent only what the standby had
-already.
+`SlotContinuity` stores the lineage, and compares it at each start. If it has changed in an unsafe way, that is a *gap*:
+changes may have been missed, or delivered and then undone.
+
+A failover starts a new timeline. The promoted standby knows nothing of what its primary delivered after their last
+contact. So a new timeline is a gap, unless one of two things proves the opposite:
+- The process that has read last finds all its delivered changes in the new log (see `log_comparison`).
+- The old primary sent only what this standby had already, because of `synchronized_standby_slots`.
 
 ``pg_upgrade`` makes a new cluster, and creates the slots and publications again. It refuses a slot with unread changes,
 so a slot that it has made has missed nothing.
@@ -22,15 +25,20 @@ from .plans import LogServer, SlotPlan
 
 BOOKMARKED: Final = 0  # the version in a stored lineage that has a bookmark; see `bookmarks`
 UPGRADE_KEEPS_SLOTS: Final = 17  # the first version whose slots pg_upgrade keeps
+# The first eight hex digits of a WAL file's name are its timeline.
 TIMELINE_SQL: Final = "('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int"
 # The physical slots that must have a change before a failover slot gets it, as an array. Empty before Postgres 17.
 AWAITED_SLOTS_SQL: Final = """array_remove(
   regexp_split_to_array(lower(coalesce(current_setting('synchronized_standby_slots', true), '')), '[ ,"]+'), '')"""
+# Returns the cluster's id, timeline, major version, awaited slots, the slot that this server had as a standby, and
+# `ObservedLineage.has_streamed`.
 _PRIMARY_FACTS: Final = f"""
 select (select system_identifier from pg_control_system())::text, {TIMELINE_SQL},
   current_setting('server_version_num')::int / 10000, {AWAITED_SLOTS_SQL},
   current_setting('primary_slot_name'), coalesce(pg_last_wal_receive_lsn() >= pg_last_wal_replay_lsn(), false)"""
-# $1 slot. Older servers lack two of the columns.
+# $1 slot. Returns its confirmed position, whether it is a failover slot, whether it is a synced copy, whether the
+# server is a standby, the slot's beginning, and when the statistics were last reset. Older servers lack `failover` and
+# `synced`, so these are read as JSON.
 _SLOT_FACTS: Final = """
 select coalesce(confirmed_flush_lsn - '0/0', 0)::bigint, to_jsonb(s) @> '{"failover": true}',
   to_jsonb(s) @> '{"synced": true}', pg_is_in_recovery(), coalesce(restart_lsn - '0/0', 0)::bigint,
@@ -53,12 +61,14 @@ from pg_replication_slots s, pg_publication p where slot_name = $1 and pubname =
 class Lineage(msgspec.Struct, frozen=True):
     """Where a slot is read.
 
-    - `system`, `timeline`, `version`: of the primary. `upgraded_from`: the system before ``pg_upgrade``.
-    - `host`: the standby that has the slot, or empty. `since`: the slot's position when it was first read there.
-    - `awaited`: the slots of the standbys that get each change before the reader does.
+    - `system`, `timeline`, `version`: the primary's system identifier, timeline and major version.
+    - `host`: the standby that has the slot (``log_host=``), or empty for the primary.
+    - `since`: the slot's position when it was first read on that host.
+    - `awaited`: the physical slots of the standbys that get each change before the reader does.
+    - `upgraded_from`: the system identifier before ``pg_upgrade``.
     - `on_standby`: `host` was in recovery during this timeline.
-    - `synced_by`: None unless the slot was copied from a former primary. Then the slot that the primary had as a
-      standby, or empty if it no longer names it.
+    - `synced_by`: None unless the slot is a synchronized copy from a former primary. Then it names the physical slot
+      through which today's primary followed the former one, or is empty if the server no longer names it.
     - `counted_since`: when the statistics of the slot's server began. A crash or failover changes it.
     """
 
@@ -102,6 +112,7 @@ class ObservedLineage(msgspec.Struct, frozen=True):
             before.host,
         ) or current.counted_since == before.counted_since:
             return False
+        # The statistics were reset. That was a crash on the same timeline, or a failover to a copy of the slot.
         return current.timeline == before.timeline or current.synced_by is not None
 
     def may_lack_delivered(self, before: Lineage) -> bool:
@@ -111,14 +122,18 @@ class ObservedLineage(msgspec.Struct, frozen=True):
             return False
         if before.on_standby and current.on_standby:
             return False  # `StandbyLag` sees whether it can follow the new timeline
+        # From here on, the timeline has changed. A single promotion adds exactly 1 to it.
         if not self.has_streamed and current.timeline != before.timeline + 1:
             return True  # a restore may have followed the failover
         if before.on_standby:
             return False  # a standby keeps its slots only while it continues its own log
-        if current.synced_by is None:
+        if current.synced_by is None:  # the slot is no synchronized copy
             return True
+        # The slot was copied to this server. No change is lost if the old primary waited for this standby, and it was
+        # promoted just now.
         was_awaited = current.synced_by in before.awaited if current.synced_by else bool(before.awaited)
-        # A slot stays marked as a copy for ever, also in a backup of its server.
+        # A slot stays marked as a copy for ever, also in a backup of its server. So make sure that this is another
+        # server than before, and not a restored one.
         is_other_server = (
             self.has_streamed or before.synced_by is None or current.synced_by not in ("", before.synced_by)
         )

@@ -1,10 +1,13 @@
-"""Compares a server's log with what was read before, and reports a gap if the log lacks delivered changes.
+"""Compares a server's log with what this process has read before, and reports a gap if the log lacks delivered changes.
 
-The slot's reader does this for each new connection. A *gap* means that subscribers may have missed changes, or have got
-some that the database has lost (see `gaps`).
+A new connection may lead to a promoted standby, a restored server or another cluster. So the slot's reader makes this
+comparison for each connection. A *gap* means that subscribers may have missed changes, or have got changes that the
+database has lost (see `gaps`). `SlotContinuity` checks the same from stored records, whereas this module uses what only
+the running process knows.
 
-The changes that this process still has are lost if the server was replaced by one with another history. A restored
-server has the same history, so `ReaderPositions` proves that it is the same log.
+A log's *history* is its cluster and its timelines. If the history has changed, the changes that this process still has
+are given up, and read again. A restored server can have the same history, so `ReaderPositions` also proves that it is
+the same log.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ from .stream import ReplicationStream
 from .timelines import TimelineHistory, read_history
 
 _Row = TypeVar("_Row")
+# $1 slot. Returns the pid of its reader or 0, its confirmed position, and a further column that replaces the braces.
 SLOT_SQL: Final = """
 select coalesce(active_pid, 0), coalesce(confirmed_flush_lsn - '0/0'::pg_lsn, 0)::bigint, {}
 from pg_replication_slots where slot_name = $1"""
@@ -59,7 +63,8 @@ class LogComparison:
         """Compare the log with what was read before. Return the position of the slot."""
         slot = self._plan.slot
         positions = self._distribution.positions
-        # On this connection, because another one may lead to another server.
+        # Ask on the replication connection, because another one may lead to another server. It takes no parameters, and
+        # returns all values as text.
         rows = await stream.command(_SLOT_AT_RESUME.replace("$1", f"'{slot}'"))
         ((active_pid, confirmed, in_recovery),) = await self.require_slot(rows)
         start = int(confirmed or 0)
@@ -69,6 +74,7 @@ class LogComparison:
         except BrokerRefused:
             await self._continuity.gaps.report("the server has invalidated it, so its waiting changes are missed")
             raise
+        # On a primary, an unread slot lies beyond the end of the log.
         if in_recovery == "f" and start > end and active_pid == "0":
             await self._continuity.gaps.report("it was beyond the end of the server's log, so changes are missed")
             raise BrokerRefused(
@@ -78,7 +84,7 @@ class LogComparison:
             )
         await self._compare(history, end)
         await self._continuity.check()
-        if start > positions.confirmed:
+        if start > positions.confirmed:  # another process has read on meanwhile
             self._distribution.delivered_until = max(self._distribution.delivered_until, start)
             self._distribution.lose_all()
         positions.resume(start)
@@ -107,7 +113,7 @@ class LogComparison:
         known_history = self._distribution.positions.history
         judged_timeline = 0  # a new timeline of which we know whether it has lost anything
         if not self._distribution.delivered_until:
-            pass
+            pass  # nothing was delivered, so nothing can be lost
         elif history.system != known_history.system:  # another cluster
             await continuity.check()
             if not continuity.is_upgraded_from(known_history.system):
@@ -125,6 +131,7 @@ class LogComparison:
             self.start_over()
         else:  # a failover has kept all delivered changes
             continuity.read_until = int(min(continuity.read_until, history.diverges_at(known_history)))
+            # Only the last reader knows everything that was delivered.
             judged_timeline = history.timelines[-1] if self.was_last_reader else 0
         if judged_timeline:
             await continuity.check(judged_timeline=judged_timeline)

@@ -1,4 +1,7 @@
-"""Watches a slot while this process reads it: whether it moves, and how much of the log the server keeps for it."""
+"""Watches a slot while this process reads it: whether it moves, and how much of the log the server keeps for it.
+
+`LogReader` calls `refresh` at intervals, and `trouble` for the app's health check.
+"""
 
 from __future__ import annotations
 
@@ -28,12 +31,15 @@ class SlotMonitor:
         self.old_slot: SlotStatus | None = None
         """The same for the slot that was read on the primary before ``log_host=`` was added."""
         self.preparing_since: float | None = None
-        """Since when changes wait for the database, in monotonic time."""
+        """Since when the reader waits for a query that it needs to complete changes, in monotonic time.
+
+        None if it does not wait.
+        """
 
     async def refresh(self) -> None:
-        """Read the status, and check whether the server still has our tables.
+        """Read the slot's status, and check its publication and tables. Raises `BrokerError`.
 
-        A table that was dropped and created again is a new one. Raises `BrokerError`.
+        The check also notices a table that was dropped and created again, which the publication then lacks.
         """
         (self.status,) = await read_slots(self._server.reader, self._slot) or (None,)
         if self._server.is_standby:

@@ -1,7 +1,18 @@
-"""Decoder of the logical replication protocol, without I/O.
+"""Decodes pgoutput, the format of Postgres' logical replication, without I/O.
 
-The format is described in the PostgreSQL manual, "Logical Replication Message Formats". Only the parts that are needed
-at once are decoded here. The columns of a row stay as they are until a handler takes it (`rows`).
+The format is described in the PostgreSQL manual, "Logical Replication Message Formats". `PgoutputDecoder.read` turns
+bytes into events: a `Relation` describes a table, a `ChangedRow` or `LogicalMessage` is something to deliver, and a
+`Commit` ends a transaction.
+
+For speed, a change keeps its raw message, and its columns are decoded only when a handler takes it (see `rows`). That
+message has this layout:
+- Byte 0: the type, I, U or D.
+- Bytes 1 to 4: the table's oid.
+- Byte 5: the kind of the first row: N (new row), O (old row) or K (only the old key).
+- From byte 6: that row. An update that has an old row continues with N and the new row.
+
+A row is a 16-bit count, and then each value: n (null), u (unchanged TOAST value), or t with a 32-bit length and the
+text.
 """
 
 from __future__ import annotations
@@ -17,9 +28,11 @@ from streamfw.errors import BrokerRefused
 
 from .values import ColumnType
 
-_unpack_begin: Final = struct.Struct("!xqqI").unpack_from
-_unpack_commit: Final = struct.Struct("!xBqqq").unpack_from
-_HEAD: Final = struct.Struct("!BiBq16xBI")  # CopyData, XLogData, and five bytes, which every message of the log has
+_unpack_begin: Final = struct.Struct("!xqqI").unpack_from  # commit position, commit time, xid
+_unpack_commit: Final = struct.Struct("!xBqqq").unpack_from  # flags, commit position, end position, time
+# The start of each message: CopyData's type and length, XLogData's type and position, 16 skipped bytes, and the first
+# five bytes of the pgoutput message. In a change, those are its type and the table's oid.
+_HEAD: Final = struct.Struct("!BiBq16xBI")
 _unpack_head: Final = _HEAD.unpack_from
 _unpack_uint32: Final = struct.Struct("!I").unpack_from
 _unpack_int32: Final = struct.Struct("!i").unpack_from
@@ -29,7 +42,10 @@ _OPERATIONS: Final[dict[int, Operation]] = {73: "insert", 85: "update", 68: "del
 
 
 class Unchanged:
-    """The value of a large column that an update has not changed. The log does not contain it."""
+    """Stands for a TOAST value, a large value that is stored out of line, which an update has not changed.
+
+    The log omits it.
+    """
 
     __slots__ = ()
 
@@ -64,14 +80,16 @@ class Column(msgspec.Struct, frozen=True):
 
 
 class Relation(msgspec.Struct, eq=False):
-    """A table at some moment. There is a new one after its columns have changed.
+    """The description of a table at some moment. The server sends a new one after the columns have changed.
 
     - `identity`: its replica identity, ``d`` (primary key), ``f`` (full), ``i`` (index) or ``n`` (nothing).
-    - `types`: how to read the columns. The reader of the log adds them, because some types are only known to the
-      database.
-    - `type_names`: the schema and name that the log has for types of this database, by oid. For a domain, those of its
-      base type.
-    - `current_names`: the current name of each column that still exists. `is_altered`: a column's definition is newer.
+    - `type_names`: the schema and name that the log has for types of this database, by oid. For a domain, these are the
+      schema and name of its base type.
+
+    The reader adds three fields from the catalog (see `columns`):
+    - `types`: how to read each column. Some types are known only to the database.
+    - `current_names`: today's name of each column that still exists.
+    - `is_altered`: a column's definition has changed since.
     """
 
     oid: int
@@ -130,7 +148,7 @@ class ChangedRow(msgspec.Struct, gc=False, eq=False):
         if self.operation == "delete":
             return old, None
         new = _read_values(data, offset + 1, count)[0]
-        if UNCHANGED in new:  # the old row has a large value that is part of the identity
+        if UNCHANGED in new:  # The old row has an unchanged TOAST value if that is part of the replica identity.
             new = [
                 old_value if new_value is UNCHANGED and old_value is not None else new_value
                 for old_value, new_value in zip(old, new, strict=True)
@@ -260,7 +278,8 @@ class PgoutputDecoder:
         while offset <= last_head:
             frame, length, content, position, type_code, oid = _unpack_head(stream, offset)
             frame_end = offset + 1 + length
-            if frame != 100 or content != 119 or frame_end > end or length < 30:  # d: data, w: a part of the log
+            # Not a complete CopyData (d) with XLogData (w).
+            if frame != 100 or content != 119 or frame_end > end or length < 30:
                 break
             data = stream[offset + 30 : frame_end]  # behind the 30 bytes of the heads of CopyData and XLogData
             offset = frame_end
@@ -310,24 +329,26 @@ class PgoutputDecoder:
             return []
         raise BrokerRefused(
             f"Postgres: the log has a message of the unknown kind {chr(type_code)!r}. Slots with two_phase=true are "
-            "not "
-            "supported"
+            "not supported"
         )
 
     def _decode_logical_message(self, data: bytes) -> list[Event]:
+        # The layout: type, flags, 8 bytes of position, the prefix with a NUL, 4 bytes of length, and the content.
         transactional = data[1] & 1
         (lsn,) = struct.unpack_from("!q", data, 2)
         prefix, offset = _read_string(data, 10)
         (length,) = _unpack_int32(data, offset)
         content = data[offset + 4 : offset + 4 + length]
         if not transactional:
-            # Its position is the end of its record, where a commit may begin. So it comes before that one's change 0.
+            # Such a message gets a transaction of its own, with the xid 0. Its position is the end of its record, where
+            # a commit may begin. So it gets the number -1, which sorts it before that commit's change 0.
             own_transaction = Transaction(lsn, 0.0, 0)
             return [LogicalMessage(prefix, content, own_transaction, -1), Commit(own_transaction, lsn)]
         self._next_number += 1
         return [LogicalMessage(prefix, content, self._transaction, self._next_number - 1, lsn)]
 
     def _decode_truncate(self, data: bytes, position: int) -> list[Event]:
+        # The layout: type, the number of tables, one byte of options, and then the oid of each table.
         (count,) = _unpack_int32(data, 1)
         events: list[Event] = []
         for i in range(count):
@@ -346,10 +367,11 @@ def _decode_relation(data: bytes) -> Relation:
     offset += 3
     columns = []
     for _ in range(count):
+        # Each column has a byte of flags, its name, and four bytes each for its type and its modifier.
         is_key = bool(data[offset] & 1)
         name, offset = _read_string(data, offset + 1)
         columns.append(Column(name, _unpack_uint32(data, offset)[0], is_key, _unpack_int32(data, offset + 4)[0]))
         offset += 8
     if len({column.name for column in columns}) < count:
         raise ValueError("a table has two columns of one name")
-    return Relation(oid, schema or "pg_catalog", table, identity, tuple(columns))
+    return Relation(oid, schema or "pg_catalog", table, identity, tuple(columns))  # an empty schema means pg_catalog

@@ -19,7 +19,7 @@ class LogServer(msgspec.Struct, frozen=True):
     primary: DedicatedConnection
     reader: DedicatedConnection
     schema: str = "streamfw"
-    log_host: str = ""
+    log_host: str = ""  # the setting that names the standby, or empty
 
     @property
     def is_standby(self) -> bool:

@@ -1,10 +1,15 @@
-"""Positions in a log: the changes that the sources have got, and the transactions that are settled. Without I/O.
+"""Works out which position of the write-ahead log a reader may confirm to the server. Without I/O.
 
-Each change gets a number. The end of a transaction may be confirmed when all numbers before it are settled.
+Handlers finish in any order, but a slot confirms a single position, and only at the end of a transaction. So each
+change that goes to a subscriber gets a consecutive *number*. A `Watermark` tracks the lowest unsettled number. The end
+of a transaction may be confirmed when all numbers before it are settled.
+
+A *position* is an LSN. A change is identified by the position of its transaction's commit, and its *index* in that
+transaction.
 
 A server that was restored from a copy writes other changes at positions that were seen before. So after a new
-connection, nothing is confirmed until the last seen transaction has come again, with its time and its xid. That proves
-that everything before it is the same too.
+connection, nothing is confirmed until the last seen transaction, the *awaited* one, has come again with its time and
+its xid. That proves that everything before it is the same too.
 """
 
 from __future__ import annotations
@@ -20,7 +25,7 @@ from .pgoutput import Event, Relation, Transaction
 from .progress import TransactionProgress
 from .timelines import TimelineHistory
 
-_MAX_ID_BYTES = 255  # bytes, in AMQP
+_MAX_ID_BYTES = 255  # the limit for a message id in AMQP
 
 
 class ReaderPositions:
@@ -40,7 +45,7 @@ class ReaderPositions:
         """Forget everything, because another process has it now. Numbers are not used again, because handlers of lost
         changes may still run."""
         self._watermark = Watermark(self._next_number)
-        # Of unsettled transactions: number, and position in the log.
+        # For each unsettled transaction: the number after its last change, and its end position in the log.
         self._transaction_ends: deque[tuple[int, int]] = deque()
         self._last_seen = (0, -1)  # the last change: the position of its transaction, and its index there
         self._last_end = (self._next_number, 0)  # the end of the last transaction: number, and position in the log
@@ -61,10 +66,15 @@ class ReaderPositions:
         """Start a connection, on which the server sends everything from `start` on."""
         latest = self._latest_transaction
         end = self._last_end[1]
+        # The server sends a transaction again if its commit is at or after `start`. The position of a message outside
+        # of a transaction (xid 0) is its end, so it must be after `start`.
         comes_again = latest is not None and (latest.lsn >= start if latest.xid else latest.lsn > start)
         self.awaited_transaction = latest if comes_again else None
-        self.confirmed = max(start, min(self.confirmed, end))  # no transaction proves the idle part behind `end`
+        # The position may have followed the server past `end` while idle. No transaction proves that part, so it does
+        # not count.
+        self.confirmed = max(start, min(self.confirmed, end))
         if latest is not None:
+            # Everything before the latest transaction counts as seen. The index -2 is below all real ones.
             self._last_seen = max(self._last_seen, (latest.lsn, -2))
 
     def check_continuity(self, events: Sequence[Event], position: int = 0) -> bool:
@@ -158,7 +168,7 @@ class ReaderPositions:
         """Record the end of a transaction. `end`: the position behind it."""
         last_end = self._last_end[1]
         self._last_end = self._next_number, max(end, last_end)
-        if end > last_end:  # otherwise it comes again after a lost connection
+        if end > last_end:  # otherwise it is a repetition after a lost connection
             self._transaction_ends.append((self._next_number, end))
 
     def settle(self, numbers: list[int]) -> None:
@@ -199,7 +209,11 @@ class ReaderPositions:
         return self._watermark.position >= number
 
     def end_of_partly_settled(self) -> float:
-        """Return the number behind the last transaction that is partly settled. Infinity if its end has not arrived."""
+        """Return the number up to which changes must be handled so that no transaction stays partly settled.
+
+        That is the first end of a transaction after which nothing is settled. Return infinity if that end has not
+        arrived yet.
+        """
         position = self._watermark.position
         ends = (self._settled_end, *(number for number, _ in self._transaction_ends))
         return next((end for end in ends if position <= end and not self._watermark.behind(end - 1)), math.inf)

@@ -1,10 +1,13 @@
-"""Tracks the finished beginning of a transaction, and skips it after a stop. Without I/O.
+"""Tracks how much of a transaction is finished, so that the next reader can skip that part after a stop. Without I/O.
 
-The *number* of a change counts all changes of its reader (see `positions`). A slot confirms only whole transactions. A
-`Bookmark` names the change up to which the first unconfirmed one is settled.
+A slot confirms only whole transactions, so the server sends a partly handled one again from its start. A `Bookmark`
+names the change up to which the first unconfirmed transaction is settled. `bookmarks` stores it for the next reader.
 
 The next reader skips changes only until it has delivered one. If an earlier transaction comes first, the slot has moved
-back. Then everything is repeated, because a mirror would otherwise keep the older values.
+back. Then everything is repeated, because a subscriber that mirrors the table would otherwise keep the older values.
+
+In this module, `number` counts all changes of a reader (see `positions`), and `place` counts within a transaction. But
+a change's own attribute `number` is its place.
 """
 
 from __future__ import annotations
@@ -18,7 +21,8 @@ import msgspec
 
 from .pgoutput import ChangedRow, LogicalMessage, Transaction
 
-_MAX_RUNS: Final = 20_000  # bounds the memory behind a stuck change. Without a run, the bookmark is only earlier
+# Bounds the memory behind a stuck change. If a run is not recorded, the bookmark is only earlier than it could be.
+_MAX_RUNS: Final = 20_000
 
 
 class Bookmark(msgspec.Struct, frozen=True):
@@ -71,7 +75,7 @@ class TransactionProgress:
         return self.is_skipping
 
     def add(self, number: int, changes: Sequence[ChangedRow | LogicalMessage]) -> None:
-        """Record consecutive changes of one transaction. `number`: that of the first one."""
+        """Record consecutive changes of one transaction. `number` is the reader's number for the first change."""
         if len(self.runs) < _MAX_RUNS:
             lsns = array("q", [change.lsn for change in changes])
             self.runs.append(_ChangeRun(number, changes[0].number, changes[0].transaction, lsns))
@@ -79,10 +83,11 @@ class TransactionProgress:
     def advance(self, first_unsettled: int) -> None:
         """Move the bookmark to the last change before the first unsettled number."""
         runs = self.runs
+        # Find the last run that begins before the first unsettled change.
         while len(runs) > 1 and runs[1].number < first_unsettled:
             runs.popleft()
         run = runs[0]
-        last = min(first_unsettled - run.number, len(run.lsns)) - 1
+        last = min(first_unsettled - run.number, len(run.lsns)) - 1  # the index of its last settled change
         if last < 0:
             return
         transaction = run.transaction

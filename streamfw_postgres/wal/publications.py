@@ -1,7 +1,16 @@
-"""Compares a publication with its subscribers, and creates or extends one of our own.
+"""Compares a replication slot's publication with what its subscribers need, and creates or extends it.
 
-A publication that the user made is never altered. Ours have a comment. Those without one, from an older release or from
-the printed plan, are recognized by their name and form.
+A publication says which tables and operations logical replication sends. `review_publication` only reads, and returns
+the missing SQL and any problems. `create_or_extend_publication` runs that SQL. Publishing a table can make its updates
+and deletes fail, so `replica_identity` checks that first.
+
+Only *our* publications, which streamfw has made, are ever altered. They have a comment. Those without one, from an
+older release or from the printed SQL, are recognized by their name and their options. The comment also says whether a
+publication is *fresh*, which means that it has never had a slot. A new slot for any other publication has missed
+changes.
+
+With ``Wal(shards=)``, each slot has its own publication, whose row filter selects one shard. A *surplus* slot belongs
+to no shard, so its filter selects nothing.
 """
 
 from __future__ import annotations
@@ -37,6 +46,7 @@ _FRESH_COMMENT: Final = "Made by streamfw, and waiting for its first slot."
 _WRITES: Final = frozenset({"update", "delete"})
 _VIA_ROOT: Final = "publish_via_partition_root = true"  # changes have the table's name, and not that of a partition
 _LOCK_PUBLICATIONS: Final = "select pg_advisory_xact_lock(7377, 22433)"
+# $1 schemas, $2 names. Returns the oid and the kind of each table in that order, or nulls if it is missing.
 _FIND_TABLES: Final = """
 select c.oid, c.relkind::text from unnest($1::text[], $2::text[]) with ordinality t (namespace, name, place)
 left join pg_namespace n on n.nspname = t.namespace
@@ -56,6 +66,9 @@ select array_remove(array[case when pubinsert then 'insert' end, case when pubup
   pubviaroot, puballtables, to_jsonb(p) ->> 'pubgencols' = 's' as generated,
   obj_description(oid, 'pg_publication') as comment
 from pg_publication p where pubname = $1"""
+# $1 publication. Returns for each table its oid, whether the publication names it explicitly, its row filter, the
+# columns in that filter, and its column list. The filter's columns are found by their numbers in its stored expression
+# tree.
 _ENTRIES: Final = r"""
 select c.oid, r.oid is not null as named, coalesce(to_jsonb(t) ->> 'rowfilter', ''),
   array(select attname::text from regexp_matches(to_jsonb(r) ->> 'prqual', ':varattno (\d+)', 'g') m
@@ -76,7 +89,10 @@ class PublicationReview(msgspec.Struct):
     tables: dict[int, Wal]
     """The tables with a subscriber, by oid."""
     trees: dict[int, list[TableOrPartition]]
-    """These and all published tables, with their partitions."""
+    """The subscribed and the published tables, by oid.
+
+    Each list has the table itself first, and then its partitions.
+    """
     entries: dict[int, PublicationEntry]
     """The published tables."""
     operations: Sequence[str] = ()
@@ -90,7 +106,7 @@ class PublicationReview(msgspec.Struct):
     broken: list[str] = []
     """Sentences about writes that fail because of it."""
     repair_sql: str | None = None
-    """The statement that ends some of those, as after an upgrade to Postgres 18. A start does not need it."""
+    """The statement that mends some of those writes, as after an upgrade to Postgres 18. A start does not need it."""
     warnings: list[str] = []
 
     @property
@@ -99,12 +115,19 @@ class PublicationReview(msgspec.Struct):
         return {oid: source for oid, source in self.tables.items() if oid not in self.entries}
 
     def skips_others(self, plan: SlotPlan) -> bool:
-        """Return whether the changes of published tables without a subscriber are skipped."""
+        """Return whether the changes of published tables without a subscriber are skipped, instead of stopping the
+        reader.
+
+        They are skipped if a source asks for it, or if the publication is the user's and no source names its slot.
+        """
         has_named_slot = any(source.slot is not None for source in plan.sources)
         return any(source.skip_other_tables for source in plan.sources) or not (self.is_ours or has_named_slot)
 
     def remedy_for_others(self, plan: SlotPlan, oids: Sequence[int]) -> str:
-        """Return what to do about published tables without a subscriber. It also has to work for ``capture``."""
+        """Return what to do about published tables without a subscriber.
+
+        The advice must also suit users of ``streamfw capture``.
+        """
         if not self.is_ours:
             return "read all tables of the slot in this process, or take the others out of your publication"
         tables = ", ".join(f"only {self.trees[oid][0].name}" for oid in oids)
@@ -140,7 +163,7 @@ async def read_subscribed_tables(plan: SlotPlan, session: asyncpg.Connection) ->
                 f"Postgres: {source.table!r} is {_NOT_LOGGED[relkind]}, and the log has only the changes of tables: "
                 "subscribe to those that it reads"
             )
-        if relkind not in ("r", "p"):
+        if relkind not in ("r", "p"):  # an ordinary or a partitioned table
             similar_table = await session.fetchval(_SIMILAR_TABLE, source.place[1])
             hint = f"; did you mean {similar_table!r}?" if similar_table else ""
             raise BrokerRefused(f"Postgres: there is no table {source.table!r}: create it, or rename it back{hint}")
@@ -180,7 +203,10 @@ async def review_publication(plan: SlotPlan, session: asyncpg.Connection) -> Pub
 async def _review_own_publication(
     plan: SlotPlan, session: asyncpg.Connection, state: PublicationReview, options: _PublicationOptions
 ) -> None:
-    """Record the statements that create or extend a publication of our own. One with tables loses no operation."""
+    """Record in `state` the statements that create or extend a publication of our own.
+
+    A publication that already has tables keeps all its operations.
+    """
     wanted: set[str] = {operation for source in plan.tables for operation in source.published}
     if state.entries:
         wanted |= options.operations
@@ -189,6 +215,7 @@ async def _review_own_publication(
     must_change = not state.exists or bool(state.tables_to_add or new_operations)
     await _check_tables(plan, session, state, must_change or options.generated, widens=bool(new_operations & _WRITES))
     if must_change:
+        # `stored` lists a table's stored generated columns.
         lacks_generated = not options.generated and any(tree[0].stored for tree in state.trees.values())
         is_outdated = wanted != options.operations or lacks_generated or not options.via_root
         state.missing_sql = await _missing_statements(plan, session, state, is_outdated)
@@ -199,13 +226,15 @@ def _is_ours(plan: SlotPlan, publication_row: asyncpg.Record, state: Publication
     if publication_row["comment"] in (_OUR_COMMENT, _FRESH_COMMENT):
         return True
     entries = state.entries.values()
+    # We never publish all tables, list columns, or filter rows without shards.
     if publication_row["puballtables"] or any(
         entry.column_list or (entry.condition and plan.shards == 1) for entry in entries
     ):
         return False
-    if all(source.publication is None for source in plan.sources):
+    if all(source.publication is None for source in plan.sources):  # it has the name that we derive
         return bool(publication_row["pubviaroot"]) or not entries
-    # We always set this option. A user has no reason to, without a partitioned table.
+    # The user has chosen the name. We always set `pubviaroot`. A user has no reason to, unless a table is partitioned,
+    # and so has no rows of its own.
     return (
         bool(publication_row["pubviaroot"])
         and not publication_row["comment"]
@@ -260,7 +289,8 @@ async def _check_tables(
 ) -> None:
     """Refuse the faults that a change of the publication would cause, and record those that exist already.
 
-    `has_generated`: it will have the generated columns. `widens`: it will newly publish updates or deletes.
+    `has_generated` says that the publication will have the generated columns, and `widens` that it will newly publish
+    updates or deletes.
     """
     version = session.get_server_version().major
     for oid, tree in state.trees.items():
@@ -273,6 +303,7 @@ async def _check_tables(
             state.warnings.append(unseen)
         if not _WRITES.intersection(state.operations):
             continue
+        # A `write_fault` makes the table's writes fail. An `identity_fault` only leaves changes without their key.
         fault = write_fault(tree, entry, version, has_generated)
         if reason := fault or (source is not None and identity_fault(tree, version)):
             remedy = await suggest_remedy(session, tree, entry, plan.publication)
@@ -287,6 +318,7 @@ async def _check_tables(
                     state.repair_sql = f"alter publication {quoted(plan.publication)} set ({PUBLISH_GENERATED})"
             else:
                 state.warnings.append(f"{reason}, so its updates and deletes may lack their key: {remedy}")
+        # A partitioned table without a usable primary key.
         elif source is not None and not tree[0].has_rows and not tree[0].immediate_key:
             state.warnings.append(
                 f"each new partition of {tree[0].name} needs a replica identity, or its updates and deletes fail"
@@ -326,7 +358,7 @@ def _check_user_publication(plan: SlotPlan, state: PublicationReview, via_root: 
                 f"your publication {plan.publication!r} does not publish {', '.join(lacking)}: choose "
                 f"Wal({source.table!r}, operations={tuple(state.operations)!r}), or another publication"
             )
-            if source.operations != OPERATIONS:
+            if source.operations != OPERATIONS:  # the user has asked for these operations explicitly
                 raise BrokerRefused(f"Postgres: {text}")
             state.warnings.append(text)
 
@@ -337,7 +369,7 @@ async def _missing_statements(
     """Return the SQL for our publication. `is_outdated`: its options have to change."""
     name = quoted(plan.publication)
     entries = []
-    if not state.tables:  # messages belong to no publication, but the server wants one
+    if not state.tables:  # Logical messages belong to no publication, but the server requires one.
         return [f"create publication {name}"]
     for oid, source in state.tables_to_add.items():
         entries.append(await _table_clause(plan, session, oid, source))
@@ -353,7 +385,10 @@ async def _missing_statements(
 
 
 async def _table_clause(plan: SlotPlan, session: asyncpg.Connection, oid: int, source: Wal) -> str:
-    """Return a table with its filter. That of a surplus slot selects no row."""
+    """Return the SQL that names a table in a publication, with the row filter of its shard.
+
+    The filter of a surplus slot selects no row.
+    """
     only = "only " if await session.fetchval(_CHILD_TABLE, oid, []) else ""
     table = f"{only}{'.'.join(map(quoted, source.place))}"
     if plan.shards == 1 and not plan.is_surplus:
@@ -370,6 +405,7 @@ async def replace_shard_filters(plan: SlotPlan, session: asyncpg.Connection) -> 
         await _table_clause(plan, session, *table) for table in (await read_subscribed_tables(plan, session)).items()
     ]
     statements = [f"alter publication {name} set table {', '.join(entries)}"]
+    # A truncation belongs to no shard, so it stays published only if a source still wants it.
     wanted = {*published} - {"truncate"} | {operation for source in plan.tables for operation in source.published}
     if wanted != {*published}:
         operations = ", ".join(operation for operation in OPERATIONS if operation in wanted)
@@ -400,6 +436,7 @@ async def create_or_extend_publication(plan: SlotPlan, session: asyncpg.Connecti
             await session.execute(f"comment on publication {quoted(plan.publication)} is '{_FRESH_COMMENT}'")
         if state.missing_sql:
             after = await review_publication(plan, session)
+            # A table that is still missing was added, but is published under its parent's name.
             for source in after.tables_to_add.values():
                 raise BrokerRefused(
                     f"Postgres: {source.table!r} is a partition of another table of slot {plan.slot!r}, which gets its "

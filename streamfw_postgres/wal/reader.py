@@ -1,14 +1,21 @@
-"""Follows one replication slot, and distributes its changes among the sources of this process.
+"""Reads one replication slot, and distributes its changes among the subscribers of this process.
 
-Theory of operation
-    A slot accepts one reader, which also has an advisory lock for it (`shards`). The others check every 0.2 s whether
-    both are free. A process that was killed loses its connections, and the next one continues.
+A slot accepts one reader at a time, which also holds an advisory lock for it (see `shards`). The other processes stand
+by, and check every 0.2 s whether slot and lock are free. A process that was killed loses its connections, and the next
+one continues.
 
-    The changes go to a `Distribution`. The end of a transaction is confirmed when all changes until there are settled
-    (`ReaderPositions`). After a crash, the server sends again what was not confirmed. After a lost connection, the
-    changes that are here stay valid, unless another process has the slot by then, or a `LogComparison` finds another
-    log. A reader that stops within a transaction tells the next one how far it has come (`Bookmarks`). With
-    ``shards=``, each shard has a slot and a reader, and a process reads only its *share* of them.
+`LogReader._run` repeats these steps:
+1. Take the slot if it is free.
+2. Open a stream, and check that it has the same log as before.
+3. Distribute its events. The end of a transaction is confirmed when all changes up to there are settled.
+4. When the stream ends, keep or give up the unsettled changes.
+
+After a crash, the server sends again what was not confirmed. After a lost connection, the changes that this process
+still has stay valid, unless another process has the slot by then, or the log is another one. Otherwise they are *lost*:
+they can no longer be settled here, and the server sends them again.
+
+With ``shards=``, each shard has a slot and a reader, and a process reads only its *share* of the shards. A *gap* is a
+stored report that changes may have been missed. A *pump* is a subscriber's loop that runs its handlers.
 """
 
 from __future__ import annotations
@@ -51,10 +58,13 @@ from .stream import ReplicationStream
 
 log = logging.getLogger("streamfw.postgres")
 _POLL_INTERVAL: Final = 0.2  # seconds between two polls of a slot that another process reads
-_STATUS_INTERVAL: Final = 10.0  # seconds between two checks of the log that is kept for us
-_PRECEDENCE_SECONDS: Final = 8.0  # more than the longest backoff between two tries of the former reader
+_STATUS_INTERVAL: Final = 10.0  # seconds between two checks of the slot's status
+# For so long after a server's restart, other processes leave the slot to its last reader. It exceeds that reader's
+# longest backoff.
+_PRECEDENCE_SECONDS: Final = 8.0
 _SILENCE_FRACTION: Final = 0.9  # our limit for a silent connection, as a part of the server's
-# Seconds of silence at most, after several tries at one position. Also the wait for lost handlers.
+# The upper limit in seconds for waiting on a silent server, which doubles with each try at one position. Also the time
+# to wait for the handlers of lost changes.
 _MAX_WAIT: Final = 900.0
 _MAX_BATCH: Final = 500  # events that are distributed together
 _TRANSACTION_END_TIMEOUT: Final = 2.0  # seconds for the rest of a transaction, before another process reads on
@@ -63,7 +73,10 @@ _SLOT_AND_START_TIME: Final = SLOT_SQL.format("pg_postmaster_start_time()::text"
 
 
 async def _catch_stream_error(work: Callable[[], Awaitable[None]]) -> BrokerError | Retired | None:
-    """Run work beside a stream. Return an error that ends only this stream, and does not fail the connection."""
+    """Run a background task of a stream, and return its error instead of raising it.
+
+    Such an error ends only this stream. Raised, it would fail the whole broker connection.
+    """
     try:
         await work()
     except (BrokerError, Retired) as error:
@@ -94,10 +107,12 @@ class _RestartPrecedence:
 
     @property
     def is_ours(self) -> bool:
+        # This process has precedence.
         return self._has_seen_restart and self._comparison.was_last_reader
 
     @property
     def is_theirs(self) -> bool:
+        # Another process has precedence.
         return time.monotonic() < self._yields_until
 
     async def check_server(self, started_at: str) -> None:
@@ -141,7 +156,7 @@ class _StreamOpener:
         return stream, connection
 
     def may_have_lost_slot(self, stream: ReplicationStream) -> bool:
-        """Return whether the server has not heard from us for nearly as long as it waits."""
+        """Return whether the server has not heard from us for nearly its timeout, after which it frees the slot."""
         return stream.silence >= _SILENCE_FRACTION * self.timeout
 
     async def close(self, stream: ReplicationStream, has_advanced: bool) -> None:
@@ -156,7 +171,18 @@ class _StreamOpener:
 class LogReader:
     """Reads one slot, or stands by while another process does.
 
-    `replicate` opens a replication connection. `timeout`: seconds without a sign of the server.
+    - `share`: counts the processes, and has the advisory lock of the slot.
+    - `replicate`: opens a replication connection.
+    - `timeout`: seconds without a sign of life, after which either side gives the connection up.
+    - `distribution`: passes changes to each subscriber's `Feed`, and tracks which are settled.
+    - `copier`: delivers the existing rows of tables with ``snapshot=True``.
+    - `continuity`: detects gaps, by comparing the slot with its stored record.
+
+    It creates these further helpers:
+    - `_comparison` detects that a new connection leads to another log.
+    - `_handover` waits for the other slots when the number of shards changes.
+    - `_bookmarks` tells the next reader how much of an unfinished transaction is done.
+    - `monitor` and `_standby_lag` gather the facts for health.
     """
 
     def __init__(
@@ -190,7 +216,7 @@ class LogReader:
         self._precedence = _RestartPrecedence(self._comparison)
         self._state = _ReaderState.READING  # whether this process reads, stands by, or hands the slot over
         self._checked_at = -math.inf  # when `_check_as_standby` last ran
-        self._trouble = Trouble(log, f"reading slot {plan.slot}")
+        self._trouble = Trouble(log, f"reading slot {plan.slot}")  # logs the failures
         self._stream: ReplicationStream | None = None  # the stream that is read and confirmed now
         self._tasks = tasks
         self._task: asyncio.Task[None] | None = None  # runs `_run`, once all sources are attached
@@ -202,8 +228,11 @@ class LogReader:
 
     @property
     def lag(self) -> int:
-        """Bytes of the log that we have not confirmed: of what the server has read, or of the primary's log while its
-        changes wait for a standby."""
+        """The bytes of the log that we have not confirmed.
+
+        They count up to the position that the server has decoded, or up to the primary's position while its changes
+        wait for a standby.
+        """
         if self._stream is None:
             return 0
         return max(0, max(self._stream.server_position, self._standby_lag.committed_position) - self._stream.confirmed)
@@ -214,18 +243,23 @@ class LogReader:
         return self._continuity.gaps.exist
 
     def attach(self, feed: Feed) -> None:
-        """Add a source. Reading begins when all of the plan are there, or their changes would be missed."""
+        """Add a subscriber's feed.
+
+        Reading begins when all feeds of the slot are there, or the missing ones would miss changes.
+        """
         self.distribution.feeds[feed.wal.place] = feed
         self.distribution.routes.feeds_by_source[feed.wal.place] = feed
         if self.distribution.has_all_feeds:
-            self._restart()  # if one was paused, its changes have to come again
+            self._restart()  # A subscriber that returns after a pause needs its changes again.
 
     async def detach(self, feed: Feed) -> bool:
-        """Remove a source. The others get nothing more, and can settle what they have. Return whether it was the last
-        one, and reading has ended."""
+        """Remove a subscriber's feed, and return whether it was the last one, so that reading has ended.
+
+        The remaining subscribers get no more changes, but can settle what they have.
+        """
         self.distribution.feeds.pop(feed.wal.place, None)
         if not self.distribution.feeds and self._task is not None:
-            await ended([self._task])
+            await ended([self._task])  # cancels the task and waits for it
             self._task = None
             self.share.leave(self.plan.shard)
         return not self.distribution.feeds
@@ -255,7 +289,7 @@ class LogReader:
         if self._stream is None:
             return
         if self.distribution.positions.awaited_transaction is not None:
-            self._stream.confirm(0, False)
+            self._stream.confirm(0, False)  # confirms nothing, and keeps the position from following the server
         else:
             self._stream.confirm(
                 position, self.distribution.positions.all_settled and not self.distribution.has_events_in_transit
@@ -271,6 +305,8 @@ class LogReader:
         while True:
             try:
                 if await self._try_to_take_slot():
+                    # Changes from before a resharding have passed a shard's filter, even if there is only one shard
+                    # now.
                     self.distribution.routes.is_sharded |= await self._handover.prepare()
                     await self._read_stream()
             except Retired:
@@ -300,14 +336,20 @@ class LogReader:
         self.distribution.lose_all()
         self._set_error(None)
         await self._unlock_if_idle()
-        while self._continuity.gaps.stored:  # they go to the first shard, whose reader has seen them by then
+        # They are moved to the first shard. Keep reporting them until its reader has seen them.
+        while self._continuity.gaps.stored:
             await asyncio.sleep(_STATUS_INTERVAL)
             with suppress(BrokerError):
                 await self._continuity.gaps.refresh()
 
     async def _suspend_without_lock(self) -> None:
-        """Suspend subscribers with an order or a limit, unless the slot's lock is still ours. That stops all their
-        shards, so a shard that fails again gives up its changes if another one could go on."""
+        """After a stream has failed, suspend the subscribers that have an order or a limit, unless this process still
+        has the slot's lock.
+
+        Without the lock, another process may take the slot and run the same changes at the same time. A suspension
+        pauses a subscriber for all its shards. So if it is already paused and another shard is connected, this shard
+        gives up its changes instead, and the other shards can go on.
+        """
         feeds = [feed for feed in self.distribution.feeds.values() if feed.needs_exclusive_slot]
         if not feeds or not self.distribution.positions.unsettled_count:
             return
@@ -350,16 +392,17 @@ class LogReader:
         rows = await fetch_facts(self._server.reader, _SLOT_AND_START_TIME, self.plan.slot)
         ((active_pid, confirmed, started_at),) = await self._comparison.require_slot(rows)
         await self._precedence.check_server(started_at)
-        # The server has not noticed that this connection is gone.
+        # The slot's reader is our own previous connection, whose end the server has not noticed.
         if active_pid and active_pid == self._streams.last_pid:
             await self._server.reader.fetch("select pg_terminate_backend($1)", active_pid)
             return False
+        # Another process reads the slot, or has read on.
         if active_pid or confirmed > self.distribution.positions.confirmed:
             self._comparison.was_last_reader = False
             self.distribution.lose_all()
         if active_pid:
             self._precedence.record_other_reader()
-        elif await self._take_shard():
+        elif await self._take_shard():  # the slot is free
             self._state = _ReaderState.READING
             return True
 
@@ -375,7 +418,7 @@ class LogReader:
         """Refresh the gaps and check the number of shards, at most every `_STATUS_INTERVAL` seconds."""
         if time.monotonic() - self._checked_at > _STATUS_INTERVAL:
             await self._continuity.gaps.refresh()
-            if self.plan.shard == 0:  # which every number of shards has
+            if self.plan.shard == 0:  # one reader is enough, and shard 0 always exists
                 await self._handover.check()
             self._checked_at = time.monotonic()
 
@@ -393,6 +436,7 @@ class LogReader:
         stream, connection = await self._streams.open_to_read()
         start_position = self.distribution.positions.confirmed
         losses_at_start = None
+        # This task ends when more processes have joined, so that this one must give up the shard.
         share_exceeded = tasks.spawn(
             "counting the readers", _catch_stream_error(partial(self.share.wait_until_exceeded, self.plan.shard))
         )
@@ -406,7 +450,7 @@ class LogReader:
             self._activate_stream(stream)
             background = self._spawn_background(tasks)
             for task in (share_exceeded, *background):
-                task.add_done_callback(lambda _: stream.arrived.set())
+                task.add_done_callback(lambda _: stream.arrived.set())  # wakes `_distribute`
             while not (share_exceeded.done() or self._handover.is_finished):
                 await self._distribute(stream)
                 for task in background:
@@ -479,7 +523,9 @@ class LogReader:
         if losses_at_start == self.distribution.loss_count:  # otherwise it may be a position in another log
             self.distribution.positions.confirmed = max(self.distribution.positions.confirmed, stream.confirmed)
             self._continuity.read_until = self.distribution.positions.confirmed
-        if was_suspended:  # The end of the connection was noticed before `_renew_validity` was called.
+        # This process was frozen for so long that another one may have had the slot. The end of the connection was
+        # noticed before `_renew_validity` could find that out.
+        if was_suspended:
             self.distribution.lose_all()
         await self._streams.close(stream, has_advanced=self.distribution.positions.confirmed > start_position)
 
@@ -493,11 +539,14 @@ class LogReader:
         deadline = time.monotonic() + _TRANSACTION_END_TIMEOUT
         feeds = self.distribution.feeds.values()
         async with self.share.handover_lock:
+            # Receive the rest of the current transaction.
             while self.distribution.positions.is_in_transaction and time.monotonic() < deadline:
                 await self._distribute(stream, needs_capacity=False)
+            # Wait for the running handlers, and then finish the transactions that are partly settled.
             if all(await asyncio.gather(*(feed.quiesce(_HANDOVER_TIMEOUT) for feed in feeds))):
                 end = self.distribution.positions.end_of_partly_settled()
                 await asyncio.gather(*(feed.finish_until(end, _HANDOVER_TIMEOUT) for feed in feeds))
+            # Give up the rest. Unlock the slot only after the cancelled handlers have ended, to keep the order.
             await self._store_bookmark(stream)
             self.distribution.lose_all()
             await asyncio.gather(*(feed.wait_for_lost(_MAX_WAIT) for feed in feeds))
@@ -508,7 +557,7 @@ class LogReader:
         while True:
             await self.monitor.refresh()
             await asyncio.sleep(_STATUS_INTERVAL)
-            self._trouble.worked()
+            self._trouble.worked()  # the stream has lasted, so earlier failures are over
 
     async def _monitor_standby(self) -> None:
         interval = min([_STATUS_INTERVAL, *(source.max_stall / 4 for source in self.plan.sources)])
@@ -566,6 +615,8 @@ class LogReader:
         ):
             await self.distribution.capacity_freed.wait_for(1.0)
             return
+        # A *mark* is the message at which the number of shards changes. Events are taken only up to it, and the mark
+        # itself is taken alone when all slots have reached it.
         count_before_mark = self._handover.events_before_mark(stream.events[:_MAX_BATCH])
         if not count_before_mark and not await self._may_pass_mark(stream):
             return
@@ -573,6 +624,7 @@ class LogReader:
         events = stream.take(count_before_mark or 1)
         self.monitor.preparing_since = time.monotonic()
         try:
+            # Find each table's subscriber, and read missing TOAST values. That may cover only the first events.
             count = await self.distribution.routes.prepare(events, self._copier.place)
         finally:
             self.monitor.preparing_since = None
@@ -592,7 +644,7 @@ class LogReader:
         self.distribution.finish_batch()
         self.distribution.has_events_in_transit = False
         self._confirm()
-        await asyncio.sleep(0)
+        await asyncio.sleep(0)  # lets the handlers run
 
     async def _may_pass_mark(self, stream: ReplicationStream) -> bool:
         """Wait a moment at the next event, which marks a new number of shards. Return whether reading goes on."""

@@ -1,7 +1,12 @@
-"""Opens the log's sources for one broker connection, with one `LogReader` per replication slot.
+"""Opens the sources that read the write-ahead log (`Wal`, `WalMessages`) for one broker connection, with one
+`LogReader` per replication slot.
 
 Before a slot is read, it is checked, and what it lacks is created. At the end, idle slots are moved to the end of the
 log.
+
+A `SlotPlan` describes one slot with its publication and its subscribers. Subscribers can share a slot, and a subscriber
+with ``shards=`` has several. A *surplus* slot is left over from a higher number of shards, and is read until it is
+empty.
 """
 
 from __future__ import annotations
@@ -47,12 +52,14 @@ if TYPE_CHECKING:
 log = logging.getLogger("streamfw.postgres")
 _SILENCE_TIMEOUT: Final = 10.0  # seconds without a sign of the other side, on both sides
 _STANDBY_TIMEOUT: Final = 60.0  # seconds for a statement on a standby, because creating a slot waits for the primary
-_CHUNK_TIMEOUT: Final = 600.0  # seconds for one chunk, because a publication may leave out most of the rows before it
+# Seconds for reading one chunk of a table's copy, because a row filter may skip most of the rows before it.
+_CHUNK_TIMEOUT: Final = 600.0
 _MAX_WAITING_BYTES: Final = 16 * 1024 * 1024  # bytes of changes that wait
 _ROLE_LIMITS: Final = ("statement_timeout", "idle_session_timeout", "lock_timeout")
 # Values such as a regclass depend on the search path, and have to be the same in the log and in a copy.
 _VALUE_SETTINGS: Final = {**VALUE_FORMATS, "search_path": "pg_catalog"}
-# A policy raises an error instead of hiding rows. A chunk's lock is not held while a standby is waited for.
+# For copying tables. With row_security off, a policy raises an error instead of hiding rows. With a local commit, a
+# chunk's lock is not held while a standby is waited for.
 _COPY_SETTINGS: Final = {**_VALUE_SETTINGS, "row_security": "off", "synchronous_commit": "local"}
 
 
@@ -97,7 +104,7 @@ class LogReaders:
         self._decoders = decoders
         log_host = host.settings.log_host
         self._database = database if log_host is None else database.at(log_host)  # the server whose log is read
-        # To the server whose log is read, if that is a standby.
+        # The connection to the server whose log is read, if that is a standby.
         self._standby_connection: DedicatedConnection | None = None
         self._primary_connection: DedicatedConnection | None = None  # opened with the first source
         self._expected: list[tuple[LogSource, str]] = []  # the app's sources, with their groups
@@ -120,7 +127,7 @@ class LogReaders:
         return LogServer(primary, self._standby_connection, self._host.settings.schema, self._host.settings.log_host)
 
     def expect(self, subscriptions: Sequence[Subscription]) -> None:
-        """Record all subscriptions of the app, because reading begins when all of a slot are open."""
+        """Record all subscriptions of the app. A slot is read only once all its subscriptions are open."""
         self._expected = [
             (subscription.source, subscription.group)
             for subscription in subscriptions
@@ -139,6 +146,7 @@ class LogReaders:
         if self._primary_connection is None:
             self._primary_connection = self._host.new_dedicated("looking after the log")
         server = self.log_server(self._primary_connection)
+        # Find out what the slots lack that have no reader yet, create it, and then create their readers.
         surplus = await read_surplus_plans(server, plans[0]) if plans[0].tables else []
         all_needs = await read_needs(server, [plan for plan in (*plans, *surplus) if plan.slot not in self._readers])
         if surplus:
@@ -154,7 +162,7 @@ class LogReaders:
         readers = [self._readers[plan.slot] for plan in (*plans, *surplus)]
         decoder = self._decoders.get((subscription.name, subscription.group))
         if decoder is not None and isinstance(wal, Wal):
-            with suppress(BrokerError):  # the first change is checked too
+            with suppress(BrokerError):  # only an early warning, because the first change is checked too
                 decoder.warn_of_unfilled(await readers[0].distribution.routes.describe_current(wal))
         source = WalSource(subscription, readers, decoder, self._on_source_closed, self._host.settings.max_body)
         self.sources.append(source)
@@ -204,7 +212,7 @@ class LogReaders:
         self._check_may_create(needs)
         if any(table.snapshot for table in needs.plan.tables):
             await self._host.require_tables(COPY_MIGRATIONS)
-        with suppress(BrokerError):  # the record warns that it is not stored
+        with suppress(BrokerError):  # The reader works without this table, and warns later.
             await self._host.require_tables(SLOT_MIGRATIONS)
         return await create_missing(server, needs)
 
@@ -212,6 +220,8 @@ class LogReaders:
         """Raise `BrokerRefused` if something is missing that a start must not create."""
         missing_sql = "; ".join(needs.statements)
         publication = needs.publication
+        # The slot exists, and its publication has an unknown table while it lacks a subscribed one. So the table was
+        # probably replaced, and adding it silently would hide the missed changes.
         if needs.is_ready and publication.entries.keys() - publication.tables.keys():
             for source in publication.tables_to_add.values():
                 if source.slot is None and source.publication is None and not source.snapshot:
@@ -243,7 +253,7 @@ class LogReaders:
             share = ShardShare(lock_connection, first_slot, plan.shards)
             self._shares[first_slot] = share
         if plan.is_surplus:
-            # The first process to lock it reads it, beside its share.
+            # A surplus slot is outside of the shares. The first process to lock it reads it.
             share = ShardShare(share.connection, first_slot, 1)
         distribution = Distribution(plan, routes, _MAX_WAITING_BYTES)
         copier = Copier(distribution, copy_connection, host.settings.schema, plan)
@@ -267,6 +277,6 @@ class LogReaders:
                     self._closed_slots[reader.plan.slot] = reader.plan
                 first_slot = source.readers[0].plan.slot
                 if not any(other.share.connection is reader.share.connection for other in self._readers.values()):
-                    # The others get the shards.
+                    # Closing the session releases its locks, so other processes get the shards.
                     await self._host.close_dedicated(self._shares.pop(first_slot).connection)
                 await self._host.close_dedicated(self._copy_connections.pop(reader.plan.slot))

@@ -1,8 +1,11 @@
-"""Checks that published tables still accept updates and deletes.
+"""Checks that published tables still accept updates and deletes, which depends on their *replica identity*: the columns
+by which the log identifies a row.
 
 The server accepts any table into a publication. It fails each later update and delete if the table's replica identity
 does not fit, and it checks this per partition (PostgreSQL manual, "CREATE PUBLICATION", Notes). The same rules are
 applied to the catalog here, so that an error can say what to change. `verify_writes` also asks the server itself.
+
+A *tree* is a list of a table and its partitions, with the table first.
 """
 
 from __future__ import annotations
@@ -18,7 +21,9 @@ from streamfw.errors import BrokerRefused
 GENERATED_COLUMNS_VERSION: Final = 18
 """The first version that can publish generated columns, and demands it for those in a replica identity."""
 PUBLISH_GENERATED: Final = "publish_generated_columns = stored"
-# $1 tables. Not with pg_partition_tree, which waits for the locks of running DDL.
+# $1 tables. Returns for each table and partition the oid of its root, and then the fields of `TableOrPartition`. `p` is
+# the primary key, and `i` the index of the replica identity. The function pg_partition_tree is avoided, because it
+# waits for the locks of running DDL.
 _PARTITION_TREES: Final = """
 with recursive tree (root, oid) as (
   select one, one from unnest($1::oid[]) one union all
@@ -38,8 +43,8 @@ lateral (select
   coalesce(array_agg(attname::text) filter (where attgenerated = 'v'), '{}')
   from pg_attribute where attrelid = c.oid and attnum > 0 and not attisdropped) a
 order by t.root <> c.oid, c.oid"""
-# $1 tables, $2 a publication that will have them. All publications of their updates or deletes, and whether each has a
-# column list, or lacks generated columns.
+# $1 tables, $2 a publication that will have them. Returns each publication of their updates or deletes: its name,
+# whether it has a column list, and whether it lacks generated columns.
 _PUBLICATIONS_OF_TABLES: Final = """
 select distinct quote_ident(p.pubname), to_jsonb(r) ->> 'prattrs' is not null, to_jsonb(p) ->> 'pubgencols' = 'n'
 from pg_publication p left join pg_get_publication_tables(p.pubname::text) t on t.relid = any($1::oid[])
@@ -73,7 +78,9 @@ class TableOrPartition(msgspec.Struct, frozen=True):
 
     @property
     def key(self) -> set[str]:
-        """The columns by which a subscriber recognizes a row."""
+        """The columns by which a subscriber recognizes a row: the replica identity, or the primary key if the identity
+        is full.
+        """
         return set((self.full and self.primary_key) or self.identity)
 
 
@@ -98,7 +105,11 @@ async def read_partition_trees(
 def write_fault(
     tree: Sequence[TableOrPartition], entry: PublicationEntry, version: int, with_generated: bool
 ) -> str | None:
-    """Return the reason why published updates and deletes of a table fail, or None."""
+    """Return the reason why published updates and deletes of a table fail, or None.
+
+    `version` is the server's major version. `with_generated` says whether the publication has the stored generated
+    columns.
+    """
     for table in tree:
         if not table.has_rows or not table.logged:
             continue
@@ -141,7 +152,10 @@ def _why_no_identity(table: TableOrPartition) -> str:
 async def suggest_remedy(
     session: asyncpg.Connection, tree: Sequence[TableOrPartition], entry: PublicationEntry, publication: str
 ) -> str:
-    """Return the remedy for a `write_fault` or a `identity_fault`. Its SQL breaks no other publication of the table."""
+    """Return the remedy for a `write_fault` or a `identity_fault`.
+
+    It suggests the smallest change that works, and that breaks no other publication of the table.
+    """
     publications = await session.fetch(_PUBLICATIONS_OF_TABLES, [table.oid for table in tree], publication)
     root = tree[0]
     version = session.get_server_version().major
@@ -154,7 +168,7 @@ async def suggest_remedy(
         return not (write_fault(members, entry, version, True) or identity_fault(members, version))
 
     if works(tree):
-        pass
+        pass  # publishing the generated columns is enough
     elif root.immediate_key and works(with_default_identity):
         changed = [table for table, wanted in zip(tree, with_default_identity, strict=True) if table != wanted]
         steps += [f"alter table {table.name} replica identity default" for table in changed]
@@ -187,4 +201,4 @@ async def verify_writes(
                     f"{' '.join(str(error).split())}"
                 ) from error
             except (asyncpg.SyntaxOrAccessError, asyncpg.IntegrityConstraintViolationError, asyncpg.DataError):
-                pass  # this user cannot run the statement for another reason, so the catalog has decided
+                pass  # The statement fails for another reason, so the check of the catalog has to suffice.

@@ -1,7 +1,11 @@
-"""Reads large values from the table, where the log has only a note that they are unchanged.
+"""Reads unchanged TOAST values from the table, because logical replication omits them.
 
-The table has the value of now, which may be newer than the change. Then a later change has that value too. A value
-stays missing, with a warning, if its row or its column is gone, or the column has a type of another kind by now.
+Postgres stores large values out of line (TOAST). If an update does not change such a value, the log has only a marker
+for it (`UNCHANGED`). `TableRoutes` passes such changes to the `Reselector`, which selects the values by the rows' keys
+and puts them into the changes.
+
+The table has the current value, which may be newer than the change. Then a later change has that value too. A value
+stays missing, with a warning, if its row or its column is gone, or if the column has a type of another kind by now.
 """
 
 from __future__ import annotations
@@ -25,7 +29,8 @@ from .server_checks import COUNTS_AS_STANDBY
 from .tables import PublishedTable, describe_table, lock_table, select_as_texts, unseen_by
 
 _POLL_INTERVAL: Final = 0.02  # seconds between two polls of a commit that is not visible yet
-# The second value says that commits wait for a reader of ours.
+# Returns the current snapshot, and whether a reader of ours counts as a synchronous standby. Commits then wait for that
+# reader, so waiting for them to become visible could be a deadlock.
 _SNAPSHOT: Final = """
 select pg_current_snapshot()::text, exists (select from pg_stat_replication
   where application_name = 'streamfw reading the log' and coalesce(sync_state in ('sync', 'quorum'),
@@ -45,21 +50,25 @@ class Reselector:
         self._was_refused = False
 
     async def complete(self, rows: Sequence[ChangedRow], is_required: bool) -> None:
-        """Put the missing values into changes of one relation. Raises `BrokerError`. Unless they are `is_required`, a
-        table that cannot be read only causes a warning."""
+        """Put the missing values into changes of one table. Raises `BrokerError`.
+
+        Unless the values are required (`is_required`), a table that cannot be read only causes a warning.
+        """
         reason = "their row, or its key or column, was deleted or altered before they were read"
         try:
             await self._wait_until_visible({row.transaction.xid for row in rows})
             await self._connection.run(partial(self._fill_from_table, rows))
         except BrokerRefused as error:
-            if not is_data_error(error.__cause__):  # otherwise an old key does not fit its column's new type
+            # A data error means that an old key does not fit its column's new type, which only causes the warning.
+            if not is_data_error(error.__cause__):
                 if is_required:
                     raise
                 self._was_refused = True
                 reason = str(error)
         for row in rows:
             if UNCHANGED in (row.images()[1] or ()):
-                row.operation = "update"  # also if a row filter has made it an insert, which has all values
+                # A row filter may have turned the update into an insert. But an insert promises all values.
+                row.operation = "update"
                 self._warn(f"changes of {row.relation.name!r} lack their unchanged large values: {reason}")
 
     async def _wait_until_visible(self, xids: set[int]) -> None:
@@ -76,12 +85,13 @@ class Reselector:
     async def _fill_from_table(self, rows: Sequence[ChangedRow], session: asyncpg.Connection) -> None:
         """Read the missing values by the rows' keys, and put them into the data of each change."""
         relation = rows[0].relation
-        images = [row.images()[1] or [] for row in rows]
+        images = [row.images()[1] or [] for row in rows]  # the new row of each change
         async with session.transaction():
             if not await lock_table(session, relation.oid):
                 return
             table = await describe_table(session, relation.oid, self._publication)
             current_names = await current_column_names(session, relation, rows[0].transaction.xid, self._publication)
+            # The index of each logged column, by the name that it has today.
             indexes = {
                 current_names[column.name]: index
                 for index, column in enumerate(relation.columns)
@@ -101,6 +111,8 @@ class Reselector:
                 if new[indexes[name]] is UNCHANGED:
                     new[indexes[name]] = None if text is None else text.encode()
             old = row.images()[0]
+            # Rebuild the pgoutput message: its six bytes of header, the old row and the letter N if it has one, and the
+            # new row.
             row.data = row.data[:6] + (b"" if old is None else pack_values(old) + b"N") + pack_values(new)
 
     def _check_key_types(self, logged: Relation, table: PublishedTable, indexes: Mapping[str, int]) -> None:
@@ -129,7 +141,11 @@ def _readable_columns(
 
 
 def _select_by_keys(table: PublishedTable, columns: Sequence[str]) -> str:
-    """Return the query for numbered rows. It takes their count, and an array for each column of the key."""
+    """Return the query that reads `columns` for many keys.
+
+    $1 is the number of keys, and each further parameter is the array for one column of the key. Each result row starts
+    with the number of its key, counted from 1.
+    """
     matches = [key.comparison_sql(key.equal, f"(${index}::text[])[k.n]") for index, key in enumerate(table.identity, 2)]
     return (
         "select k.n, v.* from generate_series(1, $1::int) k (n), "

@@ -1,12 +1,16 @@
-"""Changes the number of shards. `handover` has the readers' part.
+"""The command that changes the number of shards of a `Wal` subscriber. `handover` has the readers' part.
 
-Theory of operation
-    First, further slots are created, with filters that select no row. Then one transaction replaces all filters, marks
-    its position in the log, and carries the records of the slots and copies over. Until it commits, nothing has changed
-    for the readers, so the command may be killed anywhere. The next run drops the slots that have never got a change.
+Each shard has a replication slot, and a publication whose row filter selects a part of the keys. The change has two
+steps:
+1. Further slots are created, with filters that select no row. A slot outside of the current shards is called *surplus*.
+2. One transaction replaces all filters, and writes a *mark* into the log, at which the readers wait for each other. It
+   also carries over the slots' stored records, and the state of finished table copies (``snapshot=True``).
 
-    That transaction locks out the tables' writers while it commits. The server caches filters per slot, so for a
-    transaction that wrote on both sides of the commit, two slots could each leave a change to the other one.
+Until that transaction commits, nothing has changed for the readers, so the command may be killed anywhere. The next run
+drops the slots that have never got a change.
+
+The transaction locks out the tables' writers while it commits. The server caches filters per slot. So for a transaction
+that wrote on both sides of the commit, two slots could each leave a change to the other one.
 """
 
 from __future__ import annotations
@@ -52,7 +56,7 @@ _MAX_LOCK_TIMEOUT_MS = 800
 _TRY_COMMAND_LOCK: Final = "select pg_try_advisory_lock(7377, 22434)"
 _PUBLICATIONS: Final = "select pubname::text from pg_publication where pubname = any($1::text[])"
 _DELETE_HANDOVERS: Final = "delete from {schema}.shard_handover where slot = any($1::text[])"
-# $1 the old slots, $2 the new number.
+# $1 the old slots, $2 the new number. Records for each old slot the position from which the new filters apply.
 _INSERT_HANDOVERS: Final = """
 insert into {schema}.shard_handover (slot, first_slot, shard, shards, system, position)
 select slot, ($1::text[])[1], place - 1, $2, (select system_identifier from pg_control_system()),
@@ -63,7 +67,8 @@ _EMIT_MARK: Final = "select pg_logical_emit_message(true, $1, $2::text)"
 _LOCK_COPIES: Final = """
 select slot, finished, origin from {schema}.table_copy where slot = any($1::text[]) and table_name = $2 for update"""
 _DROP_COPIES: Final = "delete from {schema}.table_copy where slot = any($1::text[])"
-# $1 slot, $2 table, $3 origin, $4 the first slot.
+# $1 slot, $2 table, $3 origin, $4 the first slot. Gives a slot the first slot's record of a finished copy, so that the
+# table is not copied again. The origin identifies the table in the slot's own publication.
 _CARRY_COPY: Final = """
 insert into {schema}.table_copy
 select new.* from {schema}.table_copy c, jsonb_populate_record(c,
@@ -79,6 +84,7 @@ async def reshard(server: LogServer, sources: Sequence[tuple[LogSource, str]]) -
         raise BrokerRefused("Postgres: another command is changing a number of shards: wait for it, and try again")
     steps: list[str] = []
     for first_plan in plan_slots(sources):
+        # Once per set of shards, and only with publications that are named after their slots.
         if first_plan.shard == 0 and first_plan.tables and first_plan.publication == first_plan.slot:
             wal, group = next(entry for entry in sources if entry[0].slot_of(entry[1]) == first_plan.slot)
             steps += await _Resharding(
@@ -108,6 +114,7 @@ class _Resharding:
             if first_plan.shards > 1 and await read_slots(server.reader, first_plan.slot):
                 raise self._refusal("it has no publication of its own name with a table")
             return []
+        # Old slots that still have changes from the previous resharding.
         unread = [former.slot for former in await read_former_slots(server, first_plan.slot) if not former.passed]
         if unread and old_count != first_plan.shards:
             raise self._refusal(
@@ -135,7 +142,10 @@ class _Resharding:
         return plans + [surplus_plan(plans[0], self._slots[shard], shard) for shard in range(shards, slot_count)]
 
     async def _drop_unused(self, old_count: int, unread: Sequence[str]) -> None:
-        """Drop what earlier runs have left beyond the shards, unless changes wait there."""
+        """Drop the slots and publications beyond the current shards that earlier runs have left.
+
+        The slots in `unread` stay, because changes wait in them.
+        """
         server = self._server
         names = [name for name in self._slots[old_count:] if name not in unread]
         await server.primary.fetch(with_schema(_DELETE_HANDOVERS, server.schema), names)
@@ -168,7 +178,7 @@ class _Resharding:
                     f"publication {name!r} has other tables than the app. Change the tables and the number one after "
                     "the other"
                 )
-        await server.primary.atomically(partial(self._copied_tables, old_count))
+        await server.primary.atomically(partial(self._copied_tables, old_count))  # fails early if a copy is under way
         for needs in all_needs:
             if needs.plan.is_surplus:
                 await delete_slot_record(server, needs.plan.slot)
@@ -185,6 +195,7 @@ class _Resharding:
             return tables
         for source in self._first_plan.tables:
             copies = await session.fetch(with_schema(_LOCK_COPIES, schema), self._slots[:old_count], source.table)
+            # Count the shards whose copy is finished, and is of the table as it is published now.
             finished = 0
             for copy in copies:
                 finished += copy["finished"] and copy["origin"] in (
@@ -211,6 +222,7 @@ class _Resharding:
             except BrokerError as error:
                 if not is_lock_timeout(error) or time.monotonic() > deadline:
                     raise
+            # Let the writers catch up for four times as long as they were blocked.
             await asyncio.sleep(max(_POLL_INTERVAL, 4 * lock_timeout_ms / 1000))
             lock_timeout_ms = min(2 * lock_timeout_ms, _MAX_LOCK_TIMEOUT_MS)
 
@@ -230,7 +242,7 @@ class _Resharding:
                 raise BrokerUnavailable(f"Postgres: slot {self._first_plan.slot!r} keeps its shards: end the {text}")
             if time.monotonic() > warn_at:
                 log.warning("the new number of shards of %s waits for %s", self._first_plan.slot, text)
-                warn_at = deadline
+                warn_at = deadline  # warn only once
             await asyncio.sleep(_POLL_INTERVAL)
 
     async def _switch(self, old_count: int, lock_timeout_ms: int, session: asyncpg.Connection) -> list[str]:
@@ -239,13 +251,15 @@ class _Resharding:
         schema = self._server.schema
         statements = []
         tables = ", ".join(".".join(map(quoted, source.place)) for source in first_plan.tables)
-        # Writers pass this lock. Waiting for it makes autovacuum give way.
+        # This lock does not block writers. Waiting for it makes autovacuum give way.
         await session.execute(f"lock table {tables} in share update exclusive mode")
         await check_shard_count(first_plan.slot, old_count, session)
         copied = await self._copied_tables(old_count, session)
+        # Give every slot its new filter, and record that as a known change of its publication.
         for plan in self._plans(first_plan.shards, old_count):
             statements += await replace_shard_filters(plan, session)
             await record_publication(session, schema, plan)
+        # Carry the finished copies over to the new set of slots.
         if copied:
             await session.execute(with_schema(_DROP_COPIES, schema), self._slots[min(old_count, first_plan.shards) :])
         for source in copied:
@@ -253,6 +267,7 @@ class _Resharding:
                 origin = await _read_origin(session, slot, source)
                 await session.execute(with_schema(_CARRY_COPY, schema), slot, source.table, origin, first_plan.slot)
         await session.execute(with_schema(_DELETE_HANDOVERS, schema), self._slots)
+        # Block the writers only now, for the last two statements and the commit.
         await session.execute(f"set local lock_timeout = {lock_timeout_ms}; lock table {tables} in share mode")
         await session.execute(with_schema(_INSERT_HANDOVERS, schema), self._slots[:old_count], first_plan.shards)
         await session.execute(_EMIT_MARK, COPY_PREFIX, resharding_mark(first_plan.slot))

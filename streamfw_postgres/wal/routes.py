@@ -1,8 +1,14 @@
-"""Finds the subscriber for each table in the log, and completes its changes.
+"""Finds the subscriber for each table in the log, and completes the changes that lack unchanged TOAST values.
 
-The log describes a table as it was at the time of a change, and each such *description* is a `Relation`. If that fits
-no subscriber, today's catalog decides. So an error ends when its cause is fixed, although the old changes are still in
-the log.
+The log describes a table as it was at the time of a change, and each such *description* is a `Relation`. A subscriber's
+`Feed` is found by the table's name. If that name fits no subscriber, as after a rename, today's catalog decides. So an
+error ends when its cause is fixed, although the old changes are still in the log.
+
+The log omits a TOAST value, a large value that is stored out of line, if an update has not changed it. Where the
+subscriber may never have got that value, the `Reselector` reads it from the table.
+
+A *review* compares the slot's publication with its subscribers (see `publications`). A *gap* is a report that changes
+may have been missed.
 """
 
 from __future__ import annotations
@@ -32,7 +38,8 @@ from .slot_records import RECORD_TABLE
 from .tables import describe_table
 
 log = logging.getLogger("streamfw.postgres")
-_OLD_KEY: Final = ord("K")  # in the sixth byte of a change: it has an old key
+# In the sixth byte of a change: it has the old key, because the key has changed or the row was deleted.
+_OLD_KEY: Final = ord("K")
 _FIRST_RESELECT_ROWS: Final = 8  # changes that are completed together before their size is known
 _MAX_RESELECT_BYTES: Final = 4 * 1024 * 1024  # of large values that are read together
 
@@ -40,7 +47,8 @@ _MAX_RESELECT_BYTES: Final = 4 * 1024 * 1024  # of large values that are read to
 class TableRoutes:
     """Maps the tables of one slot to their feeds, and checks the publication while the slot is read.
 
-    `table_connection`: the connection that reads tables. `state`: the review at start.
+    The reader calls `prepare` for each batch of events. `connection` reads the catalog, and `table_connection` reads
+    tables. `state` is the review from the start.
     """
 
     def __init__(
@@ -67,11 +75,12 @@ class TableRoutes:
         """The reason why our publication makes writes fail."""
         self.feeds_by_relation: dict[Relation, Feed | None] = {}
         """The feed for each description in this session. None: its changes are skipped."""
-        self._plain_relations: set[Relation] = set()  # those whose changes are never completed
+        self._plain_relations: set[Relation] = set()  # the descriptions whose changes never need completing
         self._latest_relations: dict[int, Relation] = {}  # by the table's oid
         # The last description in the stream, which may be that of a partition.
         self._last_described: Relation | None = None
-        # Per table: keys of partitions without full identity.
+        # By the oid of a partitioned table, and then of a partition: the key of each partition that lacks `replica
+        # identity full`.
         self._partition_keys: dict[int, dict[int, tuple[str, ...]]] = {}
 
     def clear(self) -> None:
@@ -140,12 +149,13 @@ class TableRoutes:
             log.warning("%s", text)
 
     async def prepare(self, events: Sequence[Event], copied_table: tuple[str, str] | None) -> int:
-        """Fill `feeds_by_relation` for the first events, and complete their changes.
+        """Fill `feeds_by_relation` for the first events, and read their missing TOAST values.
 
-        Return their number, which is lower if large values would use too much memory. `copied_table`: the table that is
-        copied now. Raises `BrokerError`.
+        Return how many events are prepared. That is fewer than all if the values would use too much memory.
+        `copied_table` is the table whose rows are being copied now, if any. Raises `BrokerError`.
         """
-        # The server describes a table again after each truncation or analyze.
+        # Forget outdated descriptions. They pile up, because the server describes a table again after each truncation
+        # or analyze.
         if len(self.feeds_by_relation) > len(self._latest_relations):
             self.feeds_by_relation = {
                 relation: self.feeds_by_relation[relation] for relation in self._latest_relations.values()
@@ -154,6 +164,7 @@ class TableRoutes:
         plain = self._plain_relations
         count = len(events)
         capacity = self._reselect_rows
+        # The incomplete changes, and whether their values are required.
         lacking: dict[Relation, tuple[list[ChangedRow], bool]] = {}
         for event in events:
             if type(event) is ChangedRow:
@@ -176,25 +187,31 @@ class TableRoutes:
                 self._last_described = event
         for rows, is_required in lacking.values():
             await self._reselector.complete(rows, is_required)
+            # Size the next batch by the largest row.
             self._reselect_rows = max(1, _MAX_RESELECT_BYTES // max(len(row.data) for row in rows))
         return count
 
     def _lacks_values(self, row: ChangedRow, wal: Wal, copied_table: tuple[str, str] | None) -> bool:
-        """Return whether a change lacks large values that its subscriber may never have got."""
+        """Return whether a change lacks TOAST values that its subscriber may never have got.
+
+        As a side effect, it corrects the old row of a partition that has logged only its key.
+        """
         if row.operation == "insert":
-            # A row filter turns an update into an insert.
+            # An insert can lack values only if it really is an update, which has moved the row into a row filter.
             is_wanted = self.is_sharded or wal.publication is not None
         elif row.operation == "truncate":
             return False
         else:
             if row.has_old_row and (keys := self._partition_keys.get(row.relation.oid)):
                 _correct_old_row(row, {name for key in keys.values() for name in key})
-            # A new key can move a row behind a copy. The log does not show that if another index is the identity.
+            # A new key can move a row into the part that a copy has already passed, or into another filter. If another
+            # index than the primary key is the replica identity, the log does not show a new primary key.
             may_have_moved = row.data[5] == _OLD_KEY and (
                 wal.snapshot or self.is_sharded or wal.publication is not None
             )
             may_have_moved = may_have_moved or (wal.snapshot and row.relation.identity == "i")
             is_wanted = wal.reselect or may_have_moved or (copied_table is not None and wal.place == copied_table)
+        # The search for the byte "u", which marks an unchanged value, is a cheap test before decoding.
         return is_wanted and b"u" in row.data and UNCHANGED in (row.images()[1] or ())
 
     async def _add_route(self, row: ChangedRow) -> None:
@@ -202,7 +219,8 @@ class TableRoutes:
         relation = row.relation
         partition = self._last_described
         if partition is not None and partition is not relation and row.operation != "truncate":
-            # The server describes a partition right after its table.
+            # For a change in a partition, the server describes the table and then the partition. Remember that
+            # partition's key.
             keys = self._partition_keys.setdefault(relation.oid, {})
             if partition.identity == "f":
                 keys.pop(partition.oid, None)
@@ -216,7 +234,7 @@ class TableRoutes:
         if feed is not None and isinstance(wal := feed.wal, Wal):
             has_partial_old_rows = relation.identity == "f" and self._partition_keys.get(relation.oid)
             if has_partial_old_rows or wal.snapshot or wal.reselect or self.is_sharded or wal.publication is not None:
-                return
+                return  # its changes may need completing
         self._plain_relations.add(relation)
 
     async def resolve_relation(self, relation: Relation, xid: int | None = None) -> Feed | None:
@@ -224,6 +242,7 @@ class TableRoutes:
         or None if its changes are skipped."""
         log_key = relation.schema, relation.table
         if all(source.place != log_key for source in self._plan.tables):
+            # streamfw's own table of slot records has no subscriber.
             source = None if relation.table == RECORD_TABLE else await self._find_current_source(relation)
             if source is None:
                 return None
@@ -234,6 +253,8 @@ class TableRoutes:
         try:
             feed.check(relation)
         except BrokerRefused:
+            # The handler needs a column that this description lacks. That is fatal only if the table still lacks it
+            # today.
             await self.review()
             current = await self.describe_current(feed.wal)
             await self._completer.complete(current)
@@ -249,7 +270,11 @@ class TableRoutes:
         )
 
     async def _find_current_source(self, relation: Relation) -> Wal | None:
-        """Return the source of a table that had another name. Raises `BrokerRefused` if another process may want it."""
+        """Return the source of a table whose logged name fits no subscriber, or None if its changes are skipped.
+
+        The table may have been renamed, or be a partition. Raises `BrokerRefused` if another process may want its
+        changes.
+        """
         if self._last_review.skips_others(self._plan) and await self._connection.run(
             partial(self._is_unrelated_table, relation.oid)
         ):
@@ -273,8 +298,11 @@ class TableRoutes:
 
 
 def _correct_old_row(row: ChangedRow, key: set[str]) -> None:
-    """Mark an old row as a key if it has nothing else. The server calls it complete if the table's identity is full,
-    whatever the partition has logged."""
+    """Relabel a change's old row as a mere key if it has no other values.
+
+    If a partitioned table has `replica identity full`, the server labels each old row as complete, whatever the
+    partition has logged.
+    """
     old = row.images()[0] or ()
     if all(value is None or column.name in key for column, value in zip(row.relation.columns, old, strict=True)):
-        row.data = row.data[:5] + b"K" + row.data[6:]
+        row.data = row.data[:5] + b"K" + row.data[6:]  # byte 5 is the label: O for an old row, K for a key

@@ -1,7 +1,8 @@
-"""Turns rows into JSON, without Python values in between.
+"""Turns the rows of logical replication into JSON, without Python values in between.
 
-For inserts, a function is generated per table. It reads the columns one after another, and copies the server's text
-where that is JSON already, as for integers.
+A row's *image* is the list of its values as the server's texts. `json_object` writes any image. For inserts, the most
+frequent change, a faster function is generated per table. It reads the columns one after another from the raw message,
+and copies the server's text where that is JSON already, as for integers.
 """
 
 from __future__ import annotations
@@ -25,8 +26,11 @@ _encode: Final = msgspec.json.encode
 class JsonColumn(NamedTuple):
     """A column in a JSON object.
 
-    `place`: its index in the row. `name`: in JSON. `null`, `unchanged`: the JSON for those values. None leaves the
-    column out.
+    - `place`: its index in the row.
+    - `name`: its name, already encoded as JSON.
+    - `write`: turns the server's text into JSON.
+    - `null`: the JSON for a null.
+    - `unchanged`: the JSON for an unchanged TOAST value, which the log omits. None leaves the column out.
     """
 
     place: int
@@ -100,13 +104,16 @@ class RowJson:
 
     @cached_property
     def insert_reader(self) -> Callable[[bytes], tuple[bytes, bytes]]:
-        """The generated function from the data of an insert to the JSON of its row and its key.
+        """A generated function that takes the raw message of an insert, and returns the JSON of its row and of its key.
 
-        In its source, ``d`` is the data, ``p`` the position of the next value, and ``a`` the start of the current one's
-        text. The first value is at byte 8.
+        In the generated source, ``d`` is the message, ``p`` the position of the next value, and ``a`` the start of the
+        current value's text. The first value is at byte 8, after the header and the column count. A value is either one
+        byte for null, or the letter t, four bytes of length, and the text.
         """
         namespace: dict[str, Any] = {"length": _unpack_int32, "encode": _encode}
+        # A variable for the JSON of each column.
         variables = {column: f"v{number}" for number, column in enumerate((*self.columns, *self.key))}
+        # These two writers are inlined, to save a call. The writer `bytes` copies the text.
         inline: dict[Writer, str] = {bytes: "d[a:p]", text_json: "encode(d[a:p].decode())"}
         lines = ["def read(d):", " p = 8"]
         for index in range(max((column.place + 1 for column in variables), default=0)):

@@ -1,8 +1,14 @@
-"""Turns changed rows into what handlers take.
+"""Turns the changed rows of logical replication into the objects that handlers take.
 
-For a `msgspec.Struct`, a function is generated per table and type. It reads the columns one after another, converts
-those that the type has, and creates the object. Everything else goes through `RowType`. Columns that the type
-ignores are never converted.
+A handler takes either a `Change`, or only the new row. `RowDecoder` converts the row's *image*, the list of its values
+as the server's texts, and builds the handler's type through `RowType`. Columns that the type ignores are never
+converted.
+
+There is a fast path for inserts into a `msgspec.Struct`. A function is generated per table and type, which reads the
+columns one after another from the raw message, and creates the object.
+
+In a raw message, byte 5 says which row comes first, and that row's first value is at byte 8. A value is either one
+letter, or the letter t, four bytes of length, and the text.
 """
 
 from __future__ import annotations
@@ -31,7 +37,7 @@ _unpack_int32: Final = struct.Struct("!i").unpack_from
 _TEXT_VALUE = 116  # t: a value in text form follows
 _NULL_VALUE = 110  # n
 _NEW_TUPLE = 78  # N, in the sixth byte: the change has only a new row
-_MAX_RELATIONS: Final = 100
+_MAX_RELATIONS: Final = 100  # the number of table descriptions that a `PerRelation` caches
 T = TypeVar("T")
 
 
@@ -42,8 +48,11 @@ def change_as_json(row: ChangedRow, with_rows: bool = True) -> bytes:
 
 
 def key_of(row: ChangedRow, image: list[Any] | None = None) -> str | None:
-    """Return the text of the columns that identify the row. `image`: the old or the new one (default: after the
-    change). None if there are none."""
+    """Return the text of the columns that identify the row, or None if there are none.
+
+    `image` is the old or the new row to take them from. The default is the new row, or the old one for a delete.
+    Several columns are joined by the ASCII unit separator.
+    """
     data = row.data
     if (
         image is None
@@ -52,7 +61,7 @@ def key_of(row: ChangedRow, image: list[Any] | None = None) -> str | None:
         and (data[5] == _NEW_TUPLE or row.operation == "delete")
         and data[8] == _TEXT_VALUE
     ):
-        # The usual case: the first value, without reading the other columns.
+        # The usual case: the key is the first value, whose length is at byte 9 and whose text starts at byte 13.
         return data[13 : 13 + _unpack_int32(data, 9)[0]].decode()
     old, new = row.images() if image is None else (image, None)
     values = new or old
@@ -67,7 +76,10 @@ def key_of(row: ChangedRow, image: list[Any] | None = None) -> str | None:
 
 
 class PerRelation(dict[Relation, T]):
-    """Calls `make` once for each description of a table. Each connection has new ones, so old ones are forgotten."""
+    """A cache that calls `make` once for each description of a table.
+
+    Each connection brings new descriptions, so the cache is emptied when it gets too large.
+    """
 
     def __init__(self, make: Callable[[Relation], T]) -> None:
         self._make = make
@@ -132,7 +144,7 @@ class RowDecoder:
                 try:
                     return read(body.data)
                 except (ValueError, msgspec.ValidationError, OverflowError, TypeError, IndexError, struct.error):
-                    pass  # the slow path names the column
+                    pass  # the slow path below raises an error that names the column
             return self._build_row(relation, body.images()[1])
         old, new = body.images()
         key = {
@@ -188,8 +200,8 @@ def _struct_fields(row_type: Any) -> Iterable[msgspec.structs.FieldInfo]:
 def generate_insert_reader(relation: Relation, row_type: RowType) -> Callable[[bytes], Any] | None:
     """Generate the function that reads an inserted row. None if the type is no `Struct`.
 
-    In its source, ``d`` is the data, ``p`` the position of the next value, and ``a`` the start of the current one's
-    text. The first value is at byte 8.
+    In the generated source, ``d`` is the raw message, ``p`` the position of the next value, and ``a`` the start of the
+    current value's text. ``v3`` is the value of column 3, and ``c3`` its converter.
     """
     fields = {info.encode_name: info for info in _struct_fields(row_type.type)}
     if not fields or row_type.by_pydantic:
@@ -202,7 +214,7 @@ def generate_insert_reader(relation: Relation, row_type: RowType) -> Callable[[b
         if index > last:
             break
         field = fields.get(column.name)
-        if field is None:
+        if field is None:  # the type ignores this column, so skip its value
             lines.append(f" p += 5 + length(d, p + 1)[0] if d[p] == {_TEXT_VALUE} else 1")
             continue
         arguments.append(f"{field.name}=v{index}")
@@ -231,8 +243,11 @@ def _require_null(type_code: int, optional: bool, column: str) -> None:
 
 
 def _field_converter(column_type: ColumnType, annotation: Any, wanted: AcceptedTypes) -> tuple[Any, bool]:
-    """Return the converter for a field, and whether the field may be None. `int` and `str` stand for the obvious
-    ones."""
+    """Return the converter for a field, and whether the field may be None.
+
+    If column and field are both `int` or both `str`, the converter is that class itself, and the caller inlines the
+    conversion.
+    """
     bare = without_none(annotation)
     optional = bare is not annotation or annotation is Any
     if bare is column_type.python and bare in (int, str):

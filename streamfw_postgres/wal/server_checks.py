@@ -1,5 +1,8 @@
-"""Checks the settings of the servers for a slot. What cannot work is refused. What works until a restart or a failover
-gets a warning."""
+"""Checks that the servers' settings allow logical replication through a slot.
+
+What cannot work is refused. What works only until a restart or a failover gets a warning. The slot is on the primary,
+or on the standby that the setting ``log_host=`` names.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,8 @@ COUNTS_AS_STANDBY: Final = (
 FAILOVER_SLOTS_VERSION: Final = 17
 _ROW_FILTERS_VERSION: Final = 15
 _STANDBY_SLOTS_VERSION: Final = 16
-# pg_settings leaves out what this version lacks, and what the user may not see.
+# Returns the fields of `ServerFacts`. pg_settings leaves out the settings that this version lacks, and those that the
+# user may not see.
 _FACTS: Final = """
 select current_setting('server_version_num')::int / 10000, pg_is_in_recovery(),
   (select rolreplication or rolsuper from pg_roles where rolname = current_user),
@@ -32,15 +36,17 @@ select current_setting('server_version_num')::int / 10000, pg_is_in_recovery(),
     from pg_settings where name in ('wal_level', 'max_wal_senders', 'hot_standby_feedback', 'primary_slot_name',
       'primary_conninfo', 'sync_replication_slots', 'synchronized_standby_slots', 'synchronous_standby_names'))"""
 _SYSTEM_IDENTIFIER: Final = "select (select system_identifier from pg_control_system())"
-# Always fails for its position, but the server checks the right to use slots first.
+# Tests the right to use slots, and changes nothing. The call always fails for its invalid position, but the server
+# checks that right first.
 _MAY_REPLICATE: Final = "select pg_replication_slot_advance($1, '0/0')"
 
 
 class ServerFacts(msgspec.Struct, frozen=True):
     """The version, state and settings of one server.
 
-    `started`: its start time, which distinguishes it from other servers of its cluster. `settings`: by name. That of
-    ``primary_conninfo``, which may contain a password, is only ``true`` or ``false``: whether it names a database.
+    `started`: its start time, which distinguishes it from other servers of its cluster. `settings` has the values by
+    name. ``primary_conninfo`` may contain a password, so its value is replaced with ``true`` or ``false``, for whether
+    it names a database.
     """
 
     version: int
@@ -89,7 +95,10 @@ async def check_servers(server: LogServer, plan: SlotPlan, facts: ServerFacts) -
 
 
 def check_failover(server: LogServer, plan: SlotPlan, facts: ServerFacts, exists: bool) -> list[str]:
-    """Refuse to create a failover slot where there can be none. Return the warning for a slot that `exists` there."""
+    """Check that ``failover=True`` can work for a slot.
+
+    If it cannot, return a warning if the slot already `exists`, and otherwise raise `BrokerRefused`.
+    """
     if plan.failover and server.is_standby:
         reason = "Postgres keeps a slot in a failover only if it is read on the primary"
         if exists:
@@ -127,7 +136,7 @@ async def _check_log_host(server: LogServer, facts: ServerFacts) -> list[str]:
         )
     _check_wal_level(primary, "the primary")
     if not facts.in_recovery:
-        if facts.started != primary.started:
+        if facts.started != primary.started:  # it is not the primary itself either
             raise BrokerRefused(
                 "Postgres: log_host= names a server that is no standby, so it gets no changes from the URL's server. "
                 "If it was promoted, give the URL its address, and remove log_host="

@@ -2,6 +2,9 @@
 (`create_missing`).
 
 `plan_slots` says which slots an app's sources need, and `read_slots` returns the status of existing ones.
+
+A `SlotPlan` describes one slot with its publication and its sources. The slot is on the primary, or on the standby that
+the setting ``log_host=`` names.
 """
 
 from __future__ import annotations
@@ -29,10 +32,13 @@ from .publications import PublicationReview, create_or_extend_publication, recor
 from .server_checks import check_failover, check_servers, read_server_facts
 
 log = logging.getLogger("streamfw.postgres")
+# $1 slot. Returns its plugin, whether it is in this database, whether its creation has ended, and whether it is a
+# standby's copy of a failover slot.
 _SLOT_STATE: Final = """
 select plugin, database = current_database(), confirmed_flush_lsn is not null,
   pg_is_in_recovery() and to_jsonb(s) ->> 'synced' = 'true'
 from pg_replication_slots s where slot_name = $1"""
+# $1 slot, or null for all. Returns the fields of `SlotStatus`.
 _SLOT_STATUSES: Final = f"""
 select slot_name::text, coalesce(plugin::text, slot_type), coalesce(database::text, ''), active,
   coalesce(wal_status, ''),
@@ -58,7 +64,8 @@ _REPLAY_TIMEOUT: Final = 60.0  # seconds that a standby may be behind, or wait f
 class SlotNeeds(msgspec.Struct, frozen=True):
     """The things that a plan lacks on the server.
 
-    `slot_sql`: the statement that creates it. `is_ready`: the slot exists, and its creation has ended.
+    `slot_sql`: the statement that creates the slot, or None if it exists. `is_ready`: the slot exists, and its creation
+    has ended.
     """
 
     plan: SlotPlan
@@ -148,6 +155,7 @@ async def _read_slot_needs(server: LogServer, plan: SlotPlan, reserved_slots: in
         failover_option = ", failover => true" if plan.failover else ""
         server_hint = "/* on the standby */ " if server.is_standby else ""
         slot_sql = f"{server_hint}select pg_create_logical_replication_slot('{plan.slot}', 'pgoutput'{failover_option})"
+        # If other slots read the same publication (see `fan_out`), begin as a copy of the one that is furthest ahead.
         if publication.exists and (sibling := await furthest_sibling_slot(server.reader, plan.slot, plan.publication)):
             slot_sql = f"{server_hint}select {_COPY_SLOT}('{sibling}', '{plan.slot}')"
         return SlotNeeds(plan, publication, slot_sql)
@@ -171,6 +179,7 @@ async def create_missing(server: LogServer, needs: SlotNeeds) -> SlotContinuity:
     is_ready = needs.is_ready
     continuity = SlotContinuity(server, plan)
     is_gap_explained = False
+    # First the publication. `before` stays its state from before this change.
     if before.missing_sql:
         if is_ready and before.exists:
             await continuity.check_upgrade(before.tables_to_add.values())
@@ -182,6 +191,7 @@ async def create_missing(server: LogServer, needs: SlotNeeds) -> SlotContinuity:
                 source.table,
                 plan.publication,
             )
+    # Then the slot.
     if needs.slot_sql is not None:
         try:
             await (
@@ -192,16 +202,18 @@ async def create_missing(server: LogServer, needs: SlotNeeds) -> SlotContinuity:
         except BrokerError as error:
             if not isinstance(error.__cause__, _CREATED_MEANWHILE):
                 raise
-            return continuity
-        # A copy of a sibling's slot has missed nothing.
+            return continuity  # another process has created it, and makes the checks
+        # The slot exists now. If it is a copy of a sibling's slot, it has missed nothing, so its being new is no gap.
         is_ready = True
         is_gap_explained = _COPY_SLOT in needs.slot_sql
+        # Our publication has had a slot before.
         if before.is_ours and not before.is_fresh and plan.publication == plan.slot:
             is_gap_explained = True
             continuity.gaps.record(
                 "it was created again: its subscribers have missed all changes since it was dropped, or since the "
                 "server was restored or replaced"
             )
+    # Note in the publication's comment that it has a slot now.
     if is_ready and before.is_fresh:
         await server.primary.run(partial(record_first_slot, plan))
     if is_ready:
@@ -210,8 +222,11 @@ async def create_missing(server: LogServer, needs: SlotNeeds) -> SlotContinuity:
 
 
 async def _create_slot(server: LogServer, statement: str) -> None:
-    """Create a slot, which waits for all transactions that have written. Short tries would never succeed on a server
-    whose long transactions overlap."""
+    """Create a slot on the primary, with a warning if that takes long.
+
+    Creating a slot waits for all open transactions that have written. So there is one long try, because short tries
+    would never succeed on a server whose long transactions overlap.
+    """
     limits = f"set local lock_timeout = 0; set local statement_timeout = '{_CREATE_TIMEOUT}s'"
     text = "a new replication slot waits for open transactions in any database of the server (pids %s, oldest first)"
     ((pids, prepared),) = await fetch_facts(server.primary, _OPEN_TRANSACTIONS)
@@ -224,8 +239,11 @@ async def _create_slot(server: LogServer, statement: str) -> None:
 
 
 async def _create_on_standby(server: LogServer, statement: str) -> None:
-    """Create a slot behind what the primary has written until now, such as the publication. The standby waits until the
-    primary lists its transactions, which it does every 15 seconds if anything changes, or on request."""
+    """Create a slot on the standby, after everything that the primary has written until now, such as the publication.
+
+    The creation waits until the primary logs its running transactions. It does that every 15 seconds if anything
+    changes, or on request. So this function keeps requesting it.
+    """
     if not await server.reader.value("select pg_is_in_recovery()"):  # it was promoted, and is the URL's server too
         await _create_slot(server, statement)
         return
@@ -250,7 +268,9 @@ async def _create_on_standby(server: LogServer, statement: str) -> None:
         while not (await asyncio.wait({creating}, timeout=0.5))[0]:
             try:
                 await server.primary.fetch("select pg_log_standby_snapshot()")
-            except BrokerRefused:  # that function needs a right of its own, and an idle primary would list nothing
+            # That function needs a privilege of its own. Use up a transaction id instead, because an idle primary would
+            # log nothing.
+            except BrokerRefused:
                 await server.primary.fetch("select pg_current_xact_id()")
         await creating
     finally:

@@ -1,20 +1,19 @@
 """Divides the changes of a table into shards, and the shards among processes.
 
-Theory of operation
-    Each shard has a slot and a publication. The publication's filter selects the rows whose primary key has a certain
-    remainder, so the server sends each change to one shard only. An update that moves a row to another shard arrives as
-    a delete in one and an insert in the other.
+Each shard has a replication slot and a publication. The publication's row filter selects the rows whose primary key has
+a certain hash remainder, so the server sends each change to one shard only. An update that moves a row to another shard
+arrives as a delete in one and an insert in the other.
 
-    Each process holds a shared advisory lock, which the server releases when the process dies. So all of them can count
-    each other. A process reads its *share*, which is the shards divided by the processes, and gives up a shard when
-    more processes join. This only balances the work.
+`ShardShare` uses two kinds of advisory lock, which the server releases when a process dies:
+- All processes hold one shared lock, so that they can count each other. A process reads its *share*, which is the
+  number of shards divided by the number of processes. It gives up a shard when more processes join. This only balances
+  the work (`take`, `leave`).
+- The process that reads a slot holds an exclusive lock for it (`own`, `disown`). If only its replication connection is
+  lost, it still handles the changes that it has, and then reads on. The lock keeps other processes from starting
+  meanwhile, or later changes could be handled before these.
 
-    The process that reads a slot also has an exclusive lock for it. If only its connection for the log is lost, it
-    still handles the changes that are here, and reads on. No other process starts meanwhile, or later changes could be
-    handled before them.
-
-    A cancelled statement may still lock or unlock a shard. A lock that the process does not know of would keep the
-    shard from all other processes. So after an interrupted statement, the next call first unlocks the shard.
+A cancelled statement may still lock or unlock a shard. A lock that the process does not know of would keep the shard
+from all other processes. So after an interrupted statement, the next call first unlocks the shard.
 """
 
 from __future__ import annotations
@@ -37,12 +36,13 @@ _COUNT_INTERVAL: Final = 0.5  # seconds between two counts of the processes
 _TRY_LOCK: Final = "select pg_try_advisory_lock($1, $2)"
 _UNLOCK: Final = "select pg_advisory_unlock($1, $2)"
 _LOCK_SHARED: Final = "select pg_advisory_lock_shared($1, $2)"
+# Returns the pids of the sessions that hold the lock with the keys $1 and $2. `pg_locks` shows a key without its sign.
 _MEMBERS: Final = """
 select distinct pid from pg_locks where locktype = 'advisory' and granted and objsubid = 2
 and database = (select oid from pg_database where datname = current_database())
 and classid = $1::bigint::oid and objid = ($2::bigint & 4294967295)::oid order by pid"""
-# $1 schema, $2 table. The columns of the primary key with the function that hashes them. Only these functions are
-# allowed in a publication's filter.
+# $1 schema, $2 table. Returns each column of the replica identity's index or else the primary key, with its type and
+# the name of the type's seeded hash function. These built-in functions are allowed in a publication's filter.
 _KEY_COLUMNS: Final = """
 select a.attname::text, format_type(a.atttypid, null), (
   select p.proname::text from pg_opclass o join pg_am m on m.oid = o.opcmethod and m.amname = 'hash'
@@ -68,15 +68,16 @@ async def shard_filter(session: asyncpg.Connection, table: tuple[str, str], shar
         if function is None:
             raise BrokerRefused(
                 f"Postgres: the primary key of {name!r} has the type {type_name}, which Wal(shards=) cannot divide: "
-                "leave "
-                "out shards="
+                "leave out shards="
             )
-        hashes.append(f"{function}({quoted(column)}, {number})")
+        hashes.append(f"{function}({quoted(column)}, {number})")  # the column's number is the seed
+    # `#` is XOR, and the mask clears the sign.
     return f"(({' # '.join(hashes)}) & {_POSITIVE_MASK}) % {count} = {shard}"
 
 
 def shard_count_in(expression: str) -> int | None:
     """Return the number of shards in a filter, as the server shows it. None if it is not ours."""
+    # The count is the number between % and =, after the mask. The server shows a filter like this:
     # ((hashint4extended(id, '0'::bigint) & '9223372036854775807'::bigint) % '4'::bigint) = '1'::bigint
     _, mask, after_mask = expression.partition(str(_POSITIVE_MASK))
     digits = "".join(
@@ -93,7 +94,8 @@ def shard_index_in(expression: str) -> int:
 class ShardShare:
     """The shards of one source that this process may read.
 
-    - `connection`: its session has the locks, so the server has to end it when the process is suspended.
+    - `connection`: its session has the locks, so it needs an idle timeout, by which the server ends it when the process
+      is suspended.
     - `name`: the same in all processes.
     - `shard_count`: the number of all shards.
     """
@@ -105,7 +107,7 @@ class ShardShare:
         self._lock_key = _lock_key_of(name)
         # The shards with an exclusive lock, and the pid of the session that has it.
         self._locked_by: dict[int, int] = {}
-        self._in_doubt: set[int] = set()  # the shards that the session may have locked, besides those
+        self._in_doubt: set[int] = set()  # further shards that an interrupted statement may have left locked
         # One call at a time for each shard.
         self._call_locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._taken: set[int] = set()  # the shards that count against this process's share
@@ -123,7 +125,7 @@ class ShardShare:
         async with self._call_locks[shard]:
             if shard in self._locked_by:
                 await self.connection.fetch("select 1")  # the server ends a silent session
-                if self._locked_by[shard] == self.connection.pid:
+                if self._locked_by[shard] == self.connection.pid:  # still the same session, and so the same lock
                     return True
             await self._unlock(shard)  # a session that locks twice would have to unlock twice
             self._in_doubt.add(shard)
@@ -166,14 +168,14 @@ class ShardShare:
         The first count comes only after `_COUNT_INTERVAL` seconds.
         """
         if self._shard_count == 1:
-            await asyncio.Event().wait()
+            await asyncio.Event().wait()  # waits for ever
         while True:
             await asyncio.sleep(_COUNT_INTERVAL)
             try:
                 await self.count_processes()
             except BrokerError:
                 pass  # the other processes cannot be counted now
-            if len(self._taken) > self._max_shards and shard == max(self._taken):
+            if len(self._taken) > self._max_shards and shard == max(self._taken):  # only the highest shard is given up
                 return
 
     async def count_processes(self) -> None:
@@ -182,12 +184,13 @@ class ShardShare:
             if self._shard_count == 1 or time.monotonic() - self._counted_at < _COUNT_INTERVAL:
                 return
             members = [row[0] for row in await self.connection.fetch(_MEMBERS, _LOCK_CLASS, self._lock_key)]
-            if self._joined_pid != self.connection.pid:
+            if self._joined_pid != self.connection.pid:  # this session does not have the shared lock yet
                 await self.connection.fetch(_LOCK_SHARED, _LOCK_CLASS, self._lock_key)
                 self._joined_pid = self.connection.pid
                 members = sorted({*members, self._joined_pid})
             self._counted_at = time.monotonic()
             rank = members.index(self.connection.pid)
+            # The first processes by pid each get one of the remaining shards.
             self._max_shards = self._shard_count // len(members) + (rank < self._shard_count % len(members))
 
 

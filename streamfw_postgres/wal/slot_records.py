@@ -26,11 +26,12 @@ from .progress import Bookmark
 log = logging.getLogger("streamfw.postgres")
 RECORD_TABLE: Final = "slot_record"
 SLOT_MIGRATIONS: Final = MigrationSeries.read("slots")
-# $1 schema. A statement that fails would fill the server's log.
+# $1 schema. This is checked first, because failing statements would fill the server's log.
 _IS_TABLE_READABLE: Final = """
 select has_table_privilege(c.oid, 'select') and has_schema_privilege(n.oid, 'usage')
 from pg_class c join pg_namespace n on n.oid = c.relnamespace where n.nspname = $1 and c.relname = 'slot_record'"""
-# $1 slot, or null for all. As JSON, because version 1 lacks columns.
+# $1 slot, or null for all. Returns each record as JSON, because version 1 of the table lacks columns. The bookmark and
+# its scope are stored inside the lineage.
 _READ_RECORDS: Final = """
 select (to_jsonb(r) || jsonb_build_object('noted_at', (noted_at - '0/0')::bigint,
   'bookmark', to_jsonb(r) -> 'lineage' -> 'bookmark', 'scope', to_jsonb(r) -> 'lineage' -> 'scope',
@@ -42,10 +43,12 @@ class SlotRecord(msgspec.Struct, frozen=True):
     """A row of the table.
 
     - `published`: the state of the slot's publication, as JSON.
-    - `noted_at`: the end of the log when that was stored.
-    - `recovered`: the server has replayed its log since `noted_at`.
-    - `gaps`: when each was noticed, by its reason. None before the migration.
-    - `bookmark`: valid only for a reader with the same `scope`.
+    - `noted_at`: the end of the log when that state was stored.
+    - `recovered`: the server has replayed its log since `noted_at`, as after a crash.
+    - `gaps`: when each gap was noticed, by its reason. None before the migration that adds this column.
+    - `lineage`: on which cluster, timeline and server the slot is read.
+    - `bookmark`: how far a partly handled transaction is finished. It is valid only for a reader with the same `scope`;
+      see `bookmarks`.
     """
 
     slot: str
@@ -89,7 +92,8 @@ class SlotRecords:
         try:
             if await self._is_readable():
                 return bool(await fetch_facts(self._connection, with_schema(sql, self._schema), slot, *values))
-        except BrokerError as error:  # also of a server that is full or read-only, which needs its slots read
+        # Errors of a full or read-only server are tolerated too, because such a server needs its slots read.
+        except BrokerError as error:
             if may_have_broken_connection(error.__cause__ or error):
                 raise
             reason = str(error)

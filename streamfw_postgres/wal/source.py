@@ -1,11 +1,16 @@
 """The `Source` for the changes of one table, or for messages in the write-ahead log.
 
-The readers of the slots put changes into the source's queue, through one `Feed` per shard. The pump fetches them from
-there.
+Each shard of the table has a replication slot and a `LogReader`. The readers put changes into the source's queue,
+through one `Feed` per shard. The subscriber's *pump*, the loop that runs its handlers, fetches them from there and
+settles them. The readers then confirm the settled position to the server.
 
-A *crossing* change is in the order of another key too: a truncation, or an update of a row's key. In a *fan-out*,
-several processes read the same changes from a slot each, and an inbox decides which one handles a change. A process
-*follows* while the others win those decisions.
+Two things complicate fetching:
+- The pump keeps the order only within each key. But a truncation concerns all keys, and an update of a primary key
+  concerns the old key too. Such a *crossing* change waits here until it can overtake no other change, and the later
+  changes of its keys wait for it.
+- In a *fan-out*, several processes read the same changes from a slot each, and an inbox decides which process handles a
+  change. The inbox records that decision as a *mark*. A process *follows* while the others keep winning, and then
+  leaves each change to them for a moment.
 """
 
 from __future__ import annotations
@@ -34,9 +39,11 @@ _HEAD_START: Final = 0.1  # seconds that a change is left to the processes that 
 
 
 class _FetchSelection:
-    """The changes of one fetch: `taken`, or `passed_over` because they wait for a key.
+    """Chooses the changes of one fetch while crossing changes are involved.
 
-    `blocked`: the keys of which no change may be taken. True stands for all keys, as in `WalDelivery.other_key`.
+    - `taken`: the changes to hand out.
+    - `passed_over`: the changes that stay in the queue, because they wait for a key.
+    - `blocked`: the keys of which no change may be taken. True stands for all keys, as in `WalDelivery.other_key`.
     """
 
     def __init__(self, feeds: Sequence[Feed], crossing: Sequence[WalDelivery]) -> None:
@@ -56,10 +63,12 @@ class _FetchSelection:
         other_key = change.other_key
         is_truncate = other_key is True
         follows_truncate = True in self.blocked
+        # Nothing may pass a truncation, and a truncation waits for all earlier changes.
         if follows_truncate or (is_truncate and (self.taken or self._feeds[change.shard].in_flight)):
             return "all wait"
         if change.key in self.blocked:
             return "waits for a key"
+        # A change of a primary key also waits for the changes of its old key.
         if other_key is not None and (other_key in self.blocked or (change.shard, other_key) in self._busy_keys):
             return "waits for a key"
         if is_truncate and self.passed_over:
@@ -76,8 +85,13 @@ class _FetchSelection:
 
 
 class WalSource(Source, Followable):
-    """One subscription to a table. The changes come from `readers`, one per shard, which also confirm them. `decoder`:
-    the handler's, if it takes rows. `on_close`: called at the end. `max_body`: of dead letters."""
+    """One subscription to a table, or to a prefix of logical messages.
+
+    - `readers`: one per shard. They supply the changes, and confirm them.
+    - `decoder`: the handler's decoder, if it takes rows.
+    - `on_close`: is called when the source is closed.
+    - `max_body`: the largest body of a dead letter.
+    """
 
     def __init__(
         self,
@@ -94,23 +108,28 @@ class WalSource(Source, Followable):
         self._queue: deque[WalDelivery] = deque()  # changes of all shards that are not fetched yet
         self._arrived = asyncio.Event()  # wakes `fetch`
         self._pausing_shards: dict[int, bool] = {}  # see `Feed`
+        # The state that all feeds share. The dict is their `valid_until`.
         shared = self._queue, self._arrived, dict[int, tuple[float, Callable[[], None]]](), self._pausing_shards
         # One per shard, like `readers`.
         self.feeds = [Feed(subscription, shard, decoder, max_body, *shared) for shard, _ in enumerate(self.readers)]
         self._is_stopped = False  # nothing more is fetched
         self._is_closed = False  # `fetch` and `settle` raise
-        self._crossing: list[WalDelivery] = []  # fetched changes that are in the order of other keys too
-        # Write a change's mark in the inbox, by its number. A fan-out has one shard.
+        self._crossing: list[WalDelivery] = []  # the crossing changes that are in flight
+        # By the number of a change: the function that writes its mark into the inbox before it is settled. A fan-out
+        # has one shard, so the numbers are unique.
         self._mark_writers: dict[int, Callable[[], Awaitable[bool]]] = {}
         self._last_fetch_order = 0  # see `WalDelivery.fetch_order`
-        self._due_count = 0  # changes in the queue that have waited for `_HEAD_START`
-        self._busy_since = 0.0  # the end of the last idle time, or 0 while idle
+        self._due_count = 0  # while following: how many changes at the head of the queue have waited for `_HEAD_START`
+        # These two give the pace of the handlers, for `remainder`. This is the end of the last idle time, or 0 while
+        # idle.
+        self._busy_since = 0.0
         self._settled_count = 0  # the changes that were settled since then
         self._oldest: tuple[WalDelivery | None, float] = None, 0.0  # the first unsettled change, and since when it is
         self._drain_ends: list[float] | None = None  # per shard, the number before which a drain finishes the changes
 
     async def fetch(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
-        """See `Source.fetch`."""
+        """Wait for changes that may be handled now, and return them."""
+        # A paused pump fetches only to learn of an error. Otherwise the changes that have arrived come before it.
         if self._pausing_shards and not self._is_stopped:
             self._raise_permanent_error()  # otherwise the changes that have arrived come first
         while (
@@ -123,7 +142,7 @@ class WalSource(Source, Followable):
             if self._is_stopped:
                 return ()
             self._raise_permanent_error()
-            if self._queue and self._is_early:
+            if self._queue and self._is_early:  # following, so give the other processes their head start
                 waiting = len(self._queue)
                 await asyncio.sleep(_HEAD_START)
                 self._due_count = waiting
@@ -161,9 +180,12 @@ class WalSource(Source, Followable):
         return taken
 
     def _next_changes(self, limit: int, max_bytes: int) -> list[WalDelivery]:
-        """Remove and return the changes that overtake no other one. The pump keeps only the order within each lane, so
-        a truncate or a change of a row's key waits here. Other keys pass the latter while the pump has waiting
-        changes, because that may take long."""
+        """Remove and return the next changes that overtake no other change.
+
+        A change that has to wait usually ends the fetch. But if the pump holds changes that wait for a retry or a
+        limit, the wait may be long. Then the waiting change is passed over, so that other keys can go on. A truncation
+        is never passed over.
+        """
         pump = self.subscription.pump
         queue = self._queue
         self._crossing[:] = filter(self._is_in_flight, self._crossing)
@@ -175,6 +197,7 @@ class WalSource(Source, Followable):
             change = queue[0]
             if selection.blocked or change.other_key is not None:
                 verdict = selection.admit(change)
+                # `pump.held[0]` is the number of deliveries that wait for a retry or a limit.
                 if verdict == "waits for a key" and pump.held[0] and not self.feeds[0].is_standby:
                     selection.pass_over(queue.popleft())
                     continue
@@ -191,12 +214,17 @@ class WalSource(Source, Followable):
 
         queue.extendleft(reversed(selection.passed_over))
         if selection.passed_over and not taken and not all(reader.distribution.has_capacity for reader in self.readers):
-            is_stuck = True  # no change that could pass them can arrive
+            is_stuck = True  # the buffer is full, so no change that could pass them can arrive
+        # Lets health report it.
         pump.crowded("a truncate or a change of a row's key follows them" if is_stuck else None)
         return taken
 
     def note_attempt(self, delivery: Delivery) -> None:
-        """See `Source.note_attempt`. A slot has no place for it, but other keys may now pass those that wait here."""
+        """Wake `fetch`, because a change now waits for its retry, so other keys may pass the changes that wait behind
+        it.
+
+        A slot has no place to store the number of attempts.
+        """
         if self._queue:
             self._arrived.set()
 
@@ -213,13 +241,13 @@ class WalSource(Source, Followable):
             self._oldest = oldest, time.monotonic()
 
     def follow(self, following: bool) -> None:
-        """See `Followable.follow`. Only a slot with a name of its own can be one of several in a group."""
+        """Record whether other processes handle the changes. That is possible only if the slot is named explicitly."""
         for feed, reader in zip(self.feeds, self.readers, strict=True):
             feed.is_standby = following and self._wal.slot is not None
             reader.update_pace()
 
     def waiting_from(self, message: Message) -> Iterator[Message]:
-        """See `Followable.waiting_from`."""
+        """Yield the unsettled changes from `message` on: first those in flight, and then the queued ones."""
         if isinstance(message, WalDelivery):
             first = message.fetch_order, message.number
             for feed in self.feeds:
@@ -229,7 +257,7 @@ class WalSource(Source, Followable):
             yield from islice(self._queue, self._due_count if self.feeds[0].is_standby else None)
 
     def before_settling(self, message: Message, mark: Callable[[], Awaitable[bool]]) -> bool:
-        """See `Followable.before_settling`."""
+        """In a fan-out, remember to call `mark` before `message` is settled. Return whether that will happen."""
         if not self._wal._is_fan_out:
             return False
         if not isinstance(message, WalDelivery) or self.feeds[0].in_flight.get(message.number) is not message:
@@ -255,21 +283,29 @@ class WalSource(Source, Followable):
         return waiting
 
     def holds_back(self, delivery: Delivery) -> bool:
-        """See `Source.holds_back`. A transaction is confirmed as a whole, so its remaining changes count too."""
+        """Return whether a stop must still finish this change, because its transaction is partly settled.
+
+        A transaction is confirmed as a whole, so its settled changes would otherwise be repeated.
+        """
         change = cast(WalDelivery, delivery)
         return self._drain_ends is not None and change.number < self._drain_ends[change.shard]
 
     def remainder(self, seconds: float) -> Sequence[Delivery]:
-        """See `Source.remainder`. These are the other changes of transactions that have begun. If the time is too
-        short for them, none is handled, and the next reader continues at a bookmark."""
+        """Return the queued changes that a graceful stop must still handle: the rest of the transactions that have
+        begun.
+
+        If `seconds` is too short for them, none is handled, and the next reader skips the finished part by a bookmark.
+        """
         queue = self._queue
         if self._drain_ends is None:
+            # A transaction whose end has not arrived cannot be finished. The end 0 selects no change.
             ends = [
                 end if (end := reader.distribution.positions.end_of_partly_settled()) < math.inf else 0
                 for reader in self.readers
             ]
             self._drain_ends = ends
             remaining = sum(map(self.holds_back, chain(queue, *(feed.in_flight.values() for feed in self.feeds))))
+            # Estimate the time from the pace since the last idle moment.
             if (
                 self._settled_count
                 and remaining * (time.monotonic() - self._busy_since) / self._settled_count > seconds
@@ -281,7 +317,10 @@ class WalSource(Source, Followable):
         return self._take(len(queue), sys.maxsize)
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:
-        """See `Source.settle`. Durable when the server has the position."""
+        """Settle changes. They are durable once the server has got the confirmed position.
+
+        Return an error for each change that is lost, or whose mark cannot be written yet.
+        """
         if self._is_closed:
             raise BrokerClosed(f"the source of {self.subscription!r} was closed")
         errors: list[SettleError] = []
@@ -335,6 +374,7 @@ class WalSource(Source, Followable):
         oldest, since = self._oldest
         if oldest is not None and self._is_in_flight(oldest):
             seconds = time.monotonic() - since
+            # A change that has already failed gets a tenth of the time.
             if seconds > self._wal.max_stall / (10 if oldest.attempt > 1 else 1):
                 return Health(
                     False,
@@ -346,11 +386,15 @@ class WalSource(Source, Followable):
         unhealthy = [state for state in states if not state.ok]
         leaving = [state for state, reader in zip(states, self.readers, strict=True) if reader.is_leaving]
         blocked = [state for state in states if state.state == "blocked"]
-        # With shards, other processes read some of them.
+        # Report the worst state. Among healthy ones, prefer a reader without a remark, because other processes may read
+        # the other shards.
         return (unhealthy or blocked or leaving or [min(states, key=lambda state: bool(state.detail))])[0]
 
     async def due_messages(self) -> Collection[Hashable]:
-        """See `Source.due_messages`. The server pushes its log, and a silent connection ends by itself."""
+        """Return tokens for changes that `fetch` should return now. If they stay the same, the subscriber is stalled.
+
+        The server is not asked. It pushes its log, and a silent connection ends by itself.
+        """
         if any(reader.is_leaving for reader in self.readers):
             return ()
         if not self._queue:
@@ -362,9 +406,14 @@ class WalSource(Source, Followable):
         return [(first.shard, first.number)]
 
     def gauges(self) -> Mapping[str, float]:
-        """See `Source.gauges`. ``lag_bytes``: how much of the log is not confirmed. ``retained_bytes``: how much the
-        server keeps for the slot. ``shards``: how many of them this process reads. ``gap``: 1 until a gap is
-        accepted."""
+        """Return the source's metrics.
+
+        - ``gap``: 1 while a report of missed changes has not been accepted.
+        - ``open``: the changes in flight.
+        - ``lag_bytes``: how much of the log is not confirmed.
+        - ``retained_bytes``: how much of the log the server keeps for the slot.
+        - ``shards``: how many shards this process reads.
+        """
         monitors = [reader.monitor for reader in self.readers]
         statuses = [monitor.status for monitor in monitors if monitor.status is not None]
         old_slots = [monitor.old_slot for monitor in monitors if monitor.old_slot is not None]

@@ -1,13 +1,16 @@
-"""Notices changes that the primary has committed, and that wait for a standby.
+"""Notices changes that the primary has committed, but that do not reach the reader because they wait for a standby.
 
-The server sends nothing that the standby of ``log_host=`` has not replayed. For a failover slot, it also sends nothing
-that a standby in ``synchronized_standby_slots`` lacks. The stream then looks idle.
+That happens in two setups, and the replication stream then looks idle:
+- With ``log_host=``, the slot is on a standby, which sends nothing that it has not replayed.
+- For a failover slot, the primary sends nothing that a standby in ``synchronized_standby_slots`` lacks.
 
-The primary's log grows without any change too, so positions alone would raise false alarms. Each check therefore takes
-a `_Sample` of what was written. Changes wait if a sample differs from the last one that the standby has reached.
+The primary's log also grows without any change of our tables, so positions alone would raise false alarms. Each check
+therefore takes a `_Sample` of what was written. Changes wait if a sample differs from the last sample that the standby
+has reached. An *obstacle* is the reason, as the end of a sentence that starts with "the primary's commits".
 
-Positions and transactions compare only within one timeline. A standby that has replayed more than a restored or
-replaced primary has of that timeline can never follow it, and has sent changes that the database has lost.
+Positions and transactions can be compared only within one timeline. If the primary was restored or replaced, the
+standby may have replayed more of a timeline than the primary has. Such a standby can never follow, and has sent changes
+that the database has lost.
 """
 
 from __future__ import annotations
@@ -23,7 +26,8 @@ from .gaps import SlotGaps
 from .lineage import AWAITED_SLOTS_SQL, TIMELINE_SQL
 from .plans import LogServer, SlotPlan
 
-# $1 tables. The server counts their rows some seconds after a commit. A truncation gives a table another file.
+# $1 tables. Returns the fields of `_Sample` after `taken_at`. For each table it reads the counters of changed rows,
+# which the server updates some seconds after a commit, and the file, which a truncation replaces.
 _SAMPLE: Final = """
 select (pg_current_wal_lsn() - '0/0')::bigint, pg_postmaster_start_time()::text, now::text,
   pg_snapshot_xmax(now)::text::bigint,
@@ -31,11 +35,13 @@ select (pg_current_wal_lsn() - '0/0')::bigint, pg_postmaster_start_time()::text,
       pg_stat_get_tuples_updated(t), pg_stat_get_tuples_deleted(t)), ',' order by t)
     from unnest($1::oid[]) t where current_setting('track_counts')::bool)
 from pg_current_snapshot() now"""
+# Returns whether the server is a standby, its replayed position, its start time, and its oldest running transaction.
 _STANDBY_STATE: Final = """
 select pg_is_in_recovery(), coalesce(pg_last_wal_replay_lsn() - '0/0', 0)::bigint, pg_postmaster_start_time()::text,
   pg_snapshot_xmin(pg_current_snapshot())::text::bigint"""
 _REPLAY_POSITION: Final = "select case when pg_is_in_recovery() then (pg_last_wal_replay_lsn() - '0/0')::bigint end"
-# The primary's timeline began at the end of its last recovery, or earlier.
+# Returns the primary's timeline, the end of its log, and the end of its last recovery. Its timeline began at that end,
+# or earlier.
 _PRIMARY_ENDS: Final = f"""
 select {TIMELINE_SQL}, (pg_current_wal_insert_lsn() - '0/0')::bigint,
   (coalesce(pg_last_wal_replay_lsn(), pg_current_wal_insert_lsn()) - '0/0')::bigint"""
@@ -43,7 +49,7 @@ _DIVERGED: Final = (
     "the primary was restored or replaced, and lacks a part of the log that the standby {} has. Changes that were "
     "delivered may no longer be in the database, and no new ones arrive until that standby is rebuilt"
 )
-# $1 position. The slots that lack it, also those that do not exist.
+# $1 position. Returns the names of the awaited physical slots that lack this position, or do not exist.
 _LAGGING_SLOTS: Final = f"""
 select string_agg(name, ', ')
 from unnest({AWAITED_SLOTS_SQL}) name left join pg_replication_slots on slot_name = name
@@ -71,7 +77,7 @@ class _Sample(NamedTuple):
 
     - `position`: the end of its log.
     - `started`: when the server started.
-    - `snapshot`, `next`: its current snapshot, and that one's ``xmax``.
+    - `snapshot`, `next`: its current snapshot, and the first transaction id after that snapshot (``xmax``).
     - `rows`: the counters of our tables.
     """
 
@@ -98,9 +104,9 @@ class StandbyLag:
         self.timeline = 0
         """The last known timeline of that server."""
         self._has_only_tables = len(plan.tables) == len(plan.sources)
-        self._reached_sample: _Sample | None = None  # the last one that the standby has
-        self._previous_sample: _Sample | None = None  # that of the last check
-        self._waiting_sample: _Sample | None = None  # the first one with changes that the standby lacks
+        self._reached_sample: _Sample | None = None  # the last sample that the standby has reached
+        self._previous_sample: _Sample | None = None  # the sample of the last check
+        self._waiting_sample: _Sample | None = None  # the first sample with changes that the standby lacks
         self._obstacle = ""  # what keeps the commits back, as the end of a sentence
         self._slot = plan.slot
         self._absence = ""  # see `describe_absent_standbys`
@@ -108,8 +114,11 @@ class StandbyLag:
         """The primary's position while changes wait, and otherwise 0."""
 
     async def check(self, tables: Sequence[int], is_copying: bool) -> None:
-        """Take a sample. `tables`: the subscribed ones, with their partitions. `is_copying`: a copy waits for its mark
-        in the log. Raises `BrokerError`."""
+        """Take a sample of the primary, and find out whether changes wait for a standby. Raises `BrokerError`.
+
+        `tables` has the oids of the subscribed tables and their partitions. `is_copying` says that a copy of a table
+        waits for its marker message in the log, so any commit may matter.
+        """
         if not self._server.is_standby:
             self._absence = await describe_absent_standbys(self._server.primary, [self._slot])
         taken_at = time.monotonic()
@@ -121,7 +130,8 @@ class StandbyLag:
         current = _Sample(taken_at, *facts)
         other_log = await self._check_same_log() if self._server.is_standby else None
         if other_log is not None:
-            self._reached_sample = None  # it says nothing about this log
+            self._reached_sample = None  # an older sample says nothing about this log
+        # Find the newest sample that the standby has reached.
         for sample in (current, self._previous_sample, self._waiting_sample):
             if sample is None:
                 continue
@@ -148,6 +158,7 @@ class StandbyLag:
             self.timeline = await self._read_timeline()
         if timeline == self.timeline and replayed <= end:
             return None
+        # The position up to which the primary can have the standby's timeline.
         shared_until = end if timeline == self.timeline else recovery_end
         if self.timeline <= timeline and replayed > shared_until:
             await self._gaps.report(_DIVERGED.format(server.log_host))
@@ -164,8 +175,9 @@ class StandbyLag:
         before = self._reached_sample
         if before is None:
             return True
-        if current.snapshot == before.snapshot:
+        if current.snapshot == before.snapshot:  # no transaction has ended since
             return False
+        # Something was committed. The counters can rule out our tables, but not logical messages.
         return is_copying or not self._has_only_tables or current.rows is None or current.rows != before.rows
 
     async def _obstacle_for(self, sample: _Sample) -> str | None:
@@ -180,15 +192,16 @@ class StandbyLag:
             if started == sample.started:  # it is the primary itself
                 return None
             return f"do not reach {server.log_host}, which is no standby any more. Correct log_host=, or the URL"
-        if replayed >= sample.position or oldest_xid >= sample.next:  # or all of its transactions have ended there
+        # The standby has the sample's position, or all transactions of the sample have ended there.
+        if replayed >= sample.position or oldest_xid >= sample.next:
             return None
         return f"are not replayed by the standby {server.log_host}. See whether it has lost its primary, or is paused"
 
     def describe_obstacle(self) -> str:
         """Return why no change arrives, or an empty text.
 
-        Under traffic, even a healthy standby lacks the latest sample. So one that is connected counts only if it has
-        not reached a sample by the next check.
+        Under traffic, even a healthy standby lacks the latest sample. So a connected standby counts as an obstacle only
+        if it has not reached a sample by the next check.
         """
         if self._absence:
             return self._absence

@@ -1,12 +1,14 @@
-"""A replication connection: the streaming protocol of a logical slot.
+"""A replication connection, which speaks the streaming protocol of a logical slot.
 
-asyncpg connects, so its options for TLS, passwords and several servers work. Then this protocol takes over the
+asyncpg connects, so its options for TLS, passwords and several servers work. Then `ReplicationStream` takes over the
 transport, because asyncpg does not know the streaming protocol (PostgreSQL manual, "Streaming Replication Protocol").
 
-Messages go to a `PgoutputDecoder`, and its events into `events`. Reading pauses while they have more than `limit`
-bytes, so a large transaction does not have to fit into memory. After each read, the stream pauses for a millisecond.
-Otherwise client and server would wake each other for every row, which costs both two or three times the CPU. While
-other processes handle the changes (`reads_slowly`), it pauses longer once it has caught up.
+Messages go to a `PgoutputDecoder`, and its events into the list `events`, from which the reader takes them. Reading
+from the socket pauses for two reasons:
+- The events have more than `max_bytes`. So a large transaction does not have to fit into memory.
+- After each read, the stream *lingers* for a millisecond. Otherwise client and server would wake each other for every
+  row, which costs both two or three times the CPU. While other processes handle the changes (`reads_slowly`), it
+  lingers longer once it has caught up.
 
 The server sends everything again that was not confirmed (`confirm`). While nothing is unconfirmed, the position follows
 the server's own, so that an idle slot does not hold back the log of other tables.
@@ -30,17 +32,20 @@ from .pgoutput import Event, PgoutputDecoder
 
 _unpack_int32: Final = struct.Struct("!i").unpack_from
 _unpack_int64: Final = struct.Struct("!q").unpack_from
+# R, the written, flushed and applied positions, the time, and whether a reply is wanted.
 _pack_status_update: Final = struct.Struct("!cqqqqB").pack
 _EPOCH: Final = 946_684_800_000_000  # 2000-01-01 in microseconds since 1970
 _LINGER: Final = 0.001  # seconds of the pause after each read
 _SLOW_LINGER: Final = 0.2  # the same, while other processes handle the changes
 _SMALL_READ: Final = 2048  # bytes of a read that has surely emptied the socket
-_EVENT_OVERHEAD: Final = 1024  # bytes that an event counts beside its message, which bounds the objects of small rows
+# Each event counts as this many bytes more than its message. That bounds the number of objects for small rows.
+_EVENT_OVERHEAD: Final = 1024
 # Reasons to pause reading, as bits.
 _PAUSED_FULL = 1
 _PAUSED_LINGERING = 2
 _CLOSE_TIMEOUT: Final = 2.0  # seconds
-_REQUESTS_AT_SHUTDOWN: Final = 5  # requests for a reply, one right after another. Usually there is one in half a minute
+# So many requests for a reply in quick succession mean a shutdown. Usually there is one in half a minute.
+_REQUESTS_AT_SHUTDOWN: Final = 5
 
 
 class ReplicationStream(asyncio.Protocol):
@@ -52,7 +57,7 @@ class ReplicationStream(asyncio.Protocol):
 
     def __init__(self, connection: asyncpg.Connection, max_bytes: int, timeout: float) -> None:
         self.events: list[Event] = []  # decoded, and not taken yet
-        self._sizes: list[int] = []  # of their messages
+        self._sizes: list[int] = []  # the size of each event's message
         self.arrived = Signal()  # set after each read, and at an error
         self.error: BrokerError | None = None  # why the stream has ended
         self.server_position = 0
@@ -70,7 +75,7 @@ class ReplicationStream(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._decoder = PgoutputDecoder()
         self._partial_message = bytearray()  # the beginning of an incomplete message
-        self._wanted_bytes = 0  # its size
+        self._wanted_bytes = 0  # the size that the incomplete message will have
         self._waiting_bytes = 0  # of `events`, with `_EVENT_OVERHEAD` for each
         self._pause_reasons = 0  # bits: `_PAUSED_FULL` and `_PAUSED_LINGERING`
         self._confirmed = 0  # the position that is reported to the server
@@ -100,7 +105,7 @@ class ReplicationStream(asyncio.Protocol):
             raise self.error
         self._rows = []
         self._reply = self._loop.create_future()
-        self._send(b"Q", f"{text}\0".encode())
+        self._send(b"Q", f"{text}\0".encode())  # Query
         try:
             async with asyncio.timeout(self._timeout):
                 return await self._reply
@@ -123,6 +128,7 @@ class ReplicationStream(asyncio.Protocol):
         self._confirmed = confirmed
         self.status_sent_at = time.monotonic()
         started_at = self._loop.time()
+        # 0/0: from the slot's confirmed position.
         await self.command(f'START_REPLICATION SLOT "{slot}" LOGICAL 0/0 ({option_list})')
         self._timer = self._loop.call_at(started_at + self._timeout / 3, self._send_heartbeat)
 
@@ -140,8 +146,11 @@ class ReplicationStream(asyncio.Protocol):
         return self._confirmed
 
     def confirm(self, position: int, is_everything: bool) -> None:
-        """Confirm all changes before `position`, the end of a commit. `is_everything`: all changes that were taken are
-        confirmed by that."""
+        """Confirm all changes before `position`, which is the end of a commit.
+
+        `is_everything` says that this covers all events that were taken. If none waits here either, the position may
+        follow the server's keepalives.
+        """
         self._all_confirmed = is_everything and not self.events and not self._decoder.is_in_transaction
         if position > self._confirmed:
             self._confirmed = position
@@ -159,7 +168,7 @@ class ReplicationStream(asyncio.Protocol):
     def put_back(self, events: list[Event]) -> None:
         """Return the last events that were taken."""
         self.events[:0] = events
-        self._sizes[:0] = [0] * len(events)
+        self._sizes[:0] = [0] * len(events)  # their sizes are no longer known
         self._waiting_bytes += _EVENT_OVERHEAD * len(events)
 
     # -- sending
@@ -182,6 +191,7 @@ class ReplicationStream(asyncio.Protocol):
         """Request a sign of life from the server, or abort the stream if it has been silent for too long."""
         if self.error is not None:
             return
+        # While we do not read because the buffer is full, silence is not the server's fault.
         if time.monotonic() - self._received_at > self.silence_timeout and not self._pause_reasons & _PAUSED_FULL:
             self.was_silent = True
             self.abort(BrokerUnavailable(f"Postgres: the log's connection was silent for {self.silence_timeout:g} s"))
@@ -217,6 +227,7 @@ class ReplicationStream(asyncio.Protocol):
                 elif data[offset + 5] == 119:  # w: a part of the log
                     next_offset = self._decode_events(data, offset)
                 elif data[offset + 5] == 107:  # k: keepalive
+                    # The server's position, and after the time whether it wants a reply.
                     self._on_keepalive(_unpack_int64(data, offset + 6)[0], data[offset + 22])
                 offset = next_offset
         except Exception as error:  # a message that we cannot read
@@ -334,8 +345,8 @@ class ReplicationStream(asyncio.Protocol):
             self.error = BrokerUnavailable("Postgres: the log's stream was closed")
             if self._is_streaming:
                 self._send_status()
-                self._send(b"c", b"")
-            self._send(b"X", b"")
+                self._send(b"c", b"")  # CopyDone
+            self._send(b"X", b"")  # Terminate
             await self._wait_for_hangup()
         if not self._transport.is_closing():  # a second close breaks a TLS transport on Python 3.11
             self._transport.close()

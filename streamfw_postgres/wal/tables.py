@@ -1,7 +1,10 @@
-"""Reads rows from a table, with the texts that the log has for their values. `Copier` and `Reselector` use it.
+"""Reads rows directly from a published table, with the same texts for their values as logical replication sends.
 
-Keys are compared with the operators of their index, named with their schema. A bare ``>`` would miss those of an
-extension such as ``citext``, and disagree with ``order by``.
+`Copier` uses it to deliver the existing rows in chunks, and `Reselector` to fetch unchanged TOAST values. Both call
+`lock_table` and `describe_table`, and build their query from the `PublishedTable`.
+
+Keys are compared with the operators of their index, named with their schema. A bare ``>`` would miss the operators of
+an extension such as ``citext``, and disagree with ``order by``.
 """
 
 from __future__ import annotations
@@ -20,13 +23,16 @@ from .pgoutput import Column, Relation
 from .replica_identity import GENERATED_COLUMNS_VERSION
 
 _XID_MODULUS: Final = 2**32
+# $1 table. Returns its name for a `from` clause. `only` leaves out tables that inherit from it, but a partitioned table
+# needs its partitions.
 _FROM_CLAUSE: Final = """
 select case relkind when 'r' then 'only ' else '' end || oid::regclass::text from pg_class where oid = $1"""
 _ACCESS_RIGHTS: Final = """
 select quote_ident(current_user), oid::regclass::text, row_security_active(oid),
   has_any_column_privilege(oid, 'select'), exists (select from pg_index where indrelid = c.oid and indisprimary)
 from pg_class c where oid = $1"""
-# $1 table, $2 publication. Columns that older servers lack are read by way of JSON.
+# $1 table, $2 publication. Returns its schema, name, replica identity, row filter and published columns. Columns that
+# older servers lack are read by way of JSON.
 _TABLE_FACTS: Final = """
 select n.nspname::text, c.relname::text, c.relreplident::text, t.facts ->> 'rowfilter',
   array(select jsonb_array_elements_text(nullif(t.facts -> 'attnames', 'null')))
@@ -38,7 +44,9 @@ _COLUMNS: Final = """
 select attname::text as name, atttypid, atttypmod, attnum, attgenerated <> '' as generated,
   atthasdef or atthasmissing or attnotnull as filled
 from pg_attribute where attrelid = $1 and attnum > 0 and not attisdropped order by attnum"""
-# $1 table. The columns of its primary key and of its identity index. Domains are resolved to their base type.
+# $1 table. Returns the columns of its primary key and of its replica identity index. Each row says whether it is of the
+# first or of the second, and then has the fields of `KeyColumn`. Domains are resolved to their base type. The B-tree
+# strategies 3 and 5 are the operators "equal" and "greater".
 _KEY_COLUMNS: Final = """
 select i.indisprimary, i.indimmediate and case c.relreplident when 'i' then i.indisreplident else i.indisprimary end,
   a.attname::text, (
@@ -75,9 +83,13 @@ class KeyColumn(msgspec.Struct, frozen=True):
 class PublishedTable(msgspec.Struct):
     """A table as a publication shows it now.
 
-    - `sql`: for a ``from`` clause. `condition`: the row filter.
-    - `primary_key`, `identity`: the order of a copy, and the index by which the log names rows.
-    - `shape`: the name and type of each column, by its number. `blank`: those that are null when they are added.
+    - `sql`: its name for a ``from`` clause.
+    - `condition`: the publication's row filter.
+    - `primary_key`: the columns that give a copy its order.
+    - `identity`: the columns of the index by which the log names rows.
+    - `shape`: the name and type of each column, by its number, and under "key" the primary key. A copy compares it to
+      notice DDL.
+    - `blank`: the numbers of the columns that are null in old rows if they were added later.
     """
 
     relation: Relation
@@ -91,8 +103,9 @@ class PublishedTable(msgspec.Struct):
     def range_conditions(self, has_start_key: bool) -> list[str]:
         """Return conditions on the table ``t`` for the published rows.
 
-        With `has_start_key`, they select only the rows after the key in the arguments. There is one range of the index
-        per column, because a row comparison has one operator for all.
+        With `has_start_key`, they select only the rows after the key in the arguments. A row comparison such as `(a, b)
+        > ($1, $2)` has one operator for all columns, so there is one condition per column instead: `a > $1`, and `a =
+        $1 and b > $2`.
         """
         key = self.primary_key
         row_filter = f"({self.condition or 'true'})"
@@ -105,8 +118,11 @@ class PublishedTable(msgspec.Struct):
         ]
 
     def chunk_sql(self, has_start_key: bool, size: int, max_bytes: int) -> str:
-        """Return the statement for the next rows: the primary key, all columns, the bytes so far, and the statement's
-        snapshot. The row that reaches `max_bytes` is the last. With `has_start_key`, the arguments are the key before.
+        """Return the statement that reads the next rows of a copy, at most `size` of them.
+
+        Each row has the texts of the primary key and of all columns, the bytes of the rows so far, and the statement's
+        snapshot. The row that reaches `max_bytes` is the last. With `has_start_key`, the parameters are the key after
+        which to start.
         """
         key = self.primary_key
         names = [column.name for column in key] + [column.name for column in self.relation.columns]
@@ -129,7 +145,8 @@ where total - size < {max_bytes} order by {keys}"""
 
 def select_as_texts(names: Iterable[str]) -> str:
     """Return a select list with the output of these columns of the table ``t``."""
-    # `is not null` would inspect the fields of a composite value.
+    # `format` uses the type's output function, as the log does. `num_nulls` is used because `is not null` would inspect
+    # the fields of a composite value.
     return ", ".join(
         f"case when num_nulls(t.{column}) = 0 then format('%s', t.{column}) end" for column in map(quoted, names)
     )
@@ -156,10 +173,11 @@ async def lock_table(session: asyncpg.Connection, oid: int, source: Wal | None =
         await check_readable(session, oid, source)
         try:
             async with session.transaction():
-                await session.execute(f"select from {name} limit 0")  # `lock table` needs the right for all columns
+                # A select takes the lock too, and `lock table` would need the right for all columns.
+                await session.execute(f"select from {name} limit 0")
         except asyncpg.UndefinedTableError:
             continue  # it was renamed while we waited
-        if name == await session.fetchval(_FROM_CLAUSE, oid):
+        if name == await session.fetchval(_FROM_CLAUSE, oid):  # the name still belongs to this table
             return True
     return False
 
@@ -171,6 +189,7 @@ async def describe_table(session: asyncpg.Connection, oid: int, publication: str
     )
     keys = await session.fetch(_KEY_COLUMNS, oid)
     primary_key = [KeyColumn(*row[2:]) for row in keys if row[0]]
+    # With the replica identities full (f) and nothing (n), the primary key names the rows.
     identity = primary_key if replica_identity in "fn" else [KeyColumn(*row[2:]) for row in keys if row[1]]
     with_generated = session.get_server_version().major >= GENERATED_COLUMNS_VERSION
     rows = [
@@ -196,4 +215,6 @@ def unseen_by(snapshot: str) -> Callable[[int], bool]:
     """
     _, xmax, running = snapshot.split(":")
     in_progress = {int(xid) % _XID_MODULUS for xid in running.split(",") if xid}
+    # A transaction is invisible if it was running, or if it is at or after xmax. Ids wrap around, so "after" means less
+    # than half of the range ahead.
     return lambda xid: xid in in_progress or 0 <= (xid - int(xmax)) % _XID_MODULUS < _XID_MODULUS // 2

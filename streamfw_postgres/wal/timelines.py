@@ -1,7 +1,8 @@
 """The timelines of a write-ahead log, which say which server has written which part of it.
 
 A promoted standby begins a new timeline, in which positions of the old one may be used again for other changes. So a
-message id contains the timeline. Changes from before the failover keep their ids, or an inbox would not know them.
+message id contains the timeline. Changes from before the failover keep their ids, or an inbox would not recognise them
+as duplicates.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ class TimelineHistory(msgspec.Struct, frozen=True):
     starts: tuple[int, ...]
 
     def place(self, position: int) -> str:
-        """Return a text that identifies a position among all clusters and timelines."""
+        """Return a text that identifies a position among all clusters and timelines. Message ids start with it."""
         timeline = self.timelines[-1]
         if position < self.starts[-1]:
             timeline = self.timelines[max(0, bisect_right(self.starts, position) - 1)]

@@ -1,9 +1,12 @@
-"""Values of columns: from the server's text to Python.
+"""Converts column values from the text that logical replication sends to Python values, or to JSON.
 
-A `ColumnType` has three converters. `exact` makes the Python type that people expect, and fails for values that Python
-lacks, such as infinite dates. `plain` makes a value that JSON has, for fields of other types, and `json` the JSON
-itself. Those two take every value. The reader's session sets the formats of dates, intervals and binary data
-(`VALUE_FORMATS`).
+A `ColumnType` has three converters:
+- `exact` returns the Python type that people expect, such as `datetime`. It fails for values that Python lacks, such as
+  infinite dates.
+- `plain` returns a value that JSON has, such as a string. It is for fields of other types, and takes every value.
+- `json` returns the encoded JSON itself, and also takes every value.
+
+The reader's session sets the formats of dates, intervals and binary data (`VALUE_FORMATS`).
 """
 
 from __future__ import annotations
@@ -34,9 +37,11 @@ VALUE_FORMATS: Final = {
 _match_interval: Final = re.compile(
     r"P(?:(-?\d+)Y)?(?:(-?\d+)M)?(?:(-?\d+)D)?(?:T(?:(-?\d+)H)?(?:(-?\d+)M)?(?:(-?[\d.]+)S)?)?"
 ).fullmatch
+# A text in double quotes, with backslash escapes. Group 1 is its content.
 _QUOTED: Final = r'"((?:[^"\\]++|\\.)*+)"'
 # Without the look behind, each escaped quote would begin another search to the end.
 _HSTORE_PAIR: Final = re.compile(rf"(?<!\\){_QUOTED}=>(?:{_QUOTED}|NULL)", re.DOTALL)
+# By delimiter: finds the next quoted element, brace or bare element of an array.
 _ARRAY_TOKENS: Final = {
     delimiter: re.compile(rf"{_QUOTED}|[{{}}]|[^{{}}{delimiter}]+", re.DOTALL).finditer for delimiter in ",;"
 }
@@ -48,8 +53,13 @@ Writer: TypeAlias = Callable[[bytes], bytes]
 
 
 class ColumnType(msgspec.Struct, frozen=True):
-    """The converters of a type. `python`: the type that `exact` returns. `writer`: makes its JSON, if that is not the
-    encoded `plain`. `element`: of an array. `delimiter`: between its values in an array."""
+    """The converters of one Postgres type.
+
+    - `python`: the type that `exact` returns.
+    - `writer`: makes its JSON, if that is not simply the encoded result of `plain`.
+    - `element`: for an array, the type of its elements.
+    - `delimiter`: the character between values of this type in an array.
+    """
 
     python: Any
     exact: Converter
@@ -65,7 +75,10 @@ class ColumnType(msgspec.Struct, frozen=True):
         return self.writer or (lambda raw: _encode(plain(raw)))
 
     def converter(self, wanted: AcceptedTypes) -> Converter:
-        """Return the converter for a field with these classes."""
+        """Return the converter for a handler's field.
+
+        `wanted` has the classes that the field accepts, and is empty for any.
+        """
         if self.element is not None:
             return partial(_parse_array, self.element.converter(wanted - {list}), self.delimiter)
         if self is _JSON:
@@ -88,6 +101,7 @@ def text_json(raw: bytes) -> bytes:
 
 def float_json(raw: bytes) -> bytes:
     """Return the JSON of a float. Infinity and NaN are texts."""
+    # A finite number ends with a digit, and the words end with a letter.
     return _encode(float(raw)) if raw[-1:] <= b"9" else b'"%b"' % raw
 
 
@@ -95,7 +109,7 @@ def _compact_json(raw: bytes) -> bytes:
     """Return JSON on one line, with every digit of its numbers."""
     try:
         return msgspec.json.format(raw, indent=-1)
-    except (msgspec.DecodeError, RecursionError):  # the server has validated it
+    except (msgspec.DecodeError, RecursionError):  # The server has validated it, so it is passed on as it is.
         return raw
 
 
@@ -114,6 +128,7 @@ def parse_money(raw: bytes) -> Decimal:
     decimal places, or none."""
     sign = "-" if b"-" in raw or b"(" in raw else ""
     groups = re.findall("[0-9]+", raw.decode())
+    # A last group of two digits is the decimal places. A group of thousands has three.
     return decimal_of(f"{sign}{''.join(groups)}E{-2 if len(groups) > 1 and len(groups[-1]) == 2 else 0}")
 
 
@@ -191,12 +206,13 @@ def _uuid(raw: bytes) -> uuid.UUID:
 
 TEXT: Final = ColumnType(str, _text, _text, text_json)
 """Also for types that we do not know: enums, ranges, addresses, and types of extensions."""
-_INT: Final = ColumnType(int, int, int, bytes)
+_INT: Final = ColumnType(int, int, int, bytes)  # `bytes` as the writer copies the text, which is JSON already
 _FLOAT: Final = ColumnType(float, float, _float_or_text, float_json)
 _JSON: Final = ColumnType(Any, json_value, json_value, _compact_json)
 _TIMESTAMP: Final = ColumnType(dt.datetime, _timestamp, _timestamp_text)
 
-# By the oid in `pg_type`, which never changes for built-in types. Then the oid of its array.
+# Each entry has the type's oid in `pg_type`, the oid of its array type, and its converters. The oids of built-in types
+# never change.
 _BUILT_IN: Final[tuple[tuple[int, int, ColumnType], ...]] = (
     (16, 1000, ColumnType(bool, _bool, _bool)),
     (17, 1001, ColumnType(bytes, _binary, base64_of)),
@@ -248,8 +264,13 @@ def built_in_types() -> dict[int, ColumnType]:
 
 
 def user_defined_type(types: Mapping[int, ColumnType], typtype: str, base: int, element: int) -> ColumnType:
-    """Return how to read a type that a database has added. `typtype`: ``typtype`` in `pg_type`. `base`: the type that a
-    domain restricts. `element`: the type of an array's elements."""
+    """Return how to read a type that a database has added.
+
+    - `types`: the known types, by oid.
+    - `typtype`: its kind in `pg_type`, which is "d" for a domain.
+    - `base`: the oid of the type that a domain restricts.
+    - `element`: the oid of an array's elements, or 0.
+    """
     if typtype == "d" and base in types:
         return types[base]
     if element:
@@ -260,8 +281,8 @@ def user_defined_type(types: Mapping[int, ColumnType], typtype: str, base: int, 
 def _parse_array(convert: Converter, delimiter: str, raw: bytes) -> list[Any]:
     """Read an array as Postgres writes it: ``{1,NULL,"a \\"b\\""}``, or with bounds, ``[0:1]={1,2}``."""
     text = raw.decode()
-    levels: list[list[Any]] = [[]]
-    for token in _ARRAY_TOKENS[delimiter](text, text.index("{") + 1, len(text) - 1):
+    levels: list[list[Any]] = [[]]  # the open lists, the outermost first
+    for token in _ARRAY_TOKENS[delimiter](text, text.index("{") + 1, len(text) - 1):  # between the outer braces
         word, quoted = token.group(0, 1)
         if word == "{":
             if len(levels) == 6:

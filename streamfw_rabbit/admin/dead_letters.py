@@ -1,8 +1,14 @@
-"""Listing, requeueing and purging dead letters without a subscriber, and moving them to the first group that
-subscribes.
+"""Lists, requeues and purges stored dead letters, and has the tool for reading a queue without a subscriber.
 
-In AMQP, a message can only be inspected by taking it. Meanwhile it is not available to others. It returns to its place
-when the channel closes.
+Dead letters are published to a name such as ``orders.dead``. While no group subscribes to that name, they are stored in
+a queue with the same name.
+
+- `RabbitDeadLetters` lists, requeues and purges them for an operator.
+- `adopt_dead_letters` moves them to the queue of the first group that subscribes.
+- `QueueBrowser` reads a queue for both of these, and for other modules.
+
+In AMQP, a message can only be inspected by *taking* it: it is fetched with Basic.Get, and left unacknowledged.
+Meanwhile it is not available to others. It returns to its place when it is nacked, or when the channel closes.
 """
 
 from __future__ import annotations
@@ -64,14 +70,17 @@ _MAX_GETS_PER_ROUND_TRIP: Final = 100
 # Each returned or acknowledged message is a command for a quorum queue. If too many are in flight, the server delays
 # them and then sends them out of order (soft limit of rabbit_fifo_client; seen on 3.10 from the 34th on).
 _MAX_ORDERED_SETTLEMENTS: Final = 32
-# how often to check whether returned messages have arrived
+# How often to check whether returned messages are back in their queue, and the time between two checks.
 _MAX_REQUEUE_CHECKS: Final = 100
 _REQUEUE_POLL_SECONDS: Final = 0.01
 _NOT_IMPLEMENTED: Final = 540  # AMQP's reply code; a stream answers Basic.Get with it
 
 
 class TakenMessage:
-    """A message that was taken from a queue for inspection."""
+    """A message that was taken from a queue for inspection.
+
+    `tag` is its delivery tag, and `route` is its exchange and routing key.
+    """
 
     __slots__ = ("body", "properties", "route", "tag")
 
@@ -89,9 +98,9 @@ class TakenMessage:
 class QueueBrowser:
     """Takes messages from one queue through a channel. Each is then acknowledged, or returned to the queue.
 
-    Returned messages count as delivered once more (before RabbitMQ 4.3, if they are returned with a nack). So only the
-    needed messages are taken. The queue for dead letters without a subscriber has a very high limit. Other queues have
-    their declared limit.
+    Returned messages count as delivered once more (before RabbitMQ 4.3, if they are returned with a nack). That brings
+    them nearer to a quorum queue's delivery limit, so callers take only the messages that they need. The queue that
+    stores dead letters has a very high delivery limit. Other queues have their declared limit.
     """
 
     def __init__(self, channel: DeclaringChannel, queue: str) -> None:
@@ -106,7 +115,8 @@ class QueueBrowser:
     async def take(self, limit: int) -> list[TakenMessage]:
         """Take at most `limit` messages, in pages of one round trip each.
 
-        An earlier round trip counts them, because on a quorum queue an empty reply costs as much as a message.
+        Before each page, the waiting messages are counted so that no more are asked for, because on a quorum queue an
+        empty reply costs as much as a message.
         """
         taken: list[TakenMessage] = []
         while len(taken) < limit:
@@ -131,15 +141,15 @@ class QueueBrowser:
         """Return the unacknowledged messages to their positions, in order. Closing the channel at once would mix them
         up.
 
-        They go back in groups as large as the server keeps in order. A quorum queue needs a moment for each group, and
-        a reader that came at once would find nothing. So each group is waited for, unless another consumer takes the
-        messages.
+        They go back in groups of `_MAX_ORDERED_SETTLEMENTS`, the most that the server keeps in order. A quorum queue
+        needs a moment for each group, and a reader that came at once would find nothing. So each group is waited for,
+        unless another consumer takes the messages.
         """
         await self._channel.wait_idle()
         tags = sorted(self._channel.unacked_tags)
         if not tags or self._channel.is_closed:
             return
-        is_only_reader = True
+        is_only_reader = True  # False once a wait has timed out; later groups then do not wait
         expected = await self.count_waiting()
         for start in range(0, len(tags), _MAX_ORDERED_SETTLEMENTS):
             group = tags[start : start + _MAX_ORDERED_SETTLEMENTS]
@@ -169,7 +179,7 @@ async def browse_queue(
     async with open_channel(f"looking into queue {queue!r}") as channel:
         browser: QueueBrowser | None = QueueBrowser(channel, queue)
         try:
-            await QueueBrowser(channel, queue).count_waiting()
+            await QueueBrowser(channel, queue).count_waiting()  # only to find out whether the queue exists
         except aiormq.exceptions.ChannelNotFoundEntity:
             browser = None
         try:
@@ -187,11 +197,13 @@ async def adopt_dead_letters(
     Raises a `BrokerError`. Messages that were not moved stay where they are.
     """
     moved = 0
+    # `is_kept_name` tells whether streamfw has declared the queue that stores this name's dead letters.
     if not await is_kept_name(supervisor, name):
         return 0  # a queue of that name belongs to another program
     async with browse_queue(supervisor, name) as browser:
         while browser is not None and (taken := await browser.take(_MAX_ORDERED_SETTLEMENTS)):
-            # If this were interrupted, published messages would exist twice.
+            # `to_its_end` postpones a cancellation. Between the publish and the acknowledgement, it would leave the
+            # messages in both queues.
             moved += await to_its_end(_move_to_queue(browser, taken, publisher, name, queue))
     return moved
 
@@ -201,8 +213,8 @@ async def _move_to_queue(
 ) -> int:
     """Move messages from the queue `name` to `queue`, and return their number.
 
-    They are published together, in this order, which takes as long as moving one. Only those that arrived are
-    acknowledged.
+    The messages are published concurrently and in order, so the whole list takes about as long as one message. Only the
+    messages whose publish was confirmed are acknowledged. Then the first error is raised, if there was one.
     """
 
     async def move(message: TakenMessage) -> bool:
@@ -223,7 +235,10 @@ async def _move_to_queue(
 async def try_adopting(
     supervisor: ConnectionSupervisor, publisher: RabbitPublisher, name: str, queue: str
 ) -> StepResult:
-    """Run `adopt_dead_letters` once. A supervisor repeats this step until it works or is refused."""
+    """Run `adopt_dead_letters` once, as a step of `Supervisor.repeat`.
+
+    A transient error is raised, so that the step is repeated. A permanent error is only logged, and ends the step.
+    """
     try:
         await adopt_dead_letters(supervisor, publisher, name, queue)
     except BrokerError as error:
@@ -242,7 +257,7 @@ async def _republish(
     Raises a `BrokerError` if the result is unknown. `name` is the message's present queue, for the error's text.
     """
     message = Outgoing(name=queue, body=taken.body, message_id=taken.properties.message_id or "")
-    error = await publisher.send("", queue, message, properties)
+    error = await publisher.send("", queue, message, properties)  # the default exchange routes by the queue's name
     if error is not None and not isinstance(error, Unroutable):
         raise BrokerUnavailable(f"moving a message from queue {name!r}: {error}") from error
     return error is None
@@ -252,6 +267,7 @@ def message_of(name: str, taken: TakenMessage) -> Message:
     """Return a message that was taken from a queue, as a handler would see it."""
     properties = taken.properties
     headers = visible_headers(properties)
+    # If the server made this dead letter, add the origin and the error that its ``x-death`` header shows.
     if server_headers := [pair for pair in server_dead_letter_headers(properties.headers) if pair[0] not in headers]:
         headers = Headers.of((*headers.pairs, *server_headers))
     return Message(
@@ -265,8 +281,10 @@ def message_of(name: str, taken: TakenMessage) -> Message:
 
 
 class RabbitDeadLetters(DeadLetters):
-    """The dead letters of a name without a subscriber. Every method raises `BrokerClosed` after the connection was
-    closed."""
+    """The dead letters that are stored in the queue `name`, because no group subscribes to that name.
+
+    Every method raises `BrokerClosed` after the connection was closed.
+    """
 
     def __init__(
         self, supervisor: ConnectionSupervisor, publisher: RabbitPublisher, name: str, is_closed: Callable[[], bool]
@@ -303,7 +321,8 @@ class RabbitDeadLetters(DeadLetters):
     async def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
         """Yield the dead letters in pages.
 
-        Those of earlier pages stay unacknowledged, until all of them return together.
+        The dead letters of earlier pages stay unacknowledged, so that they are not taken again. All return to the queue
+        together at the end.
         """
         self._check_open()
         async with self._browse() as browser:
@@ -337,7 +356,8 @@ class RabbitDeadLetters(DeadLetters):
     ) -> int:
         """Call `process` for the chosen dead letters (None: all), and acknowledge those for which it returns True.
 
-        Returns their number. Dead letters that come back meanwhile are not included.
+        Returns their number. Only as many dead letters are examined as the queue had at the start. So a requeued
+        message that fails again at once is not processed twice.
         """
         self._check_open()
         chosen_ids = None if message_ids is None else frozenset(message_ids)
@@ -364,7 +384,7 @@ class RabbitDeadLetters(DeadLetters):
         properties = properties_for_copy(taken.properties, route_header_for_requeue(taken.properties.headers))
         header_table = properties.raw_headers
         assert isinstance(header_table, dict)
-        if ORIGIN_OFFSET in header_table:
+        if ORIGIN_OFFSET in header_table:  # only a stream's dead letter has this header
             printable_id = one_line(properties.message_id or "")
             raise BrokerRefused(
                 f"message {printable_id} in {self._name!r} came from a stream, where every group would get it again; "
@@ -373,6 +393,7 @@ class RabbitDeadLetters(DeadLetters):
         dropped_headers = DEAD_LETTER_HEADERS | {DUE, EXPIRES, DEAD_LETTER_ROUTE_HEADER}
         properties.raw_headers = {name: value for name, value in header_table.items() if name not in dropped_headers}
         properties.timestamp = int(time.time())  # its age starts again
+        # Try each possible origin. The first queue that exists gets the message.
         origin = visible_headers(taken.properties).get(ORIGIN)
         for queue in _origin_queues(taken, self._name):
             if queue == origin and await self._belongs_to_other_group(queue):
@@ -382,9 +403,10 @@ class RabbitDeadLetters(DeadLetters):
         return False
 
     async def _belongs_to_other_group(self, origin: str) -> bool:
-        """Return whether `origin` is a plain name, while the queue called `origin` belongs to a group of another name.
+        """Return whether `origin` is both a plain name and the queue of another name's group.
 
-        A dead letter must not be requeued there.
+        For example, ``orders.shop`` may be a name with subscribers of its own, and also the queue of the group ``shop``
+        of ``orders``. A dead letter of the name ``orders.shop`` must not be requeued to that queue.
         """
         if origin not in self._name_clashes:
             is_queue_of_group = await is_group_queue(self._supervisor, origin)
@@ -393,18 +415,21 @@ class RabbitDeadLetters(DeadLetters):
 
 
 def _origin_queues(taken: TakenMessage, dead_letter_queue: str) -> list[str]:
-    """Return the queues that a dead letter may come from: that of a group, a `RabbitQueue`, or the one from which the
-    server has moved it.
+    """Return the names of the queues that a dead letter may come from, in the order in which to try them.
 
-    With a member of ``class Queues(str, Enum)``, the queues are called ``Queues.ORDERS.shop`` and
-    ``Queues.ORDERS.dead``, while the header has the member's value. Only the name of the latter then tells the origin.
+    1. The queue of the group, if the header `ORIGIN` is a plain name.
+    2. The queue with the name in `ORIGIN`, if that is a `RabbitQueue`.
+    3. The queue from which the server itself has dead-lettered the message.
+    4. The queue of a subscriber whose name is a member of ``class Queues(str, Enum)``. Its queues are called
+       ``Queues.ORDERS.shop`` and ``Queues.ORDERS.dead``, while the header has the member's value. Only the name of the
+       dead-letter queue then tells the origin.
     """
     headers = visible_headers(taken.properties)
     origin = headers.get(ORIGIN)
     group = headers.get(ORIGIN_GROUP)
     queues = [group_queue(origin, group), origin] if origin and group else []
     dead_lettered_from = latest_death(taken.properties.headers)
-    if dead_lettered_from is not None:
+    if dead_lettered_from is not None:  # a pair of queue and reason
         queues.append(dead_lettered_from[0])
     named_after_member = re.fullmatch(r"([A-Z]\w*\.\w+)\.dead", dead_letter_queue)
     if named_after_member and group:

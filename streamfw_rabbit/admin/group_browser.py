@@ -1,7 +1,11 @@
-"""Takes messages from the queue of a group, for ``peek`` and for removals.
+"""Takes messages from the queue of a group, when an operator peeks at them or removes them.
 
-A quorum queue with a single active consumer has no Basic.Get, and AMQP does not show whether a queue is of that type.
-So the messages of a queue without consumers are taken as a consumer.
+A *browser* (`QueueBrowser`) normally takes messages with Basic.Get. But a quorum queue with a single active consumer
+refuses Basic.Get, and AMQP does not show whether a queue is of that kind. So `reading` decides by the number of
+consumers:
+
+- If the queue has no consumer, the browser becomes one (`_ConsumingBrowser`). That works for both kinds of queue.
+- If it has consumers, the browser uses Basic.Get. If the queue refuses that, the operator is told to stop the group.
 """
 
 from __future__ import annotations
@@ -59,11 +63,13 @@ class _ConsumingBrowser(QueueBrowser):
                     taken.append(await self._received.get())
             except TimeoutError:
                 reply = await self._channel.queue_declare(self._queue, passive=True)
+                # One consumer is this browser.
                 if self._received.empty() and (not reply.message_count or (reply.consumer_count or 0) > 1):
                     break
         return taken
 
     async def requeue_remaining(self) -> None:
+        """Cancel the consumer first, or it would get the returned messages again."""
         if self._consumer_tag is not None and not self._channel.is_closed:
             await self._channel.basic_cancel(self._consumer_tag)
         await super().requeue_remaining()
@@ -89,7 +95,8 @@ async def reading(
     """Yield a browser for a queue, or None if the queue does not exist. Messages that are taken and not acknowledged
     return.
 
-    `step` is the purpose, for the text of a refusal. `prefetch` limits how many messages are taken at a time.
+    `step` names the operator's action in an error's text, such as "purge a queue". `prefetch` limits how many messages
+    are taken at a time.
     """
     try:
         async with supervisor.on_own_connection(f"looking into queue {queue!r}") as channel:

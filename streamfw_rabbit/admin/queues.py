@@ -1,4 +1,9 @@
-"""Depth of the queues of known subscriptions, for `Administration.queues`. AMQP has no list of queues."""
+"""Counts the waiting messages and the consumers of queues, for `Administration.queues`.
+
+AMQP cannot list queues. So the names are derived from the app's subscriptions, and each queue is asked with a passive
+declaration. A subscription's *plan* (`plan_of`) has the name of its queue. Its *ladders* are its chains of retry
+queues. `Subscription.listed_at` is the name under which its dead letters are stored.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +18,10 @@ from streamfw_rabbit.topology.declarations import ladders_of, plan_of
 
 
 def queue_name(subscription: Subscription, settings: Settings) -> str:
-    """Return the name of a subscription's queue. Without a group, it is that of dead letters without a subscriber."""
+    """Return the name of a subscription's queue.
+
+    A subscription without a group stands for stored dead letters. Their queue has the subscription's own name.
+    """
     return plan_of(subscription, settings).queue if subscription.group else subscription.name
 
 
@@ -24,6 +32,7 @@ async def read_queues(
     without subscriptions, and `BrokerError`."""
     if not subscriptions:
         raise Unsupported("RabbitMQ does not list its queues over AMQP: name an app, whose queues are known")
+    # The queues to report, by name and group. A queue of dead letters has the empty group.
     queue_by_key = {
         (subscription.name, subscription.group): queue_name(subscription, settings) for subscription in subscriptions
     }
@@ -32,11 +41,13 @@ async def read_queues(
         for subscription in subscriptions
         if subscription.listed_at is not None
     }
-    # Our queues of dead letters have only the idle consumers that keep them from expiring.
+    # The dead-letter queues that we declare have only idle consumers, which keep them from expiring. These are not
+    # reported as consumers.
     kept_alive = {
         subscription.listed_at for subscription in subscriptions if plan_of(subscription, settings).declare == "declare"
     }
     statuses = [
+        # `key` is the pair of name and group.
         await status_of(supervisor, *key, queue, not key[1] and queue in kept_alive)
         for key, queue in sorted(queue_by_key.items())
     ]

@@ -12,7 +12,10 @@ from .connecting import ConnectionOptions
 
 
 async def connect(options: ConnectionOptions) -> aio_pika.Connection:
-    """Connect to the first host that accepts us. Raises the `BrokerError` of the last one."""
+    """Connect to the first host that accepts the connection. If all fail, raise the `BrokerError` of the last host.
+
+    Hosts whose last attempt failed are tried last.
+    """
     password = await options.current_password()
     tls = options.current_tls()
     failures: list[BrokerError] = []

@@ -4,7 +4,7 @@ There are two implementations. `library_channel.LibraryChannel` uses aiormq's ow
 takes frequent frames out of the byte stream itself. All other modules only use this protocol, and the same tests run
 over both.
 
-Theory of operation
+Rules for both implementations
     A channel is opened once and closed once. It never comes back. Its successor is another channel with another
     `Channel.channel_id`. Delivery tags begin at 1 on each channel, so a tag only has a meaning together with its
     channel.
@@ -134,7 +134,7 @@ class Unconfirmed(msgspec.Struct, frozen=True):
 
 
 NACKED: Final = Nacked()
-OPEN: Final = Unconfirmed()
+OPEN: Final = Unconfirmed()  # the result of a publish until its reply arrives
 
 PublishResult: TypeAlias = "Returned | Nacked | CloseReason | Unconfirmed | None"
 """The result of a publish.
@@ -147,11 +147,15 @@ _ABANDONED: Final = CloseReason("local", 0, "its caller has given up")
 
 
 class Receipts:
-    """The results of a group of publishes, by index. It uses one future per group, not per message.
+    """Collects the server's replies (publisher confirms) to a group of publishes, so that one caller can wait for all
+    of them.
 
-    `Channel.publish` gets the receipts and an index. The group is complete when every index has a result. Only the
-    first result for an index counts. Callers that create many can pass the running `loop`, because looking it up costs
-    a system call before Python 3.12.
+    The caller creates the receipts with one slot per message, and passes them to `Channel.publish` with the message's
+    index. Each slot of `results` is `OPEN` until it gets a `PublishResult`. Only the first result for an index counts.
+    The group is complete when every index has a result. It uses one future per group, not per message.
+
+    Callers that create many receipts can pass the running `loop`, because looking it up costs a system call before
+    Python 3.12.
     """
 
     __slots__ = ("_loop", "_waiter", "pending_count", "results")
@@ -173,7 +177,10 @@ class Receipts:
             self._waiter.set_result(None)
 
     def abandon(self) -> None:
-        """Stop waiting for the missing results, so that they can be forgotten."""
+        """Give every open index a result, because the caller no longer waits.
+
+        `Channel.forget_abandoned` can then drop these publishes.
+        """
         for index, result in enumerate(self.results):
             if result is OPEN:
                 self.set_result(index, _ABANDONED)
@@ -222,7 +229,7 @@ class Channel(Protocol):
     on_closed: Callable[[CloseReason], None] | None
     """Called once when the channel ends. Set it right after opening. It is not called if `closed` is already set."""
     counters: ChannelCounters
-    tasks: Supervisor
+    tasks: Supervisor  # runs background tasks, and is shared with the connection
 
     @property
     def transport(self) -> Transport:
@@ -253,11 +260,13 @@ class Channel(Protocol):
         ...
 
     async def forbid_restart(self) -> None:
-        """Make the server cancel the consumer of a quorum queue or stream that is deleted, until the next `qos`.
+        """Make the server cancel the consumer if its quorum queue or stream is deleted. This holds until the next
+        `qos`.
 
-        If the queue is back at once, 3.10 would start the consumer again without notifying us, and then discard its
-        deliveries. 4.2 always cancels. These queues refuse new consumers on a channel with a shared prefetch, so this
-        call sets one. It does nothing from 3.13 on, where an operator can forbid that.
+        If the queue is recreated at once, RabbitMQ 3.10 would restart the consumer without notifying us, and then
+        discard its deliveries. 4.2 always cancels the consumer. These queue types refuse new consumers on a channel
+        with a shared (global) prefetch. So this call sets such a prefetch, which makes the restart fail. It does
+        nothing from 3.13 on, where an operator can forbid a shared prefetch.
         """
         ...
 
@@ -326,7 +335,10 @@ class Channel(Protocol):
     """The total size of their bodies, in bytes."""
 
     def forget_abandoned(self) -> int:
-        """Forget abandoned publishes, and return their number."""
+        """Stop counting the unconfirmed publishes whose receipts already have a result, and return their number.
+
+        Their callers have given up, by a timeout or `Receipts.abandon`.
+        """
         ...
 
     on_confirms: Callable[[], None] | None

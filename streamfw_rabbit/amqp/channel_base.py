@@ -1,7 +1,14 @@
-"""`BaseChannel`, the part that both implementations of `Channel` share: publishes and their confirms, calls that
-survive cancellation, and closing.
+"""`BaseChannel`: the part that both implementations of `Channel` share. `Channel` describes its public methods and
+attributes.
 
-Its public methods and attributes are described at `Channel`. *The library* is aiormq.
+It wraps a channel of aiormq (*the library*), and does four things:
+
+- Calls that have a reply, such as `consume` and `qos`, go through aiormq. They finish even if the caller is cancelled,
+  because aiormq would close the channel of an interrupted call.
+- Acknowledgements and publishes are encoded here, and written by the derived class.
+- It matches publisher confirms to publishes. The server numbers the publishes of a channel from 1, and confirms them by
+  that *sequence number*. The result goes to the caller's `Receipts`, which have one slot per message.
+- When the channel ends, it fails the unconfirmed publishes.
 """
 
 from __future__ import annotations
@@ -35,7 +42,10 @@ _CLOSE_TIMEOUT_SECONDS: Final = 5.0
 
 
 def call_listener(callback: Callable[..., None] | None, *arguments: object) -> None:
-    """Call a listener, and log its exceptions. In a protocol callback they would cost the connection."""
+    """Call a listener, and log its exceptions.
+
+    If they reached a callback of the asyncio protocol, asyncio would close the connection.
+    """
     if callback is not None:
         try:
             callback(*arguments)
@@ -130,6 +140,7 @@ class BaseChannel(ABC):
         await self._call("setting the prefetch", self.library.basic_qos(prefetch_count=prefetch))
 
     async def forbid_restart(self) -> None:
+        # An empty version means an unknown server. `Channel.forbid_restart` explains the trick.
         if () < self._connection.server_version < (3, 13):
             await self._call("setting a shared prefetch", self.library.basic_qos(prefetch_count=65535, global_=True))
 
@@ -165,7 +176,7 @@ class BaseChannel(ABC):
         `doing` names the call in their text.
         """
         if self.closed is not None:
-            call.close()
+            call.close()  # avoids the warning about a coroutine that was never awaited
             raise ChannelGone(self.closed, doing)
         try:
             await run_shielded(call, self.tasks)
@@ -194,6 +205,11 @@ class BaseChannel(ABC):
         return True
 
     async def commit(self, acks: Sequence[tuple[int, bool]], *, park: bool, rejected: Sequence[int] = ()) -> None:
+        """See `Channel.commit`. All frames are sent in one write.
+
+        To *park* deliveries is to acknowledge them in a transaction that stays uncommitted. That stops the server's
+        ``consumer_timeout`` for them, while the queue still counts them as unsettled.
+        """
         # The rollback withdraws the parked acknowledgements. Without it, the commit would remove unhandled messages.
         first_method = commands.Tx.Rollback() if self._is_transactional else commands.Tx.Select()
         self._is_transactional = True
@@ -202,13 +218,14 @@ class BaseChannel(ABC):
         frames += [_frames.ack_frame(self.number, tag, multiple) for tag, multiple in acks]
         frames.append(marshal(commands.Tx.Commit(), self.number))
         if park:
-            frames.append(marshal(commands.Basic.Ack(0, multiple=True), self.number))
+            frames.append(marshal(commands.Basic.Ack(0, multiple=True), self.number))  # tag 0: all unsettled deliveries
+        # Two of the frames have a reply: the first method and the commit.
         await self._call("acknowledging", self._settle_and_await_replies(b"".join(frames), reply_count=2))
 
     async def _settle_and_await_replies(self, frames: bytes, reply_count: int) -> None:
         """Send `frames`, and wait for the replies to the synchronous methods among them."""
         library = self.library
-        async with library.lock:
+        async with library.lock:  # aiormq's lock for calls, so that no other call takes the replies
             if not self._settle(frames):
                 raise ConnectionError("the channel was closed")
             for _ in range(reply_count):
@@ -242,7 +259,8 @@ class BaseChannel(ABC):
         if receipts.results[index] is not OPEN:
             raise ValueError(f"place {index} of the receipts has its answer already")
         sequence = self._last_sequence + 1
-        # Only mandatory messages can be returned.
+        # Only a mandatory message can be returned as unroutable. A return has no sequence number, so the message
+        # carries that number in a header.
         encoded = _content.encode(properties, sequence if mandatory else None)
         data = _frames.publish_frames(self.number, exchange, routing_key, encoded, body, self._frame_max, mandatory)
         self._publish(sequence, data, receipts, index, len(body))
@@ -251,7 +269,7 @@ class BaseChannel(ABC):
     def publish_plain(
         self, exchange: str, routing_key: str, message_id: str, timestamp: int, body: bytes, receipts: Receipts
     ) -> int:
-        if self.closed is not None or not self._has_confirms:
+        if self.closed is not None or not self._has_confirms:  # tested here to save a call per publish
             self._check_can_publish()
         sequence = self._last_sequence + 1
         frames = _frames.plain_frames(
@@ -267,7 +285,7 @@ class BaseChannel(ABC):
             raise RuntimeError("publishing needs a channel that was opened with confirms=True")
 
     def _publish(self, sequence: int, frames: bytes, receipts: Receipts, index: int, size: int) -> None:
-        """Record a publish as unconfirmed, and send its frames. `size` is that of the body."""
+        """Record a publish as unconfirmed, and send its frames. `size` is the size of the body in bytes."""
         self._last_sequence = sequence
         self._pending[sequence] = (receipts, index, size)
         self.unconfirmed_bytes += size
@@ -276,9 +294,13 @@ class BaseChannel(ABC):
 
     def forget_abandoned(self) -> int:
         for sequence in (
-            abandoned := [n for n, (receipts, index, _) in self._pending.items() if receipts.results[index] is not OPEN]
+            abandoned := [
+                sequence_number
+                for sequence_number, (receipts, index, _) in self._pending.items()
+                if receipts.results[index] is not OPEN
+            ]
         ):
-            self.unconfirmed_bytes -= self._pending.pop(sequence)[2]
+            self.unconfirmed_bytes -= self._pending.pop(sequence)[2]  # the size of the body
         return len(abandoned)
 
     def _on_return(self, returned: Returned, sequence: int | None) -> None:
@@ -288,27 +310,31 @@ class BaseChannel(ABC):
             self._returned[sequence] = returned
 
     def _on_confirm(self, tag: int, multiple: bool, is_ack: bool) -> None:
-        """Set the results of the publishes that a Basic.Ack or Basic.Nack of the server covers."""
+        """Set the results of the publishes that a Basic.Ack or Basic.Nack of the server covers.
+
+        `tag` is a sequence number. With `multiple`, the reply also covers all earlier publishes.
+        """
         self.counters.confirms += 1
         pending = self._pending
         if not multiple:
             self._resolve_publish(tag, is_ack)
             return
-        tags = []
-        for sequence in pending:
+        sequences = []
+        for sequence in pending:  # in rising order, as they were published
             if sequence > tag > 0:  # 0 means all of them
                 break
-            tags.append(sequence)
+            sequences.append(sequence)
         if self._returned or not is_ack:
-            for sequence in tags:
+            for sequence in sequences:
                 self._resolve_publish(sequence, is_ack)
             return
-        for sequence in tags:  # `_resolve_publish`, inlined for the usual case
+        for sequence in sequences:  # `_resolve_publish`, inlined for the usual case
             receipts, index, size = pending.pop(sequence)
             self.unconfirmed_bytes -= size
             receipts.set_result(index, None)
 
     def _resolve_publish(self, sequence: int, is_ack: bool) -> None:
+        """Set the result of one publish: None if it is stored, its `Returned` if it was unroutable, or `NACKED`."""
         entry = self._pending.pop(sequence, None)
         if entry is None:
             return
@@ -343,6 +369,9 @@ class BaseChannel(ABC):
         await asyncio.wait({self._close_task})
 
     async def _close(self) -> None:
+        """Send the buffered frames, wait until `_CLOSE_LINGER_SECONDS` after the last settlement, and close the
+        channel.
+        """
         try:
             async with asyncio.timeout(_CLOSE_TIMEOUT_SECONDS):
                 if self.closed is None:

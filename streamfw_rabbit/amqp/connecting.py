@@ -1,4 +1,12 @@
-"""The options of a connection, and one attempt to make it."""
+"""Makes one attempt to connect to one RabbitMQ host, and defines the options for it.
+
+`ConnectionSupervisor` calls `connect` for each attempt. `connect` opens the socket itself, lets aiormq (*the library*)
+do the AMQP handshake on it, and wraps the result in a `ServerConnection`. A failure becomes `BrokerRefused` if a person
+has to act, such as for a wrong password, and otherwise `BrokerUnavailable`.
+
+There are two *transports*. The *fast* one parses deliveries and confirms itself, and the other leaves all frames to
+aiormq. A `Secret` is a password or token that comes from a file or a function, and so may change.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +42,8 @@ log = logging.getLogger("streamfw.rabbit")
 def keep_secret_fresh(connection: ServerConnection, secret: Secret, sent_secret: str, interval: float) -> None:
     """Send a changed secret to an open connection (``update-secret``), because a token's rights end when it expires.
 
-    See `start_secret_refresh`. A server that refuses the secret closes the connection, and the supervisor reports that.
+    `start_secret_refresh` reads the secret every `interval` seconds. `sent_secret` is the value with which the
+    connection logged in. A server that refuses the secret closes the connection, and the supervisor reports that.
     """
 
     async def send(current: str) -> None:
@@ -43,12 +52,13 @@ def keep_secret_fresh(connection: ServerConnection, secret: Secret, sent_secret:
         except DRIVER_ERRORS:
             raise BrokerClosed(f"the connection to {connection.address} has ended") from None
 
+    # Logs failures, without flooding the log.
     trouble = Trouble(log, f"renewing the secret for RabbitMQ at {connection.address}")
     task = start_secret_refresh(connection.tasks, secret, sent_secret, interval, send, trouble)
     connection.ended.add_done_callback(lambda _: task.cancel())
 
 
-patch_pamqp()
+patch_pamqp()  # At import, so that pamqp 3 is corrected before the first connection.
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -100,8 +110,8 @@ async def connect(
 ) -> ServerConnection:
     """Connect to one host. Raises a `BrokerError`.
 
-    `number` counts the caller's connections, and `fast` chooses the transport. A secret that changes is renewed until
-    the connection ends.
+    `number` is the ordinal of this connection among the caller's, for logs. `fast` chooses the transport. `owner` runs
+    the connection's background tasks. A secret that changes is renewed until the connection ends.
     """
     password = await options.current_password()
     tls = options.current_tls()
@@ -111,6 +121,7 @@ async def connect(
     # Keep aiormq's own properties. If "capabilities" were replaced, the server would not announce blocked connections
     # and ended consumers.
     client_properties: dict[str, Any] = {"connection_name": options.name, "product": "streamfw"}
+    # `QuietConnection` is aiormq's connection without the log records that we write ourselves.
     library = QuietConnection(options.url(host, port, password), transport_factory=factory)
     library.owner = owner
     connection_type = FastConnection if fast else LibraryConnection
@@ -136,7 +147,7 @@ async def connect(
 
 
 async def _close_failed_attempt(library: aiormq.Connection, factory: SocketFactory, owner: Supervisor) -> None:
-    """Close what a failed attempt has opened."""
+    """Close the socket and aiormq's connection after a failed attempt. Waits at most a second."""
     if factory.protocol is not None:
         factory.protocol.abort()
     await asyncio.wait({owner.call("closing a failed connection", library.close())}, timeout=1.0)
@@ -163,6 +174,7 @@ def _handshake_error(error: BaseException, factory: SocketFactory, address: str)
     doing = f"connecting to {address}"
     if factory.protocol is not None and (refusal := _certificate_refusal(factory.protocol.error, doing)):
         return refusal
+    # The code and text of the server's Connection.Close.
     server_refusal = factory.protocol.refusal if factory.protocol is not None else None
     if server_refusal is not None:
         return error_for_close(CloseReason("connection", *server_refusal), doing)

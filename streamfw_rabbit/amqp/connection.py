@@ -1,7 +1,16 @@
-"""One connection to a server, from its handshake to its end. A `ConnectionSupervisor` replaces it after that.
+"""`ServerConnection`: one AMQP connection, from the end of its handshake until it ends. A `ConnectionSupervisor` then
+replaces it.
 
-`library_channel.LibraryConnection` and `fast_channel.FastConnection` differ in how they read frames, and in their
-channels. *The library* is aiormq.
+It wraps a connection of aiormq (*the library*), and adds these things:
+
+- It chooses channel numbers itself. aiormq may reuse a number whose close is not complete, and the server then closes
+  the whole connection.
+- It detects a silent server sooner than aiormq does, and warns the channels shortly before.
+- It tracks whether a resource alarm of the server blocks publishers.
+- When it ends, it marks all its channels as closed at once.
+
+The subclasses `library_channel.LibraryConnection` and `fast_channel.FastConnection` differ in how they read frames, and
+in their channels.
 """
 
 from __future__ import annotations
@@ -43,12 +52,14 @@ _FREE_NUMBER_POLL_SECONDS: Final = 0.005  # between two searches for a free chan
 
 
 class WriteQueue:
-    """Replaces the `write_queue` of an aiormq channel, to see in which order frames are written.
+    """Wraps the `write_queue` of an aiormq channel, to see when the channel's Channel.Close or CloseOk is written.
 
-    aiormq may close a channel by itself and show it only later. A frame of ours behind a Channel.Close or CloseOk is an
-    error of the whole *connection* (504). So `on_close` is called when such a frame is queued. aiormq also drops a
-    CloseOk if the queue of 10 is full, and then the next channel with that number fails with a connection error. Here
-    the CloseOk waits.
+    That solves two problems:
+
+    - aiormq may close a channel by itself, and show it only later. A frame of ours behind a Channel.Close or CloseOk is
+      an error of the whole *connection* (504). So `on_close` is called as soon as such a frame is queued.
+    - aiormq drops a CloseOk if its queue of 10 entries is full. The next channel with that number then fails with a
+      connection error. Here the CloseOk waits in a task until there is room.
     """
 
     def __init__(
@@ -120,22 +131,22 @@ class ServerConnection(ABC):
         self.writer = writer
         self.channels: dict[int, BaseChannel] = {}  # by channel number
         tune = connection.connection_tune
-        self.frame_max = tune.frame_max or 131072  # 0: no limit
-        self.channel_max = tune.channel_max or 65535
+        self.frame_max = tune.frame_max or 131072  # 0 means no limit; then use RabbitMQ's default
+        self.channel_max = tune.channel_max or 65535  # 0 means no limit; a channel number has 16 bits
         properties = connection.server_properties or {}
         is_rabbit = "rabbitmq" in str(properties.get("product") or "RabbitMQ").lower()
         self.server_version = _parse_version(properties.get("version")) if is_rabbit else ()
         self._protocol = protocol
         protocol.is_in_handshake = False
-        self._last_number = 0  # the channel number that was tried last
-        # The latest channel of each number.
+        self._last_channel_number = 0  # the channel number that was tried last
+        # The latest aiormq channel with each number, so that `is_free` can tell whether its close is complete.
         self._latest_channels: WeakValueDictionary[int, aiormq.Channel] = WeakValueDictionary()
         self._number_lock = asyncio.Lock()
         self._loop = asyncio.get_running_loop()
         self.ended: asyncio.Future[CloseReason] = self._loop.create_future()
         self.tasks = Supervisor(owner)
-        self._calls = self.tasks.child()  # `close` waits for these
-        self._heartbeat = heartbeat
+        self._calls = self.tasks.child()  # calls that close channels or the connection; `close` waits for them
+        self._heartbeat = heartbeat  # the interval in seconds; 0: no heartbeats
         self._next_check_at = 0.0  # loop time at which `_check_heartbeat` is due; 0 before its first run
         self._timer: asyncio.TimerHandle | None = None  # calls `_check_heartbeat`
         self._check_heartbeat()
@@ -152,7 +163,8 @@ class ServerConnection(ABC):
     def is_free(self, number: int) -> bool:
         """Return whether a channel number can be used again.
 
-        aiormq forgets a channel that the server closes before it has sent the CloseOk, so that is checked too.
+        If the server closes a channel, aiormq forgets the channel before our CloseOk is sent. The number is not free
+        until then.
         """
         if number in self.library.channels:
             return False
@@ -186,9 +198,10 @@ class ServerConnection(ABC):
 
     @asynccontextmanager
     async def declarations(self, doing: str = "declaring") -> AsyncIterator[DeclaringChannel]:
-        """Yield a channel of aiormq for declarations. It is closed afterwards, because a refusal closes it anyway.
+        """Yield a new aiormq channel for declarations and other short calls, and close it afterwards.
 
-        Refusals are raised as described in `errors`. `doing` names the purpose in their text.
+        Each use gets its own channel, because the server closes the channel of a call that it refuses. Refusals are
+        raised as described in `errors`. `doing` names the purpose in their text.
         """
         number = await self._wait_for_free_number(doing)
         channel = self._register(DeclaringChannel(self.library, number, publisher_confirms=False, owner=self.tasks))
@@ -226,8 +239,8 @@ class ServerConnection(ABC):
     async def _wait_for_free_number(self, doing: str) -> int:
         """Return the number for a new channel.
 
-        Use it before the next await. If all are in use, callers wait in order, because most channels are closed soon.
-        Raises `BrokerUnavailable`.
+        The number is not reserved, so register the channel before the next await. If all numbers are in use, callers
+        wait in order, because most channels are closed soon. Raises `BrokerUnavailable`.
         """
         deadline = self._loop.time() + _FREE_NUMBER_TIMEOUT_SECONDS
         async with self._number_lock:
@@ -243,10 +256,11 @@ class ServerConnection(ABC):
             raise ChannelGone(self.closed, doing)
 
     def _find_free_number(self) -> int | None:
+        """Return the next free channel number, or None. The search cycles through 1 to `channel_max`."""
         for _ in range(self.channel_max):
-            self._last_number = self._last_number % self.channel_max + 1
-            if self.is_free(self._last_number):
-                return self._last_number
+            self._last_channel_number = self._last_channel_number % self.channel_max + 1
+            if self.is_free(self._last_channel_number):
+                return self._last_channel_number
         return None
 
     def forget_channel(self, number: int, channel: BaseChannel) -> None:
@@ -256,6 +270,10 @@ class ServerConnection(ABC):
     # Blocked connections
 
     def set_blocked(self, blocked: bool, text: str = "") -> None:
+        """Record whether the server blocks publishers, and call `on_blocked` if that has changed.
+
+        `text` is the reason.
+        """
         if blocked == (self.blocked_since is not None):
             return
         self.blocked_since = self._loop.time() if blocked else None
@@ -271,6 +289,7 @@ class ServerConnection(ABC):
         aiormq would wait three times as long. Shortly before the limit, the channels' `on_silence` is called.
         """
         now = self._loop.time()
+        # How late this check runs. A large lag means that our own event loop was blocked.
         lag = now - self._next_check_at if self._next_check_at else 0.0
         if self.closed is not None:
             return
@@ -287,8 +306,10 @@ class ServerConnection(ABC):
                 lag,
                 2 * self._heartbeat,
             )
-        interval = min(1.0, self._heartbeat / 4 or 1.0)
-        # The server waits for at least two intervals, and our last heartbeat may be half an interval older than its.
+        interval = min(1.0, self._heartbeat / 4 or 1.0)  # four checks per heartbeat, and at least one per second
+        # Warn the channels at the last check before the server may drop us. The server waits for at least two heartbeat
+        # intervals. Our last heartbeat may be half an interval older than the server's last one, which leaves 1.5
+        # intervals.
         if self._heartbeat and lag < interval and silent_seconds > 1.5 * self._heartbeat - interval:
             for channel in list(self.channels.values()):
                 call_listener(channel.on_silence)
@@ -302,6 +323,7 @@ class ServerConnection(ABC):
     # Closing
 
     def mark_lost(self, text: str) -> None:
+        """Mark the connection as ended without a close from the server. `text` says how that was noticed."""
         self.mark_closed(CloseReason("lost", 0, text))
 
     def mark_closed(self, closed: CloseReason) -> None:

@@ -1,8 +1,14 @@
-"""aiormq channel for declarations and for reading messages singly. Calls always finish, and several reads share a round
-trip.
+"""`DeclaringChannel`: an aiormq channel for declarations, and for reading messages with Basic.Get.
 
-aiormq's `basic_get` waits for each reply before it sends the next Basic.Get. AMQP does not require that. A channel
-answers its calls in order, so many can be in flight together.
+It differs from aiormq's channel in three ways:
+
+- Its calls finish even if the caller is cancelled.
+- `get_many` reads many messages in one round trip. aiormq's `basic_get` waits for each reply before it sends the next
+  Basic.Get. AMQP does not require that, because a channel answers its calls in order.
+- `publish_and_roll_back` tests whether a publish would be accepted.
+
+The last two write frames directly, with these members of aiormq's channel: `lock` admits one call at a time,
+`write_queue` takes outgoing frames, and `rpc_frames` is the queue of replies.
 """
 
 from __future__ import annotations
@@ -31,9 +37,9 @@ class DeclaringChannel(aiormq.Channel):
         super().__init__(*arguments, **options)
         self.unacked_tags: set[int] = set()
         self._received: list[DeliveredMessage] = []  # by the running `get_many`
-        self._missing_replies = 0
-        self._all_replied: asyncio.Future[None] | None = None
-        self._calls = owner.child()
+        self._missing_replies = 0  # how many replies the running `get_many` still expects
+        self._all_replied: asyncio.Future[None] | None = None  # resolves with the last of those replies
+        self._calls = owner.child()  # runs the shielded calls; `wait_idle` waits for them
 
     async def open(self, timeout: Any = None) -> Any:
         """See `aiormq.Channel.open`. Finishes even if the caller is cancelled."""
@@ -48,12 +54,16 @@ class DeclaringChannel(aiormq.Channel):
         return await run_shielded(super().rpc(frame, timeout), self._calls)
 
     async def publish_and_roll_back(self, exchange: str) -> None:
-        """Raise what a publish to this exchange would, without delivering anything."""
+        """Test whether the exchange exists and may be written to, and raise the server's refusal if not.
+
+        An empty message is published in a transaction that is rolled back, so nothing is delivered.
+        """
         await self.tx_select()
         await run_shielded(self._publish_and_roll_back(exchange), self._calls)
 
     async def _publish_and_roll_back(self, exchange: str) -> None:
-        # In one write, so that no frame follows the reply to the server's close.
+        # All three frames go in one write. If the server refuses the publish, it closes the channel, and no frame of
+        # ours may follow aiormq's CloseOk.
         frames = (commands.Basic.Publish(exchange=exchange), ContentHeader(), commands.Tx.Rollback())
         async with self.lock:
             reply = self.create_task(self.rpc_frames.get())  # a task of aiormq, which ends with the channel
@@ -72,14 +82,16 @@ class DeclaringChannel(aiormq.Channel):
 
     async def _get_many(self, queue: str, count: int) -> list[DeliveredMessage]:
         async with self.lock:
-            # A future of aiormq, which ends with the channel.
+            # `create_future` returns a future of aiormq, which ends when the channel closes.
             self._received = []
             self._missing_replies = count
             self._all_replied = self.create_future()
             gets = [commands.Basic.Get(queue=queue)] * count
             await self.write_queue.put(ChannelFrame.marshall(channel_number=self.number, frames=gets))
             await self._all_replied
-            for _ in range(count):  # the reader also counts each message as the reply to a call
+            # aiormq also puts each reply into `rpc_frames`. Remove them, or the next call would take one for its own
+            # reply.
+            for _ in range(count):
                 self.rpc_frames.get_nowait()
                 self.rpc_frames.task_done()
             return self._received

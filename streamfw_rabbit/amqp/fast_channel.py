@@ -1,20 +1,24 @@
-"""The fast transport. aiormq handles the handshake, calls and closing. Frequent frames bypass it.
+"""The fast transport: a connection and channel whose frequent frames bypass aiormq.
 
-Theory of operation
-    aiormq accepts a custom socket (`TransportFactory`). `_FastProtocol` is its protocol. Each read goes through
-    `frame_parser.FrameParser`, which takes out the deliveries, returns and confirms of our channels. All other frames
-    go to aiormq's reader. Settlements and publishes are written directly to the socket, once per iteration of the event
-    loop.
+Decoding every frame with aiormq costs much CPU time. So deliveries, returns and confirms are parsed by
+`frame_parser.FrameParser`, and acknowledgements and publishes are written directly to the socket, once per iteration of
+the event loop. aiormq (*the library*) still handles the handshake, calls with a reply, and closing.
 
-    Sharing a socket with aiormq has three consequences:
+aiormq accepts a custom socket (`TransportFactory`), and `FastSocketFactory` gives it one with two hooks:
 
-    - aiormq counts the frames that it sees as signs of life, and on a busy connection it may see none for long. So a
-      heartbeat frame is inserted for it between two frames, at most once a second.
-    - A frame of ours behind a Channel.Close or CloseOk is an error of the whole *connection* (504). aiormq closes
-      channels by itself and shows that late. So `_FastWriter` reads what aiormq writes, and ends the channel at that
-      point of the stream. Our buffered frames are sent before anything that aiormq writes.
-    - A channel's `ChannelSink` exists from before its Channel.Open until its CloseOk. After that, the number can be
-      used again.
+- `_FastProtocol` passes each read to the parser. The parser puts the messages of each of our channels into that
+  channel's *sink* (`ChannelSink`). All other frames go to aiormq's reader.
+- `_FastWriter` shows `FastConnection` what aiormq is about to write.
+
+Sharing a socket with aiormq has three consequences:
+
+- aiormq counts the frames that it sees as signs of life, and on a busy connection it may see none for long. So a
+  heartbeat frame is inserted for it between two frames, at most once a second.
+- A frame of ours behind a Channel.Close or CloseOk is an error of the whole *connection* (504). aiormq closes channels
+  by itself and shows that late. So a channel is marked as closed as soon as aiormq writes such a frame. Our buffered
+  frames are sent before anything that aiormq writes.
+- A channel's sink exists from before its Channel.Open until its CloseOk. After that, the channel number can be used
+  again.
 """
 
 from __future__ import annotations
@@ -42,7 +46,7 @@ def is_available() -> bool:
 
 
 class _FastProtocol(SocketProtocol):
-    """The reading half. `connection` is set after the handshake. Until then, aiormq gets all data."""
+    """The reading half of the socket. `connection` is set after the handshake. Until then, aiormq gets all data."""
 
     def __init__(self, reader: asyncio.StreamReader, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(reader, loop)
@@ -57,6 +61,7 @@ class _FastProtocol(SocketProtocol):
             self.connection.on_control_frame(frame)
 
     def feed_reader(self, data: bytes) -> None:
+        """Parse received data, give aiormq its frames or a fake heartbeat, and then notify the channels."""
         parser = self.parser
         if library_frames := parser.feed(data):
             self._fed_at = self.last_data_at
@@ -70,7 +75,7 @@ class _FastProtocol(SocketProtocol):
 
 
 class _FastWriter(asyncio.StreamWriter):
-    """The writing half for aiormq. Each of its writes consists of whole frames."""
+    """The writing half of the socket, as aiormq sees it. Each write of aiormq consists of whole frames."""
 
     connection: FastConnection | None = None
 
@@ -120,6 +125,7 @@ class FastChannel(BaseChannel):
             call_listener(self.on_delivery)
 
     def _on_sink_confirm(self, tag: int, multiple: bool, is_ack: bool) -> None:
+        """Handle a confirm. `on_confirms` is called later, by `FastConnection.after_read`, so only once per read."""
         self._on_confirm(tag, multiple, is_ack)
         if self.on_confirms is not None:
             self._fast_connection.confirmed_channels.add(self)
@@ -169,7 +175,7 @@ class FastConnection(ServerConnection):
 
         End the connection if parsing failed.
         """
-        if parser.filled_sinks:
+        if parser.filled_sinks:  # sinks whose inbox was empty before this read
             sinks = parser.filled_sinks
             parser.filled_sinks = []
             for sink in sinks:
@@ -181,13 +187,13 @@ class FastConnection(ServerConnection):
             self.confirmed_channels = set()
             for channel in confirmed:
                 call_listener(channel.on_confirms)
-        if parser.damage and self.closed is None:
+        if parser.damage and self.closed is None:  # the text of a parse error
             self.was_unreadable = True
             self.mark_closed(CloseReason("lost", 0, f"the server's stream is damaged: {parser.damage}"))
             self._protocol.abort()
 
     def on_control_frame(self, frame: _wire.ControlFrame) -> None:
-        """Handle a frame that also goes to aiormq."""
+        """React to a close, a cancelled consumer, or a change of blocking. aiormq gets the same frame afterwards."""
         channel = self.channels.get(frame.channel)
         if frame.method == _wire.CONNECTION_CLOSE:
             self.mark_closed(CloseReason("connection", frame.code, frame.text))
@@ -201,7 +207,7 @@ class FastConnection(ServerConnection):
         elif frame.method == _wire.CHANNEL_CLOSE:
             self._channel_ended(frame.channel, CloseReason("channel", frame.code, frame.text))
         elif frame.method == _wire.CANCEL and channel is not None:
-            call_listener(channel.on_cancelled, frame.text)
+            call_listener(channel.on_cancelled, frame.text)  # here, `text` is the consumer tag
 
     def _channel_ended(self, number: int, closed: CloseReason) -> None:
         channel = self.channels.pop(number, None)
@@ -235,7 +241,7 @@ class FastConnection(ServerConnection):
         self._buffered_channels.clear()
 
     def before_library_write(self, data: bytes) -> None:
-        """Inspect what aiormq is about to write; see the top of the module."""
+        """Send our buffered frames ahead of aiormq's `data`, and mark as closed what `data` closes."""
         if self.closed is not None:
             return
         self._flush()
@@ -248,6 +254,7 @@ class FastConnection(ServerConnection):
                 self.mark_lost("the library closed the connection")
 
     async def flush(self) -> None:
+        """Write the buffered frames, and wait until the socket has sent them or the connection has ended."""
         self._flush()
         draining = self.tasks.call("flushing a connection", self.writer.drain())
         try:
@@ -260,7 +267,7 @@ class FastConnection(ServerConnection):
     def _on_library_closed(self, closing: asyncio.Future[Any]) -> None:
         """Mark the connection as lost when aiormq has closed it.
 
-        This matters only if it ended without a close frame.
+        This matters only if the connection ended without a close frame. Otherwise it is marked as closed already.
         """
         if not closing.cancelled():
             closing.exception()  # marks the exception as retrieved

@@ -1,9 +1,13 @@
-"""Encodes and decodes field tables of AMQP 0-9-1, in RabbitMQ's dialect.
+"""Encodes and decodes the field tables of AMQP 0-9-1 in RabbitMQ's dialect. A field table holds message headers or
+arguments.
 
-Type letters: https://www.rabbitmq.com/amqp-0-9-1-errata.html, section 3. Decoding gives the same values as pamqp (the
-library under aiormq), so both transports agree. Encoding differs where pamqp would lose something. Floats have 64 bits,
-not 32. Names keep their order, and names of more than 255 bytes are an error instead of being cut at 128. `bytes` are
-allowed.
+A table is a sequence of entries. Each has a name (a *short string*: one byte of length, then the text), a type letter,
+and the value. For example, ``{"a": "hi"}`` is the byte 1, ``a``, ``S``, the length 2 in four bytes, and ``hi``. The
+type letters are at https://www.rabbitmq.com/amqp-0-9-1-errata.html, section 3.
+
+Decoding gives the same values as pamqp (the library under aiormq), so a message looks the same whichever of the two has
+decoded it. Encoding differs where pamqp would lose something. Floats have 64 bits, not 32. Names keep their order, and
+names of more than 255 bytes are an error instead of being cut at 128. `bytes` are allowed.
 
 The server does not check names, times and nesting. Decoding changes a field that Python cannot represent, so that the
 other fields stay readable: see `decode_with_escapes`, `RawTime` and `_MAX_DEPTH`.
@@ -20,9 +24,13 @@ from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Any, Final
 
+# The header with a publish's sequence number on its channel. It identifies the publish if the server returns the
+# message as unroutable. We write it as the last entry of the table, so it can be found and removed without decoding the
+# table.
 SEQUENCE_HEADER: Final = "x-streamfw-seq"
 
-# Fixed-size types: type letter -> the function that unpacks the value, and its size.
+# Numeric types: AMQP's type letter -> the function that unpacks the value, and its size. The inner dict maps each
+# letter to its format code in `struct`.
 _FIXED_SIZE_TYPES: Final = {
     ord(letter): (struct.Struct(">" + code).unpack_from, struct.calcsize(">" + code))
     for letter, code in {
@@ -30,10 +38,11 @@ _FIXED_SIZE_TYPES: Final = {
     }.items()
 }  # fmt: skip
 _LENGTH: Final = struct.Struct(">I")
-_DECIMAL: Final = struct.Struct(">BI")
+_DECIMAL: Final = struct.Struct(">BI")  # the scale (decimal places), and the digits as an integer
 _TIMESTAMP: Final = struct.Struct(">q")
 _DOUBLE: Final = struct.Struct(">d")
-# Integers get the smallest type that holds them, as in pamqp.
+# Integers get the smallest type that holds them, as in pamqp. Each row has the minimum, the maximum, the type letter
+# and the layout.
 _INTEGER_TYPES: Final = (
     (-(2**7), 2**7 - 1, b"b", struct.Struct(">b")),
     (-(2**15), 2**15 - 1, b"s", struct.Struct(">h")),
@@ -57,7 +66,8 @@ def decode_with_escapes(raw: bytes) -> str:
     """Return a short string that is not UTF-8 as text with escapes (``\\xff``), which fits a short string again."""
     text = raw.decode(errors="backslashreplace").encode()
     if len(text) > 255:
-        text = text[:223] + hashlib.sha256(raw).hexdigest()[:32].encode()  # The hash keeps long texts distinct.
+        # 223 bytes and 32 hex digits make 255. The hash keeps long texts distinct.
+        text = text[:223] + hashlib.sha256(raw).hexdigest()[:32].encode()
     return text.decode(errors="ignore")
 
 
@@ -69,16 +79,17 @@ def encode_short_string(text: str) -> bytes:
     return bytes((len(data),)) + data
 
 
-_SEQUENCE_ENTRY: Final = encode_short_string(SEQUENCE_HEADER) + b"l"
+_SEQUENCE_ENTRY: Final = encode_short_string(SEQUENCE_HEADER) + b"l"  # "l": a 64-bit integer
 SEQUENCE_ENTRY_SIZE: Final = len(_SEQUENCE_ENTRY) + 8
 SEQUENCE_ENTRY_PREFIX: Final = _SEQUENCE_ENTRY
-"""The entry of `SEQUENCE_HEADER` up to its value. The value always has 8 bytes, so tables can be prepared."""
+"""The entry of `SEQUENCE_HEADER` up to its value. The value always has 8 bytes, so the entry has a fixed size."""
 
 
 def read_sequence(table: bytes) -> int | None:
     """Return the value of `SEQUENCE_HEADER` in an encoded table, or None if it is missing or the table is malformed."""
-    if table[-SEQUENCE_ENTRY_SIZE:-8] == _SEQUENCE_ENTRY:  # the position where we write it
+    if table[-SEQUENCE_ENTRY_SIZE:-8] == _SEQUENCE_ENTRY:  # the last entry, where we write it
         return int.from_bytes(table[-8:], "big", signed=True)
+    # The server may have sorted the table.
     try:
         value = _decode_table(table, 0, len(table)).get(SEQUENCE_HEADER)
     except _MALFORMED_ERRORS:
@@ -91,13 +102,16 @@ def without_sequence(table: bytes) -> bytes:
     it."""
     if table[-SEQUENCE_ENTRY_SIZE:-8] == _SEQUENCE_ENTRY:
         table = table[:-SEQUENCE_ENTRY_SIZE]
-    if _SEQUENCE_ENTRY in table:
+    if _SEQUENCE_ENTRY in table:  # the header may be elsewhere in the table
         return encode_table(decode_table(table))
     return table
 
 
 def decode_table(table: bytes) -> dict[str, Any]:
-    """Decode a table without its length and without `SEQUENCE_HEADER`. Raises `ValueError` if it is malformed."""
+    """Decode a table that is given without its length prefix, and leave out `SEQUENCE_HEADER`.
+
+    Raises `ValueError` if the table is malformed.
+    """
     try:
         decoded = _decode_table(table, 0, len(table))
     except _MALFORMED_ERRORS as error:
@@ -111,7 +125,7 @@ def _decode_table(data: bytes, offset: int, end: int, depth: int = 0) -> dict[st
     decoded: dict[str, Any] = {}
     while offset < end:
         start = offset + 1
-        offset = _check_bounds(start + data[offset], end)
+        offset = _check_bounds(start + data[offset], end)  # the end of the name, whose first byte is its length
         try:
             name = data[start:offset].decode()
         except UnicodeDecodeError:
@@ -122,7 +136,7 @@ def _decode_table(data: bytes, offset: int, end: int, depth: int = 0) -> dict[st
 
 def _decode_value(data: bytes, offset: int, end: int, depth: int) -> tuple[Any, int]:
     """Return the value at `offset`, which starts with its type letter, and the offset of the next one."""
-    letter = data[_check_bounds(offset + 1, end) - 1]
+    letter = data[_check_bounds(offset + 1, end) - 1]  # `data[offset]`, with a check of the bounds
     offset += 1
     if letter == 0x53:  # "S", long string, is by far the most frequent
         start = offset + 4
@@ -166,13 +180,14 @@ def _decode_void(data: bytes, offset: int, end: int) -> tuple[None, int]:
 
 def _decode_decimal(data: bytes, offset: int, end: int) -> tuple[Decimal, int]:
     _check_bounds(offset + 5, end)
-    scale, number = _DECIMAL.unpack_from(data, offset)
+    scale, number = _DECIMAL.unpack_from(data, offset)  # 5 bytes
     return Decimal(number) * (Decimal(10) ** -scale), offset + 5
 
 
 def _decode_timestamp(data: bytes, offset: int, end: int) -> tuple[datetime | RawTime, int]:
     _check_bounds(offset + 8, end)
     (value,) = _TIMESTAMP.unpack_from(data, offset)
+    # Accept what is a date as seconds or as milliseconds.
     if -_YEAR_2106 < value < 1000 * _YEAR_10000:
         return _EPOCH + timedelta(seconds=timestamp_to_seconds(value)), offset + 8
     return RawTime(value), offset + 8
@@ -214,8 +229,10 @@ _DECODER_BY_LETTER: Final[dict[int, Callable[[bytes, int, int], tuple[Any, int]]
 
 
 def encode_table(table: Mapping[str, Any]) -> bytes:
-    """Encode a table without its length. Raises `TypeError` or `ValueError`, which names the entry, if AMQP cannot hold
-    it."""
+    """Encode a table, without a length prefix.
+
+    Raises a `TypeError` or `ValueError` that names the entry, if AMQP cannot hold its name or value.
+    """
     parts: list[bytes] = []
     for name, value in table.items():
         try:

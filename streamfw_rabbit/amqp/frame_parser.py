@@ -1,17 +1,24 @@
-"""Parses frames of AMQP 0-9-1, and takes out the frequent ones. Does no I/O. (`frame_writer` writes frames.)
+"""Splits the bytes from a RabbitMQ socket into AMQP 0-9-1 frames, and handles the frequent ones without aiormq. Does no
+I/O.
 
-A frame consists of its type (1 method, 2 content header, 3 body, 8 heartbeat), the channel number (16 bits), the size
-of its payload (32 bits), the payload, and 0xCE. A method's payload begins with its class and method number (16 bits
-each). A message is a method frame (deliver or return), a header frame, and as many body frames as needed. Frames of
-other channels may come in between.
+The fast transport (`fast_channel`) passes each read to `FrameParser.feed`. For channels with a `ChannelSink`, the
+parser takes out deliveries, returned messages and publisher confirms. It returns all other frames whole and in order,
+for aiormq's reader. A few of these are also reported as a `ControlFrame`, because the connection has to react at once.
+(`frame_writer` writes frames.)
 
-Theory of operation
-    `FrameParser.feed` gets the bytes as they arrive. For channels with a `ChannelSink`, it takes deliveries, returns
-    and confirms. All other frames are returned whole and in order, for aiormq's reader. A few of them are also
-    inspected (`ControlFrame`), because the connection has to react at once.
+The numbers in the code are these byte offsets from the start of a frame:
 
-    After damaged data (a frame without its end mark, an unknown type, a size beyond `frame_max`), everything is
-    returned unchanged.
+- 0: the type (1 method, 2 content header, 3 body, 8 heartbeat). 1: the channel number (16 bits). 3: the size of the
+  payload (32 bits).
+- 7: the payload. It is followed by the *end mark* 0xCE.
+- In a method frame, 7 to 11: the class and the method number (16 bits each). 11: the arguments.
+- In a content header frame, 11: the size of the body (64 bits). 19: the properties.
+
+A message is a method frame (deliver or return), a content header frame, and as many body frames as needed. Frames of
+other channels may come in between. A *short string* is one byte of length, followed by the text.
+
+The stream is *damaged* if a frame lacks its end mark, has an unknown type, or has a size far beyond `frame_max`. From
+then on, everything is returned unchanged.
 """
 
 from __future__ import annotations
@@ -36,6 +43,7 @@ CANCEL, RETURN, DELIVER, ACK, NACK = (bytes((0, 60, 0, n)) for n in (30, 50, 60,
 _FRAME_HEADER: Final = struct.Struct(">BHI")  # type, channel, size of the payload
 _CONTENT_HEADER: Final = struct.Struct(">BHIIQ")  # a content header frame: class and weight, then the size of the body
 _UINT64: Final = struct.Struct(">Q")  # a delivery tag, or the size of a body
+# The methods are bound once, because they are called for every frame.
 _unpack_frame_header = _FRAME_HEADER.unpack_from
 _unpack_content_header = _CONTENT_HEADER.unpack_from
 _unpack_uint64 = _UINT64.unpack_from
@@ -57,12 +65,13 @@ def iter_methods(data: bytes) -> Iterator[tuple[int, bytes]]:
 
 def parse_connection_close(data: bytes) -> tuple[int, str] | None:
     """Return code and text if a read begins with the server's Connection.Close."""
-    if len(data) > 14 and data.startswith(b"\1\0\0") and data[7:11] == CONNECTION_CLOSE:
+    if len(data) > 14 and data.startswith(b"\1\0\0") and data[7:11] == CONNECTION_CLOSE:  # a method frame on channel 0
         return _reply_code_and_text(data[11:])
     return None
 
 
 def _reply_code_and_text(arguments: bytes) -> tuple[int, str]:
+    """Return the reply code (16 bits) and the reply text, with which the arguments of a close or a return begin."""
     return arguments[0] << 8 | arguments[1], _read_short_string(arguments, 2)
 
 
@@ -74,7 +83,12 @@ def _read_short_string(data: bytes, offset: int) -> str:
 
 
 class FastDelivery(RawDelivery):
-    """A delivery as slices of its frames, which are decoded when they are used."""
+    """A delivery as slices of its frames, which are decoded when they are used.
+
+    `method` has the arguments of Basic.Deliver. If the consumer tag has n bytes, then byte 0 is n, the delivery tag
+    begins at 1 + n, the redelivered flag is at 9 + n, and the exchange begins at 10 + n. The routing key follows the
+    exchange.
+    """
 
     __slots__ = ("_method", "_properties", "body", "redelivered", "tag")
     tag: int
@@ -119,10 +133,12 @@ class FastDelivery(RawDelivery):
 
 
 class ChannelSink:
-    """The parser's state for one channel, and where its messages go.
+    """The parser's state for one channel: the message that is being assembled, and where finished messages go.
 
-    `confirmed` is called with the tag, multiple, and whether it is an ack. `returned` is called with the return and the
-    message's sequence number (None: not published by us).
+    - `inbox` collects the deliveries.
+    - `on_confirm` is called for a publisher confirm, with its tag, its flag ``multiple``, and whether it is an ack.
+    - `on_return` is called for an unroutable message, with the server's reply and the message's sequence number (None:
+      not published by us).
     """
 
     __slots__ = (
@@ -218,10 +234,12 @@ class FrameParser:
         while end - offset >= FRAME_OVERHEAD:
             frame_type, channel, size = _unpack_frame_header(data, offset)
             frame_end = offset + 7 + size  # position of 0xCE
-            if frame_end >= end or data[frame_end] != 0xCE:
+            if frame_end >= end or data[frame_end] != 0xCE:  # the frame is incomplete, or damaged
                 if self._check_damage(data, offset, frame_type, size):
                     return b"".join(library_frames) + data[offset:]
                 break
+            # First try the fast path for a whole delivery, then the path that assembles a message frame by frame. A
+            # frame that neither takes goes to aiormq.
             sink = sinks.get(channel)
             if sink is not None:
                 if frame_type == 1 and data[offset + 7 : offset + 11] == DELIVER:
@@ -249,6 +267,8 @@ class FrameParser:
         header_start = frame_end + 1
         if end - header_start < 23:  # the smallest content header frame has 22 bytes, and a body frame must follow
             return 0
+        # Give up unless a complete content header of the same channel follows, with more data behind it. Its payload
+        # has at least 14 bytes: class, weight, body size and property flags.
         frame_type, channel, size, _, body_size = _unpack_content_header(data, header_start)
         header_end = header_start + 7 + size
         if (
@@ -259,6 +279,7 @@ class FrameParser:
             or size < 14
         ):
             return 0
+        # Give up unless one complete body frame with the whole body follows.
         frame_type, channel, size = _unpack_frame_header(data, header_end + 1)
         body_start = header_end + FRAME_OVERHEAD
         body_end = body_start + size
@@ -268,7 +289,7 @@ class FrameParser:
         inbox = sink.inbox
         if not inbox:
             self.filled_sinks.append(sink)
-        tag = _unpack_uint64(method, 1 + method[0])[0]
+        tag = _unpack_uint64(method, 1 + method[0])[0]  # the delivery tag follows the consumer tag
         inbox.append(FastDelivery(tag, method, data[header_start + 19 : header_end], data[body_start:body_end]))
         sink.open_method = b""
         return int(body_end + 1)
@@ -278,9 +299,10 @@ class FrameParser:
         if frame_type == 1:
             method = data[offset + 7 : offset + 11]
             if method in (ACK, NACK):
+                # The arguments are the tag (8 bytes), and then the flag ``multiple``.
                 sink.confirmed(_unpack_uint64(data, offset + 11)[0], data[offset + 19] & 1 != 0, method == ACK)
                 return True
-            if method in (DELIVER, RETURN):
+            if method in (DELIVER, RETURN):  # a message begins
                 sink.open_method = method
                 sink.arguments = data[offset + 11 : frame_end]
                 sink.body_parts = []
@@ -290,10 +312,10 @@ class FrameParser:
             return False
         if not sink.open_method:
             return False
-        if frame_type == 2:
+        if frame_type == 2:  # the content header
             sink.body_size = _unpack_uint64(data, offset + 11)[0]
             sink.properties = data[offset + 19 : frame_end]
-        elif frame_type == 3:
+        elif frame_type == 3:  # a part of the body
             sink.body_parts.append(data[offset + 7 : frame_end])
             sink.received_size += frame_end - offset - 7
         else:
@@ -317,6 +339,7 @@ class FrameParser:
                 FastDelivery(_unpack_uint64(arguments, 1 + arguments[0])[0], arguments, sink.properties, body)
             )
         else:
+            # A return. Our own header in the message tells which publish it was.
             sequence = _tables.read_sequence(_content.header_table(sink.properties))
             sink.returned(Returned(*_reply_code_and_text(arguments)), sequence)
 
@@ -339,8 +362,9 @@ class FrameParser:
         return bool(self.damage)
 
     def _keep_partial(self, remainder: bytes) -> None:
+        """Keep an incomplete frame for the next `feed`, and record how many bytes it needs in all."""
         self._partial.append(remainder)
         self._partial_size = len(remainder)
         self._needed_size = FRAME_OVERHEAD
         if len(remainder) >= FRAME_OVERHEAD:
-            self._needed_size = FRAME_OVERHEAD + _unpack_frame_header(remainder, 0)[2]
+            self._needed_size = FRAME_OVERHEAD + _unpack_frame_header(remainder, 0)[2]  # the size of its payload

@@ -28,10 +28,11 @@ _DECODING_ERRORS: Final = (PAMQPException, ValueError, OverflowError, OSError, s
 _METHOD_FRAME: Final = 1
 _HEADER_FRAME: Final = 2
 _MORE_FLAGS_OFFSET: Final = _CONTENT_HEADER.size + 1  # the byte whose last bit says that more flags follow
-# Methods with text from publishers. Their arguments in order: a number of bytes, or None for a short string.
+# The methods that contain text from publishers, by class and method number. Each has its arguments in order: a number
+# of bytes to copy, or None for a short string (one byte of length, then the text).
 _ARGUMENT_LAYOUTS: Final[dict[tuple[int, int], tuple[int | None, ...]]] = {
     (60, 60): (None, 9, None, None),  # Deliver: consumer tag; delivery tag, redelivered; exchange, routing key
-    (60, 71): (9, None, None),  # GetOk
+    (60, 71): (9, None, None),  # GetOk: delivery tag, redelivered; exchange, routing key
     (60, 50): (2, None, None, None),  # Return: code; text, exchange, routing key
 }
 
@@ -67,12 +68,13 @@ class FrameReader:
         try:
             frame_header = await self._reader.readexactly(_FRAME_HEADER.size)
             frame_type, channel, size = _FRAME_HEADER.unpack(frame_header)
-            payload = await self._reader.readexactly(size + 1)
+            payload = await self._reader.readexactly(size + 1)  # includes the frame's end mark
         except asyncio.IncompleteReadError as error:
             raise AMQPConnectionError(f"Server connection unexpectedly closed: {error}") from error
         except OSError as error:
             raise AMQPConnectionError(f"Server connection reset: {error!r}") from error
-        # pamqp 3 would never return.
+        # If the flags of a content header say that more flags follow, pamqp 3 would loop for ever. So it does not get
+        # such a frame.
         if frame_type == _HEADER_FRAME and size > _MORE_FLAGS_OFFSET and payload[_MORE_FLAGS_OFFSET] & 1:
             return len(frame_header) + len(payload), channel, _salvage_frame(frame_type, payload)
         try:
@@ -85,8 +87,13 @@ class FrameReader:
 
 
 def _salvage_frame(frame_type: int, payload: bytes) -> Any:
-    """Return what can be used of an undecodable frame, or None."""
+    """Return a usable replacement for a frame that pamqp cannot decode, or None. `payload` includes the end mark.
+
+    A content header becomes a `DamagedHeader`. A method in `_ARGUMENT_LAYOUTS` is decoded again without its invalid
+    text.
+    """
     if frame_type == _HEADER_FRAME and len(payload) > _CONTENT_HEADER.size:
+        # Index 2 is the size of the body. The properties follow it, up to the end mark.
         return DamagedHeader(_CONTENT_HEADER.unpack_from(payload)[2], payload[_CONTENT_HEADER.size : -1])
     layout = (
         _ARGUMENT_LAYOUTS.get(_METHOD_ID.unpack_from(payload))
@@ -97,6 +104,8 @@ def _salvage_frame(frame_type: int, payload: bytes) -> Any:
         return None
     try:
         repaired = _blank_undecodable_text(payload, layout)
+        # Put the header of a method frame on channel 0 in front. `unmarshal` returns the size, the channel and the
+        # frame.
         return pamqp.frame.unmarshal(b"\1\0\0" + struct.pack(">I", len(repaired) - 1) + repaired)[2]
     except _DECODING_ERRORS:
         return None
@@ -116,6 +125,6 @@ def _blank_undecodable_text(payload: bytes, layout: tuple[int | None, ...]) -> b
             payload[offset + 1 : end].decode()
             pieces.append(payload[offset:end])
         except UnicodeDecodeError:
-            pieces.append(b"\0")
+            pieces.append(b"\0")  # a short string of length 0
         offset = end
     return b"".join((*pieces, payload[offset:]))

@@ -1,4 +1,12 @@
-"""Writes frames of AMQP 0-9-1. Does no I/O. `frame_parser` explains frames, and reads them."""
+"""Encodes the frequent frames of AMQP 0-9-1: acknowledgements and publishes. Does no I/O.
+
+A frame has a header of 7 bytes (type, channel, size of the payload), the payload, and the end mark 0xCE. A published
+message is a method frame (type 1), a content header frame with the properties (type 2), and any number of body frames
+(type 3). All methods here belong to class 60 (Basic): 40 is Publish, 80 Ack, 90 Reject and 120 Nack.
+
+`publish_frames` encodes any message. `plain_frames` is a faster path for the most common kind. `frame_parser` reads
+frames.
+"""
 
 from __future__ import annotations
 
@@ -39,14 +47,17 @@ def properties_fit(properties: bytes, frame_max: int) -> bool:
 
 
 def ack_frame(channel: int, tag: int, multiple: bool) -> bytes:
+    """Return a Basic.Ack frame. With `multiple`, it also covers all earlier tags."""
     return _SETTLE_FRAME.pack(1, channel, 13, 60, 80, _check_tag(tag), multiple, 0xCE)
 
 
 def nack_frame(channel: int, tag: int, multiple: bool, requeue: bool) -> bytes:
+    """Return a Basic.Nack frame. Bit 0 of its flags is `multiple`, and bit 1 is `requeue`."""
     return _SETTLE_FRAME.pack(1, channel, 13, 60, 120, _check_tag(tag), multiple | requeue << 1, 0xCE)
 
 
 def reject_frame(channel: int, tag: int, requeue: bool) -> bytes:
+    """Return a Basic.Reject frame."""
     return _SETTLE_FRAME.pack(1, channel, 13, 60, 90, _check_tag(tag), requeue, 0xCE)
 
 
@@ -73,6 +84,7 @@ def publish_frames(
     max_payload = frame_max - FRAME_OVERHEAD
     if not properties_fit(properties, frame_max):
         raise DoesNotFit(len(properties), max_payload - _CONTENT_HEADER_OVERHEAD)
+    # The method frame, and the content header frame without its end mark. 12 is `_CONTENT_HEADER_OVERHEAD`.
     head = method + _CONTENT_HEADER.pack(2, channel, 12 + len(properties), 60, 0, size) + properties
     if not size:
         return head + FRAME_END  # an empty body has no frame
@@ -85,13 +97,20 @@ def publish_frames(
     return b"".join(parts)
 
 
-_SEQUENCE_ENTRY: Final = _tables.SEQUENCE_ENTRY_PREFIX
-# Content header of a typical message: flags (headers, delivery mode, message id, timestamp), a table with only the
-# sequence number, the mode and the length of the id. Then the part between the id and the body.
+_SEQUENCE_ENTRY: Final = _tables.SEQUENCE_ENTRY_PREFIX  # the name and type of our header with the sequence number
+# The content header frame of a typical message, up to the text of its id:
+# - ``BHI``: the frame's type, channel and payload size.
+# - ``HHQ``: class, weight, and the size of the body.
+# - ``H``: the flags that say which properties follow.
+# - ``I``, ``s``, ``Q``: the header table, which has only the sequence number: its length, the entry's name and type,
+#   and the value.
+# - ``BB``: the delivery mode, and the length of the id.
 _PLAIN_HEADER: Final = struct.Struct(f">BHIHHQHI{len(_SEQUENCE_ENTRY)}sQBB")
+# What lies between the id and the body: the timestamp, the end mark, and the header of the body frame.
 _PLAIN_HEADER_END: Final = struct.Struct(">QBBHI")
-_PLAIN_FLAGS: Final = 0x2000 | 0x1000 | 0x0080 | 0x0040
-_PLAIN_SIZE: Final = _PLAIN_HEADER.size - 7 + 8  # size of the frame's payload without the id
+_PLAIN_FLAGS: Final = 0x2000 | 0x1000 | 0x0080 | 0x0040  # headers, delivery mode, message id, timestamp
+# The size of that frame's payload without the id: less the frame's header (7), plus the timestamp (8).
+_PLAIN_SIZE: Final = _PLAIN_HEADER.size - 7 + 8
 
 
 def plain_frames(
@@ -109,6 +128,7 @@ def plain_frames(
     encoded_id = message_id.encode()
     size = len(body)
     id_length = len(encoded_id)
+    # The fixed layout needs an id of 1 to 255 bytes, and exactly one body frame. Delivery mode 2 means persistent.
     if not 0 < id_length < 256 or not 0 < size <= frame_max - FRAME_OVERHEAD:
         properties = Properties(delivery_mode=2, message_id=message_id, timestamp=timestamp)
         encoded_properties = _content.encode(properties, sequence)

@@ -1,10 +1,13 @@
-"""The library transport: aiormq's connection and reader, with our own queue for a channel's frames.
+"""The aiormq transport: a connection and channel whose frames are all read and written by aiormq (*the library*).
 
-aiormq's connection reader awaits ``channel.frames.put`` for every frame of a channel. `_FrameQueue` replaces that
-queue. It handles deliveries, returns and confirms at once, and passes on the replies to calls. So a delivery costs no
-task and wakes none.
+``transport="aiormq"`` selects it. It is also the fallback for the fast transport (`fast_channel`), and the tests
+compare both.
 
-``transport="aiormq"`` selects this transport. It is also the fallback for the fast one, and the tests compare both.
+Reading: aiormq's connection reader awaits ``channel.frames.put`` for every frame of a channel. `_FrameQueue` replaces
+that queue. It assembles deliveries and handles returns and confirms at once, and passes on only the other frames, such
+as replies to calls. So a delivery costs no task and wakes none.
+
+Writing: the frames of one iteration of the event loop are joined into one entry of aiormq's write queue.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ from .properties import header_table
 
 
 class LibraryDelivery(RawDelivery):
-    """A frame that pamqp has decoded, with our names."""
+    """A `RawDelivery` made of frames that pamqp has decoded."""
 
     __slots__ = ("_frame", "_header", "body", "redelivered", "tag")
     tag: int
@@ -80,6 +83,10 @@ class _FrameQueue(asyncio.Queue[Any]):
         self._received_size = 0
 
     async def put(self, item: tuple[int, Any]) -> None:
+        """Handle one frame of the channel. `item` has its size and the decoded frame.
+
+        A message arrives as a method (Deliver or Return), a content header, and body frames.
+        """
         frame = item[1]
         frame_type = type(frame)
         if frame_type is ContentBody and self._open_method is not None:
@@ -94,6 +101,7 @@ class _FrameQueue(asyncio.Queue[Any]):
             self._pass_to_library(frame, item)
 
     def _pass_to_library(self, frame: Any, item: tuple[int, Any]) -> None:
+        """Queue a frame for aiormq's channel. A close or a cancelled consumer is also reported at once."""
         if type(frame) is commands.Channel.Close:
             self._channel._mark_closed(CloseReason("channel", frame.reply_code or 0, frame.reply_text or ""))
         elif type(frame) is commands.Basic.Cancel:
@@ -125,6 +133,7 @@ class _FrameQueue(asyncio.Queue[Any]):
         if isinstance(frame, commands.Basic.Deliver):
             self._channel.add_delivery(LibraryDelivery(frame.delivery_tag or 0, frame, header, body))
         elif frame is not None:
+            # A return. Our own header in the message tells which publish it was.
             sequence = (header.properties.headers or {}).get(SEQUENCE_HEADER)
             if isinstance(header, DamagedHeader):
                 sequence = sequence_in(header_table(header.raw))
@@ -141,7 +150,8 @@ class LibraryChannel(BaseChannel):
     def __init__(self, connection: LibraryConnection, number: int, confirms: bool) -> None:
         library = connection.new_library_channel(number, confirms)
         super().__init__(connection, library, confirms)
-        # The channel's reader task exists but has not run yet. Later it would wait for the old queue.
+        # Replace the queue now. aiormq has created the channel's reader task, but the task has not run yet. Once it
+        # runs, it waits on the queue that it finds.
         library.frames = _FrameQueue(self)
         self._write_queue = WriteQueue(connection.library.write_queue, connection.tasks, self._on_library_close)
         library.write_queue = cast("asyncio.Queue[ChannelFrame]", self._write_queue)
@@ -193,11 +203,13 @@ class LibraryChannel(BaseChannel):
             self._is_flush_scheduled = False
             return
         if self._has_confirms:
-            self._connection.poll_library()  # the server only announces a block after a publish
+            # Update the blocked state, because the server announces a block only after a publish.
+            self._connection.poll_library()
         try:
+            # False: do not close the connection.
             self._write_queue.put_nowait(ChannelFrame(b"".join(self._write_buffer), False))
         except asyncio.QueueFull:
-            # Not in the next iteration, because the server may not read for long, and this would use all CPU.
+            # Wait for room in a task. Trying again in each iteration would use all CPU while the server does not read.
             self._slow_flush_task = self.tasks.spawn("writing frames", self._flush_when_possible())
             return
         self.counters.writes += 1
@@ -214,10 +226,12 @@ class LibraryChannel(BaseChannel):
         self._is_flush_scheduled = False
 
     async def _flush_now(self) -> None:
+        """Move all buffered frames into aiormq's queue, and wait until they are sent or the channel has ended."""
         if self._slow_flush_task is not None and not self._slow_flush_task.done():
             await asyncio.wait({self._slow_flush_task})
         if self._is_flush_scheduled:
             self._flush()
+        # `_flush` may have found the queue full.
         if self._slow_flush_task is not None and not self._slow_flush_task.done():
             await asyncio.wait({self._slow_flush_task})
         draining = self.tasks.call("flushing a channel", self._wait_until_sent())
@@ -229,6 +243,7 @@ class LibraryChannel(BaseChannel):
     async def _wait_until_sent(self) -> None:
         """Wait until aiormq has sent everything that is queued so far."""
         drained: asyncio.Future[None] = self._loop.create_future()
+        # An empty entry; aiormq resolves `drained` when it has sent it.
         await self._write_queue.put(ChannelFrame(b"", False, drained))
         await drained
 
@@ -276,12 +291,13 @@ class LibraryConnection(ServerConnection):
         aiormq may still have to read a close frame, which says more. It does so at once.
         """
         if self._lost_timer is None:
-            self._mark_lost_after(10, text)
+            self._mark_lost_after(10, text)  # 10 waits of 0.05 s
 
     def _mark_lost_after(self, steps: int, text: str) -> None:
         """Mark the connection as lost after `steps` short waits.
 
-        With one long wait, a suspension of this process could use up aiormq's time.
+        One long timer could expire while this process is suspended, before aiormq has had a chance to run. Many short
+        ones guarantee it several iterations of the event loop.
         """
         if steps:
             self._lost_timer = self._loop.call_later(0.05, self._mark_lost_after, steps - 1, text)
@@ -294,8 +310,10 @@ class LibraryConnection(ServerConnection):
             self._lost_timer.cancel()
 
     def poll_library(self) -> None:
-        """Update whether the connection is blocked. aiormq only shows this by `ready`, which waits while it
-        is blocked.
+        """Update whether the server blocks publishers.
+
+        aiormq has no flag for that. It only has the coroutine `ready`, which waits while the connection is blocked. So
+        this starts the coroutine by hand, and sees whether it finishes without waiting.
         """
         ready = self.library.ready()
         try:

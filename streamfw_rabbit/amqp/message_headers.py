@@ -11,6 +11,10 @@ Message id and timestamp (whole seconds) are properties too.
 - Handlers do not see our own headers (``x-streamfw-..``), headers that the server adds (such as ``x-death``), nor
   ``CC`` and ``BCC``. The last two are instructions to the server, and a copy of the message would be routed again.
   These names cannot be published.
+
+A *copy* is a message that streamfw publishes again, for a retry or a requeue. A message's *route* is its exchange and
+routing key. A copy travels by another route, so headers preserve the original one. The server records each time that it
+dead-letters a message in the header ``x-death``, with the latest event first.
 """
 
 from __future__ import annotations
@@ -50,14 +54,16 @@ REMAINING_DELAY_HEADER: Final = "x-streamfw-left"
 ROUTE_HEADER: Final = "x-streamfw-from"
 """The original exchange and routing key of a message that was published again."""
 DEAD_LETTER_ROUTE_HEADER: Final = "x-streamfw-letter-from"
-"""The same for a dead letter.
+"""The original exchange and routing key of a dead letter.
 
-Only a requeue makes it `ROUTE_HEADER`, because others may publish the dead letter with a new key.
+It becomes `ROUTE_HEADER` only when the dead letter is requeued, because other programs may publish the dead letter with
+a new key.
 """
 DETOURS_HEADER: Final = "x-streamfw-detours"
-"""The `routes_before_detours` of a copy, which has no ``x-death``: lists of a queue, an exchange and a routing key.
+"""Preserves the result of `routes_before_detours` in a copy, because a copy has no ``x-death``.
 
-A *detour* is a trip on which the server dead-letters a message, which then comes back to its queue.
+Each entry is a list of a queue, an exchange and a routing key. A *detour* is a trip on which the server dead-letters a
+message, which then comes back to its queue.
 """
 CC: Final = "CC"
 """Further routing keys of a message. The server also routes its dead letter by them."""
@@ -75,6 +81,7 @@ _PERSISTENT: Final = 2  # AMQP's delivery mode
 
 def is_reserved(name: str) -> bool:
     """Return whether a header of that name belongs to streamfw or to the server."""
+    # The first letter rules out most names cheaply.
     return name[:1] in "xBC" and _RESERVED_NAME.fullmatch(name) is not None
 
 
@@ -101,10 +108,11 @@ def _add_headers(
 ) -> None:
     """Put each header into its property or into `table`.
 
-    Add `ORDER_HEADER` if a reader would get them in another order.
+    Without further information, a reader gets the table's entries sorted by name, and then the properties in the order
+    of `_PROPERTY_HEADERS`. If `pairs` has another order, it is stored in `ORDER_HEADER`.
     """
-    next_property = 0  # the first property header that may follow in sorted order
-    previous_name = ""
+    next_property = 0  # index in `_PROPERTY_HEADERS`; 0 until a property is set
+    previous_name = ""  # of the last entry in the table
     is_sorted = True
     seen = set()
     for name, value in pairs:
@@ -115,9 +123,9 @@ def _add_headers(
             index = _PROPERTY_HEADERS.index(name)
             is_sorted = is_sorted and index >= next_property
             next_property = index + 1
-            setattr(properties, name.replace("-", "_"), text)
+            setattr(properties, name.replace("-", "_"), text)  # the header "reply-to" is the field `reply_to`
             continue
-        if name == ROUTING_KEY:
+        if name == ROUTING_KEY:  # sent as AMQP's routing key, not as a header
             continue
         if is_reserved(name):
             raise ValueError(f"header {name!r}: this name is the server's or ours, and is not carried for others")
@@ -169,6 +177,7 @@ def visible_headers(properties: Properties) -> Headers:
     if ORDER_HEADER in table:
         positions = _positions_by_name(table[ORDER_HEADER])
         pairs.sort(key=lambda pair: positions.get(pair[0], len(positions)))
+    # If the server has dead-lettered the message at its delivery limit, add the error headers of a dead letter.
     if "x-death" not in table:
         return Headers.of(tuple(pairs)) if pairs else NO_HEADERS
     if _delivery_limit_headers(table):  # a dead letter has no deadline
@@ -177,10 +186,14 @@ def visible_headers(properties: Properties) -> Headers:
 
 
 def add_expiration_header(properties: Properties, in_stream: bool = False) -> dict[str, FieldValue]:
-    """Add AMQP's ``expiration`` to the table as our deadline, which copies keep. Return the table.
+    """Translate AMQP's ``expiration`` property into streamfw's deadline headers, and return the table with them.
 
-    It counts from the timestamp. A queue delivers no expired message (https://www.rabbitmq.com/docs/ttl), so it counts
-    from now if the timestamp is missing or contradicts that. 0 means "deliver at once", and gets a second.
+    A copy keeps these headers, but not the property. `EXPIRES` gets the lifetime in seconds, and `DUE` the time from
+    which it counts. That is normally the message's timestamp. But a queue delivers no expired message
+    (https://www.rabbitmq.com/docs/ttl). So if the timestamp is missing, lies in the future, or implies that the message
+    has expired, the lifetime counts from now. With `in_stream`, no `DUE` is set.
+
+    An expiration of 0 means "deliver at once", and becomes one second.
     """
     table = properties.headers
     milliseconds = properties.expiration or ""
@@ -188,7 +201,7 @@ def add_expiration_header(properties: Properties, in_stream: bool = False) -> di
         return table
     now = time.time()
     seconds = int(milliseconds) / 1000 or 1.0
-    due = (properties.timestamp or 0) + 1  # it was rounded down
+    due = (properties.timestamp or 0) + 1  # the timestamp was rounded down to whole seconds
     table = {**table, EXPIRES: str(seconds)}
     if not in_stream:
         table[DUE] = f"{due if now - seconds < due < now else now:.3f}"
@@ -272,6 +285,7 @@ def routes_before_detours(table: Mapping[str, FieldValue], is_direct: bool = Fal
     `is_direct`: the message came by the default exchange, as a dead letter does that a shovel has moved back.
     """
     routes: dict[str, tuple[str, str]] = {}
+    # Three sources follow, and a later one overrides an earlier one. First ``x-death``, oldest event first.
     first_death = table.get("x-first-death-queue"), table.get("x-first-death-reason")
     deaths = [] if ROUTE_HEADER in table else _list_in(table, "x-death")
     for death in reversed(deaths):
@@ -280,9 +294,11 @@ def routes_before_detours(table: Mapping[str, FieldValue], is_direct: bool = Fal
                 if queue not in routes or (queue, reason) == first_death:
                     routes[queue] = exchange, key
     match table.get(ORIGIN), table.get(DEAD_LETTER_ROUTE_HEADER):
-        # Our own dead letter, which others passed on.
+        # Second, a dead letter that streamfw made and another program has passed on. It names its queue and route
+        # itself.
         case str(queue), [str(exchange), str(key)] if deaths or is_direct:
             routes[queue] = exchange, key
+    # Third, the routes that were stored when the message was copied.
     for stored in _list_in(table, DETOURS_HEADER):
         match stored:
             case [str(queue), str(exchange), str(key)]:
@@ -302,7 +318,11 @@ def detour_header(table: Mapping[str, FieldValue], is_direct: bool = False) -> d
 
 
 def route_header_for_requeue(table: Mapping[str, FieldValue]) -> dict[str, FieldValue]:
-    """Return the header `ROUTE_HEADER` for the requeue of a dead letter, unless it has one."""
+    """Return the header `ROUTE_HEADER` for a dead letter that is being requeued, so that it keeps its original route.
+
+    The route comes from `DEAD_LETTER_ROUTE_HEADER` if streamfw made the dead letter, and else from ``x-death``. In the
+    second case nothing is returned if the message has a `ROUTE_HEADER` already.
+    """
     if DEAD_LETTER_ROUTE_HEADER in table:
         return {ROUTE_HEADER: table[DEAD_LETTER_ROUTE_HEADER]}
     deaths = table.get("x-death")
@@ -335,13 +355,15 @@ def server_dead_letter_headers(table: Mapping[str, FieldValue]) -> list[tuple[st
 
 def _error_headers(queue: str, reason: str) -> list[tuple[str, bytes]]:
     text = f"queue {queue!r} {_TEXT_BY_REASON.get(reason, f'put it aside ({reason})')}"
+    # "delivery_limit" becomes "DeliveryLimit".
     return [(ERROR, text.encode()), (ERROR_TYPE, reason.title().replace("_", "").encode())]
 
 
 def _delivery_limit_headers(table: Mapping[str, FieldValue]) -> list[tuple[str, bytes]]:
     """Return the error headers of a message that the server has dead-lettered at its delivery limit, else nothing.
 
-    Of all messages that a subscriber may receive, only those with this reason are certainly dead letters.
+    Other reasons in ``x-death`` do not prove that a message is a dead letter. For example, a message from a retry queue
+    has the reason ``expired``.
     """
     death = latest_death(table)
     return [] if death is None or death[1] != _DELIVERY_LIMIT_REASON or ERROR in table else _error_headers(*death)

@@ -15,9 +15,13 @@ def patch_pamqp() -> None:
 
 
 def _allow_plus() -> None:
-    """Let names have a ``+``, as the queue of a group with a dot does."""
+    """Let the names of queues and exchanges contain ``+``.
+
+    We need that, because a dot in a group's name becomes ``+2E``.
+    """
     for domain, pattern in constants.DOMAIN_REGEX.items():
         if not pattern.fullmatch("+"):
+            # Adds "+" to the pattern's character class.
             constants.DOMAIN_REGEX[domain] = re.compile(pattern.pattern.replace("/", "/+"))
 
 
@@ -29,8 +33,9 @@ def _allow_negative_numbers() -> None:
         try:
             return original(value)
         except struct.error:
-            return b"b" + struct.pack(">b", value)
+            return b"b" + struct.pack(">b", value)  # AMQP's type "b": a signed byte
 
+    # Patch only a version that has the fault.
     try:
         original(-1)
     except struct.error:

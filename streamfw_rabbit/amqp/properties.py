@@ -1,7 +1,11 @@
-"""Encodes and decodes the properties of a message.
+"""Encodes and decodes the AMQP properties of a message, such as its content type, id and header table.
 
-Layout (AMQP 0-9-1, 4.2.6.1): 16 bits of flags, then the values of the set flags, beginning with the highest. In a
-content header frame, this follows the size of the body.
+Layout (AMQP 0-9-1, 4.2.6.1): 16 bits of flags say which properties are present. Their values follow, beginning with the
+highest flag. In a content header frame, all this follows the size of the body. A *short string* is one byte of length,
+followed by the text.
+
+A mandatory publish carries its *sequence number* on the channel in `SEQUENCE_HEADER`, which identifies it if the server
+returns it as unroutable. `encode` appends that header, and `decode` hides it.
 """
 
 from __future__ import annotations
@@ -31,14 +35,14 @@ _PROPERTY_FIELDS: Final = (
     (0x0010, "user_id", "s"),
     (0x0008, "app_id", "s"),
 )
-_CLUSTER_ID: Final = 0x0004  # reserved since 0-9-1; it is the last one, so it can be ignored
+_CLUSTER_ID: Final = 0x0004  # a deprecated property; it comes last, so the decoder can ignore it
 # Where the values begin, and the name and type code of each property that is present.
 _Layout: TypeAlias = "tuple[int, tuple[tuple[str, str], ...]]"
 _layouts_by_flags: dict[int, _Layout] = {}
 _FLAGS: Final = struct.Struct(">H")
 _LENGTH: Final = struct.Struct(">I")
 _INT64: Final = struct.Struct(">q")
-# A process uses few different values. Message ids are not cached.
+# For properties that have few distinct values in a process. Message ids are not cached.
 _cached_short_string: Callable[[str], bytes] = lru_cache(1024)(_tables.encode_short_string)
 
 
@@ -65,10 +69,11 @@ def decode(data: bytes, *, hide_sequence: bool = True) -> Properties:
             elif type_code == "F":
                 end = offset + 4 + _LENGTH.unpack_from(data, offset)[0]
                 table = data[offset + 4 : end]
+                # -8: before the entry's value.
                 if hide_sequence and table.endswith(_tables.SEQUENCE_ENTRY_PREFIX, 0, -8):
                     table = table[: -_tables.SEQUENCE_ENTRY_SIZE]
                 values[name] = table or None
-            else:
+            else:  # "T"
                 end = offset + 8
                 values[name] = _tables.timestamp_to_seconds(_INT64.unpack_from(data, offset)[0])
             offset = end
@@ -83,7 +88,7 @@ def _layout_of(flags: int, data: bytes) -> _Layout:
     """Return the layout of properties with these flags. It is cached, unless more flags follow."""
     fields = tuple((name, type_code) for bit, name, type_code in _PROPERTY_FIELDS if flags & bit)
     offset = 2
-    if flags & 1:  # more flags follow, which 0-9-1 does not use
+    if flags & 1:  # The lowest bit announces a further word of flags, which 0-9-1 does not use. Skip such words.
         while data[offset + 1] & 1:
             offset += 2
         return offset + 2, fields
@@ -106,6 +111,7 @@ def encode(properties: Properties, sequence: int | None = None) -> bytes:
 
     Raises `ValueError` or `TypeError` if AMQP cannot hold them.
     """
+    # The flags and their order are those of `_PROPERTY_FIELDS`.
     props = properties
     flags = 0
     parts = [b""]  # the first part becomes the flags
@@ -187,6 +193,7 @@ class LibraryProperties(Protocol):
     timestamp: Any
 
 
+# The properties that pamqp decodes to the same values as we do: short strings and octets.
 _UNCONVERTED_NAMES: Final = tuple(name for _, name, type_code in _PROPERTY_FIELDS if type_code in "so")
 
 
@@ -196,6 +203,7 @@ def _with_unsigned_decimals(value: FieldValue) -> FieldValue:
     pamqp reads a decimal's 32 bits with a sign. Our decoder does not, and our encoder refuses a negative decimal.
     """
     if isinstance(value, Decimal) and value < 0:
+        # Adds 2**32 to the digits, at the same scale.
         return value + Decimal(2**32).scaleb(cast("int", value.as_tuple().exponent))
     if isinstance(value, dict):
         return {name: _with_unsigned_decimals(inner) for name, inner in value.items()}

@@ -1,8 +1,11 @@
-"""aiormq connection without log records that streamfw writes itself, and with a tolerant frame reader.
+"""`QuietConnection`: aiormq's connection with two changes.
 
-aiormq logs every connection that ends (as an error with a traceback), every blocked connection, and every consumer that
-the server ends. These events are normal, and `supervisor` and `source` report them. Other users of aiormq in the
-process keep their records.
+- It reads frames with our `FrameReader`, so that a message with undecodable properties does not end the connection.
+- It suppresses some of aiormq's log records. aiormq logs every connection that ends (as an error with a traceback),
+  every blocked connection, and every consumer that the server ends. These events are normal, and streamfw reports them
+  itself.
+
+Importing this module installs the filter on aiormq's loggers. Other users of aiormq in the process keep their records.
 """
 
 from __future__ import annotations
@@ -28,15 +31,17 @@ class QuietConnection(aiormq.Connection):
 
     async def _Connection__reader(self, frame_receiver: Any) -> None:
         """Run aiormq's private read loop (hence the mangled name) with our `FrameReader`."""
-        _log_filter.reader_tasks.add(asyncio.current_task())
+        _log_filter.reader_tasks.add(asyncio.current_task())  # so that the filter recognizes this task's records
         await super()._Connection__reader(FrameReader(frame_receiver.reader))  # type: ignore[misc]
 
     def _on_reader_done(self, task: asyncio.Task[Any]) -> None:
         """Report an unexpected error of the reader, and keep aiormq from logging the end of the connection."""
         error = None if task.cancelled() else task.exception()
         if error is not None and not isinstance(error, DRIVER_ERRORS):
+            # A bug, not a network error. `repeat` logs a failed step and shows it in health, without stopping the app.
             self.owner.repeat("reading from RabbitMQ", partial(_raise_once, [error]), retry=1.0)
-        _log_filter.is_in_our_callback = True  # this record does not name its connection
+        # aiormq's record does not name its connection, so a flag tells the filter that it is ours.
+        _log_filter.is_in_our_callback = True
         try:
             super()._on_reader_done(task)
         finally:
@@ -44,7 +49,10 @@ class QuietConnection(aiormq.Connection):
 
 
 async def _raise_once(errors: list[BaseException]) -> StepResult:
-    """Fail once, for the log and for health. The app goes on, because the connection is replaced."""
+    """Raise the error in `errors` at the first call, and end the repetition at the second.
+
+    So the error appears once in the log and in health. The app goes on, because the connection is replaced.
+    """
     if errors:
         raise errors.pop()
     return DONE
@@ -53,6 +61,7 @@ async def _raise_once(errors: list[BaseException]) -> StepResult:
 class _AiormqLogFilter(logging.Filter):
     """Drops aiormq's records about our connections, and keeps those about any other."""
 
+    # The format strings of aiormq's records about events that streamfw reports itself.
     REPORTED_BY_US = (
         'Unexpected connection close from remote "%s", Connection.Close(reply_code=%r, reply_text=%r)',
         "Connection %r was blocked by: %r",
@@ -70,6 +79,7 @@ class _AiormqLogFilter(logging.Filter):
         self.reader_tasks: WeakSet[asyncio.Task[Any] | None] = WeakSet()
 
     def filter(self, record: logging.LogRecord) -> bool:
+        """Return True to keep a record."""
         if record.msg == self.LATE_FRAME:
             return asyncio.current_task() not in self.reader_tasks
         if self.is_in_our_callback:

@@ -6,9 +6,10 @@ Theory of operation
     `Channel.on_closed`, or as a listener). They call `connected` for the next one and set up what they need, in their
     own order.
 
-    Between attempts it waits for a random time, up to a fifth of the outage so far, but at least `backoff[0]` and at
-    most `backoff[1]` seconds. So a server that was unreachable briefly is found at once. After a long outage, clients
-    do not all come back at the same moment. Several hosts are tried in turn, beginning with `healthy_first`.
+    Between attempts it waits for a random time between zero and a limit. The limit is a fifth of the outage so far, but
+    at least `backoff[0]` and at most `backoff[1]` seconds. So a server that was unreachable briefly is found at once.
+    After a long outage, clients do not all come back at the same moment. Several hosts are tried in turn, beginning
+    with one whose last attempt has not failed.
 
     It gives up if its first connection is refused (`BrokerRefused`): wrong credentials, a missing vhost, or an invalid
     certificate. From then on `connected` raises that error. With several hosts, all of them must refuse, because some
@@ -58,9 +59,17 @@ _OUTAGE_LOG_SECONDS: Final = 5.0
 
 
 class ConnectionSupervisor:
-    """Keeps one connection up.
+    """Keeps one connection up; see the top of this module.
 
-    See the top of this module. `settings_worked`: another connection has used these settings.
+    It is in one of four states:
+
+    - Connecting: `current` is None, and `last_error` says why.
+    - Connected: `current` is the open connection.
+    - Given up: `final_refusal` is set.
+    - Closed, after `close`.
+
+    `settings_worked`: another connection has already logged in with these options, so a refusal counts only as an
+    outage. `owner` is a `Supervisor`, which is unrelated to this class: it is the group in which background tasks run.
     """
 
     def __init__(
@@ -74,7 +83,9 @@ class ConnectionSupervisor:
         self.final_refusal: BrokerRefused | None = None
         """The error with which the supervisor has given up for good."""
         self.locked_out: str | None = None
-        """The last refusal or unreadable secret of this outage."""
+        """The text of the latest error in this outage that a person may have to mend: a refusal, or an unreadable
+        secret.
+        """
         self.connection_count = 0
         """How many connections were made so far."""
         self.last_error: BrokerError | None = None
@@ -84,16 +95,16 @@ class ConnectionSupervisor:
         self._current: ServerConnection | None = None  # may have ended already; see `current`
         self._listeners: list[Listener] = []  # see `listen`
         self.tasks = owner or Supervisor()
-        """The supervisor of the broker's connection, which outlasts `close`."""
-        self._connect_tasks = self.tasks.child()
+        """The task group of the broker's connection, which outlasts `close`."""
+        self._connect_tasks = self.tasks.child()  # runs `_supervise`
         self._is_closed = False  # `close` was called
         self._state_changed: asyncio.Future[None] | None = None  # the callers of `connected` wait for it
         self._outage_seconds = 0.0  # time without a connection in this outage
         self._next_log_seconds = 0.0  # the length of the outage at which it is logged again
         self._host_index = options.hosts.index(healthy_first(options.hosts)[0])  # counts up; see `host`
         self._refusals: dict[tuple[str, int], BrokerRefused] = {}  # by host, if its latest attempt was refused
-        self._close_tasks = self.tasks.child()
-        # Turned off if that transport fails.
+        self._close_tasks = self.tasks.child()  # closes connections that have ended
+        # The fast transport parses frequent frames without aiormq. It is turned off if it fails.
         self._uses_fast_transport = options.transport == "fast" or (options.transport == "auto" and is_available())
 
     # Using the connection
@@ -130,6 +141,7 @@ class ConnectionSupervisor:
         if self._is_closed:
             raise BrokerClosed("the connection to RabbitMQ was closed")
         if self.final_refusal is not None:
+            # A new instance for each caller, so that their tracebacks do not accumulate in one exception.
             raise type(self.final_refusal)(str(self.final_refusal)) from self.final_refusal
 
     async def channel(self, *, confirms: bool = False) -> Channel:
@@ -155,6 +167,7 @@ class ConnectionSupervisor:
         """
         self._check_usable()
         try:
+            # The connection gets the number 0, and does not use the fast transport.
             connection = await connect(
                 dataclasses.replace(self.options, transport="aiormq"), self.host, 0, False, self.tasks
             )
@@ -224,6 +237,7 @@ class ConnectionSupervisor:
             raise
 
     async def _reconnect_forever(self) -> None:
+        """Connect, wait until the connection ends, and start again. Returns only after giving up, or after `close`."""
         loop = asyncio.get_running_loop()
         while True:
             started_at = loop.time()
@@ -240,6 +254,7 @@ class ConnectionSupervisor:
                 await asyncio.sleep(self._backoff_seconds())
                 self._outage_seconds += loop.time() - started_at
                 continue
+            # Connected. Wait for the end of the connection, and then report it.
             started_at = loop.time()
             self._on_connected(connection)
             closed = await asyncio.shield(connection.ended)
@@ -253,11 +268,12 @@ class ConnectionSupervisor:
             self._close_in_background(connection)
 
     async def _connect_to_next_host(self) -> ServerConnection:
+        """Make one attempt on the current host, and advance to the next host. Raises a `BrokerError`."""
         host = self.host
         self._host_index += 1
         self._refusals.pop(host, None)
         try:
-            with record_attempt(host):
+            with record_attempt(host):  # remembers a failure for `healthy_first`
                 return await connect(
                     self.options, host, self.connection_count + 1, self._uses_fast_transport, self.tasks
                 )
@@ -270,6 +286,7 @@ class ConnectionSupervisor:
             # Not an error of connecting: the fast transport does not work with this version of aiormq or this event
             # loop.
             if not self._uses_fast_transport or self.options.transport == "fast":
+                # No fallback is left. Count all hosts as refusing, because another host would not help.
                 self._refusals = dict.fromkeys(self.options.hosts, BrokerRefused("it does not work here"))
                 raise BrokerRefused(f"connecting to {host[0]}:{host[1]}: {error!r}") from error
             self._uses_fast_transport = False
@@ -285,11 +302,12 @@ class ConnectionSupervisor:
         """
         if isinstance(error, BrokerRefused | SecretUnavailable):
             self.locked_out = str(error)
-        # Publishers inspect the cause of their error to decide whether to try again.
+        # Once the settings have worked, a refusal is shown as transient. Publishers inspect the cause of their error to
+        # decide whether to try again.
         self.last_error = BrokerUnavailable(str(error)) if self._settings_worked and not error.transient else error
         if self._outage_seconds >= self._next_log_seconds:
             self._next_log_seconds = max(_OUTAGE_LOG_SECONDS, 2 * self._outage_seconds)
-            # Before the first connection, its callers get the error and report it.
+            # Before the first connection, the callers of `connected` get the error and report it themselves.
             level = logging.WARNING if self._settings_worked else logging.DEBUG
             log.log(
                 level, "RabbitMQ connection %r is down for %.0f s: %s", self.options.name, self._outage_seconds, error

@@ -41,7 +41,7 @@ class SocketProtocol(asyncio.StreamReaderProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         self.transport = cast("asyncio.Transport", transport)
-        keep_alive(transport)  # heartbeats may be off
+        keep_alive(transport)  # TCP keepalive, because AMQP's heartbeats may be off
         # `drain` waits until everything is sent, not only until little is left. high=0 would not work, because
         # asyncio's TLS would never resume.
         self.transport.set_write_buffer_limits(high=1, low=0)
@@ -54,7 +54,7 @@ class SocketProtocol(asyncio.StreamReaderProtocol):
 
     def feed_reader(self, data: bytes) -> None:
         """Pass received data on to aiormq. The fast transport overrides this."""
-        super().data_received(data)
+        super().data_received(data)  # feeds `reader`
 
     def eof_received(self) -> bool | None:
         call_listener(self.on_lost, "the server closed the socket")

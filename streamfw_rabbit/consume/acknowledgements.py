@@ -1,19 +1,25 @@
 """Computes which acknowledgements to send for a channel's settled delivery tags. Does no I/O.
 
-The server numbers the deliveries of a channel 1, 2, 3 and so on. ``ack(n, multiple)`` acknowledges all unacknowledged
-deliveries up to `n` in one frame. It may pass over tags that were acknowledged singly before. But a tag that is
-acknowledged twice closes the channel (406), even if it is the one that the multiple names.
+Handlers finish in any order, and one frame per message would be slow. A tag is *settled* when the process is done with
+its message, and *acknowledged* once `take_acks` has returned a frame that covers it.
 
-The tags fall into three ranges:
+The server numbers the deliveries of a channel 1, 2, 3 and so on. A *multiple*, ``ack(n, multiple=True)``, acknowledges
+all unacknowledged deliveries up to `n` in one frame. It may pass over tags that were acknowledged singly before. But a
+tag that is acknowledged twice closes the channel (406), even if it is the one that the multiple names.
+
+Example: tags 1, 2, 4 and 5 are settled, and 3 is not.
+
+1. `take_acks` returns one multiple for 2. Tag 3 is the *gap*, which delays 4 and 5.
+2. If the gap lasts too long, the caller has it *stepped over*: 4 and 5 are acknowledged singly, and 3 becomes a
+   *skipped* tag.
+3. While there are skipped tags, no multiple may be sent, because it would include them. Once 3 is settled, multiples
+   begin again.
+
+So the tags fall into three ranges:
 
 - Up to `_acked_through`, they are acknowledged, except for skipped ones.
 - From there up to `_settled_through`, all are settled.
 - Beyond it, only some are settled.
-
-`take_acks` acknowledges everything up to `_settled_through` with one multiple. The unsettled tag after that is a *gap*.
-It delays later settled tags. If it does so for too long, the caller has it stepped over: the later tags are
-acknowledged singly, and the gap becomes a *skipped* tag. While there are skipped tags, no multiple may be sent, because
-it would include them. When the last of them is settled, multiples begin again.
 
 The sets are small, because the prefetch limits the number of unsettled deliveries.
 """
@@ -28,7 +34,7 @@ Acks: TypeAlias = "list[tuple[int, bool]]"
 
 
 class DeliveryTags:
-    """The delivery tags of one channel."""
+    """Tracks which delivery tags of one channel are settled and which are acknowledged."""
 
     __slots__ = ("_acked_through", "_settled_after_gap", "_settled_through", "_skipped", "_skipped_and_settled")
 
@@ -47,6 +53,7 @@ class DeliveryTags:
 
     def count_unacked(self, first: int, last: int) -> int:
         """Return how many delivered tags from `first` to `last` are not acknowledged."""
+        # Count the stepped-over tags, and then all tags behind `_acked_through`.
         skipped_count = sum(tag >= first for tags in (self._skipped, self._skipped_and_settled) for tag in tags)
         return skipped_count + max(0, last - max(first - 1, self._acked_through))
 
@@ -58,16 +65,17 @@ class DeliveryTags:
 
     def settle(self, tag: int) -> bool:
         """Settle a delivered tag. Return False if it was settled before."""
-        if tag == self._settled_through + 1:
+        if tag == self._settled_through + 1:  # the next tag in order
             self._settled_through = tag
             if self._settled_after_gap:
                 self._advance_over_settled()
             return True
-        if tag > self._settled_through:
+        if tag > self._settled_through:  # behind the gap
             if tag in self._settled_after_gap:
                 return False
             self._settled_after_gap.add(tag)
             return True
+        # An earlier tag can only be unsettled if it was skipped.
         if tag not in self._skipped:
             return False
         self._skipped.remove(tag)
@@ -84,8 +92,12 @@ class DeliveryTags:
         self._settled_through = tag - 1
 
     def take_for_reject(self, tags: Iterable[int], last_tag: int) -> list[int]:
-        """Return those of `tags` that are not settled, and count them as acknowledged, because the caller rejects them
-        singly. `last_tag`: the last delivered tag. Call this only after ``frames(True)``."""
+        """Return the unsettled ones among `tags`, and count them as acknowledged, because the caller rejects them
+        singly.
+
+        All other unacknowledged tags up to `last_tag` become skipped tags, so that no multiple names a rejected tag.
+        Call this only after ``take_acks(step_over=True)``, when no settled tag waits for its acknowledgement.
+        """
         self._skipped.update(range(self._acked_through + 1, last_tag + 1))
         self._acked_through = max(last_tag, self._acked_through)
         self._settled_through = self._acked_through
@@ -112,8 +124,9 @@ class DeliveryTags:
         return acks
 
     def _step_over(self) -> Acks:
-        """Return single acknowledgements for the settled tags behind the gap, and mark the others among them as
-        skipped.
+        """Return single acknowledgements for the settled tags behind the gap.
+
+        The unsettled tags before the last of them become skipped tags.
         """
         settled = sorted(self._settled_after_gap)
         last = settled[-1]

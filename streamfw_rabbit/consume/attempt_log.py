@@ -1,7 +1,9 @@
-"""The attempt log: durable records about unsettled messages, in a queue beside theirs.
+"""The attempt log: a small key-value store on top of a quorum queue, with records about unsettled messages.
 
-RabbitMQ cannot change a message in its queue. So the attempts and delays of messages that are retried in the process
-are stored here, under a name for each message, and outlast the process.
+RabbitMQ cannot change a message in its queue. So if a message waits for its third attempt in this process and the
+process stops, the next process would run it at once, as attempt 1. The attempt log keeps the attempt and the delay
+under a name for each message. `Recovery` writes and reads these records, and `PrefetchTuner` also stores a prefetch
+there.
 
 A writer publishes its changed records as one message, a *page*, and does not need to read first. A reader takes all
 pages, and the newest record of each name counts. It then *compacts* the log: it publishes the result as one page, and
@@ -46,21 +48,25 @@ _RETENTION_SECONDS: Final = 7 * 86_400
 _MAX_RECORDS: Final = 20_000  # of 50 bytes each, or up to 800 for a retry
 _PAGES_PER_COMPACTION: Final = 200  # a writer compacts the log after so many pages
 _MAX_PAGES_PER_READ: Final = 20_000
+# Each read counts as a delivery of the pages, so the delivery limit is as high as possible.
 _QUEUE_ARGUMENTS: Final[Mapping[str, FieldValue]] = {"x-queue-type": "quorum", "x-delivery-limit": 2**31 - 1}
-_LOCKED_CODES: Final = (403, 405)  # by another channel of this connection, and by another connection
+# The reply codes if the lock is held: by another channel of this connection, and by another connection.
+_LOCKED_CODES: Final = (403, 405)
 _PERSISTENT: Final = 2  # AMQP's delivery mode
-# Queues over which a connection has ended. They are read on a connection of their own, also by later sources.
+# The logs whose reading has made the server close the connection, as a damaged quorum queue does. They are read on a
+# connection of their own from then on, also by later sources.
 _damaged_queues: Final[set[str]] = set()
 
 
 class AttemptRecord(msgspec.Struct, frozen=True, array_like=True):
-    """The stored state of a message, or a number about its queue.
+    """The stored state of one message. A few records hold a number about the whole queue instead, such as its prefetch.
 
-    - `count`: the next attempt, or that number. 0: the record was removed.
-    - `recovered`: as in `streamfw.brokerkit.suspects`.
-    - `pause`: seconds after `written` (seconds since 1970) until the message is due.
+    - `count`: the message's next attempt, or the number about the queue. 0 marks a removed record.
+    - `recovered`: how many crashes the message has seen, with the levels of `streamfw.brokerkit.suspects`.
+    - `pause`: seconds after `written` (seconds since 1970) until the message is due. It is infinite in a record about
+      the queue, which so never expires.
     - `returned`: the message's ``x-delivery-count`` when the record was written.
-    - `error`, `message_id`, `key`: of a retry, shortened and for people.
+    - `error`, `message_id`, `key`: set for a retry, and shortened. They are shown to operators.
     """
 
     count: Annotated[int, msgspec.Meta(ge=0)]
@@ -90,15 +96,16 @@ def _merge_newest(records: dict[str, AttemptRecord], page: Mapping[str, AttemptR
 def _without_expired(records: Mapping[str, AttemptRecord]) -> dict[str, AttemptRecord]:
     """Return the records that have not expired. If there are too many, those that are due last stay."""
     oldest = time.time() - _RETENTION_SECONDS
-    kept = [(name, record) for name, record in records.items() if record.written + record.pause > oldest]
-    kept.sort(key=lambda pair: pair[1].written + pair[1].pause)
-    return dict(kept[-_MAX_RECORDS:])
+    unexpired = [(name, record) for name, record in records.items() if record.written + record.pause > oldest]
+    unexpired.sort(key=lambda pair: pair[1].written + pair[1].pause)
+    return dict(unexpired[-_MAX_RECORDS:])
 
 
 class AttemptLog:
     """The records of one queue, or of one group of a stream. Its own queue is created with the first record.
 
-    `ladder` supplies the names of the queues. With `read_only`, reading does not compact the log.
+    `ladder` is the subscription's chain of retry queues. It only supplies the names of the log's queue and of its lock.
+    With `read_only`, reading does not compact the log.
     """
 
     def __init__(
@@ -109,6 +116,7 @@ class AttemptLog:
         self._lock_queue = ladder.attempt_log_lock
         self._supervisor = supervisor
         self._publisher = publisher
+        # Logs an ongoing failure; its `text` is None while writes work.
         self._trouble = Trouble(log, f"storing pauses and attempts in queue {self._queue!r}")
         self._unwritten: dict[str, AttemptRecord] = {}  # by name; waits for the next page
         self._sending: dict[str, AttemptRecord] = {}  # by name; the page that is being published
@@ -122,7 +130,7 @@ class AttemptLog:
         self._is_disabled = False  # after a permanent error, or `close`
 
     def _record_failure(self, error: BrokerError) -> None:
-        """Report a transient error as trouble. A permanent one turns the log off."""
+        """Report a transient error or a missing queue as an ongoing failure. Any other error turns the log off."""
         self._is_declared = False
         if error.transient or isinstance(error, NotFound):
             self._trouble.failed(error)
@@ -146,7 +154,7 @@ class AttemptLog:
             return
         self._latest_written = max(time.time(), self._latest_written + 1e-6)
         self._unwritten[name] = msgspec.structs.replace(record, written=self._latest_written)
-        self._tasks.repeat("writing notes", self._keep_writing)
+        self._tasks.repeat("writing notes", self._keep_writing)  # starts the writer, unless it runs already
 
     def remove(self, name: str) -> None:
         """Remove a record soon, in the background."""
@@ -165,6 +173,7 @@ class AttemptLog:
         return writing.done() and not writing.cancelled() and writing.result()
 
     async def _keep_writing(self) -> StepResult:
+        """Write pages until no record is left, with a backoff after each failure."""
         failures = 0
         while (self._unwritten or self._write_lock.locked()) and not self._is_disabled:
             if await self._write_page():
@@ -197,7 +206,7 @@ class AttemptLog:
         self._trouble.worked()
         self._pages_written += 1
         if self._pages_written % _PAGES_PER_COMPACTION == 0:
-            self._tasks.spawn("joining notes", self.read())
+            self._tasks.spawn("joining notes", self.read())  # reading compacts the log
         return True
 
     async def create(self) -> None:
@@ -211,21 +220,24 @@ class AttemptLog:
     async def _declare(self) -> None:
         queue = self._queue
         if not self._is_declared and not self._is_disabled:
-            # With an exchange of its own, the user needs no right for the default one.
+            # Pages are published to an exchange of the log's own, so the user needs no right for the default exchange.
             async with self._supervisor.declarations(f"declaring queue {queue!r}") as channel:
                 await channel.queue_declare(queue, durable=True, arguments=dict(_QUEUE_ARGUMENTS))
                 await channel.exchange_declare(queue, exchange_type="fanout", durable=True)
                 await channel.queue_bind(queue, queue)
             self._is_declared = True
-            self._publisher.keep_alive.keep(queue)
+            self._publisher.keep_alive.keep(queue)  # protects the queue from an ``expires`` policy
 
     async def _publish_page(self, page: Mapping[str, AttemptRecord]) -> None:
         await self._declare()
         queue = self._queue
-        on_own_channel = not self._has_confirmed  # a queue without a leader would block the channel of all publishes
+        # Until a page is confirmed, use a separate channel. A queue without a leader would block the channel of all
+        # publishes.
+        on_own_channel = not self._has_confirmed
         message = Outgoing(name=queue, body=msgspec.msgpack.encode(page), message_id="notes", stored=True)
         error = await self._publisher.send(queue, "", message, Properties(delivery_mode=_PERSISTENT), on_own_channel)
         self._has_confirmed = error is None
+        # A missing right, which is permanent.
         if isinstance(error, Rejected) and isinstance(error.__cause__, BrokerError):
             raise error.__cause__
         if error is not None:
@@ -238,8 +250,10 @@ class AttemptLog:
         records: dict[str, AttemptRecord] = {}
         if self._is_disabled:
             return records
+        # Our own unwritten records count too, in case they do not reach the queue in time.
         merged = self._sending | self._unwritten
         await self.flush()
+        # Wait only until the pages are read. The compaction goes on in the background.
         pages_read = asyncio.Event()
         reading = self._tasks.spawn("reading notes", self._read_and_compact(records, pages_read))
         reading.add_done_callback(lambda _: pages_read.set())
@@ -273,6 +287,8 @@ class AttemptLog:
                     return
                 if isinstance(error, ChannelGone) and may_be_queue_damage(error.closed):
                     _damaged_queues.add(self._queue)
+                # Another reader has the lock. `NotFound` here concerns the lock's queue, which that reader has just
+                # released.
                 is_locked = isinstance(error, NotFound) or (
                     isinstance(error, ChannelGone) and error.closed.code in _LOCKED_CODES
                 )
@@ -288,7 +304,12 @@ class AttemptLog:
     async def _read_and_compact_locked(
         self, channel: DeclaringChannel, records: dict[str, AttemptRecord], pages_read: asyncio.Event
     ) -> None:
-        # The lock is deleted with its consumer, so it ends with this channel, whatever happens.
+        """Take the lock, merge all pages into `records`, and compact the log unless it is read-only.
+
+        If another reader has the lock, the server refuses the declaration or the consumer, and the caller tries again.
+        """
+        # The lock's queue is deleted with its consumer, so the lock ends with this channel, whatever happens.
+        # ``x-expires`` (in milliseconds) covers a failure before the consumer has started.
         await channel.queue_declare(self._lock_queue, exclusive=True, auto_delete=True, arguments={"x-expires": 10_000})
         await channel.basic_consume(self._lock_queue, _ignore, no_ack=True, exclusive=True, consumer_tag="lock")
         browser = QueueBrowser(channel, self._queue)
@@ -310,11 +331,14 @@ class AttemptLog:
         await channel.basic_cancel("lock")
 
     async def _rewrite(self, records: Mapping[str, AttemptRecord]) -> bool:
-        """Publish the records as one page. Return False if that has failed, or would keep other readers waiting."""
+        """Publish the live records as one page.
+
+        Return False if that fails, or takes so long that other readers would wait.
+        """
         try:
-            if kept := _without_expired({name: record for name, record in records.items() if record.count}):
+            if live_records := _without_expired({name: record for name, record in records.items() if record.count}):
                 async with asyncio.timeout(_TIMEOUT_SECONDS / 2):
-                    await self._publish_page(kept)
+                    await self._publish_page(live_records)
         except (BrokerError, TimeoutError):
             return False
         return True

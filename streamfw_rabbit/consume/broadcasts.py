@@ -1,5 +1,6 @@
-"""The source of a broadcast: an exclusive queue at a fanout exchange, read without acknowledgements.
+"""`BroadcastSource`: receives broadcasts, which are messages that every running process gets and that nobody stores.
 
+Each listener has an exclusive queue that is bound to the name's fanout exchange, and reads it without acknowledgements.
 The server deletes the queue with its consumer or its connection. The exchange stays, because a publish to a deleted
 exchange would close the publisher's channel.
 """
@@ -24,10 +25,11 @@ class BroadcastSource(Source):
     def __init__(self, subscription: Subscription, channel: Channel) -> None:
         self._name = subscription.name
         self._queue = f"{subscription.name}.{subscription.group}"
+        # Converts raw messages to deliveries: without an order, with the key from a header, and without retry queues.
         self._make_delivery = delivery_factory(self._name, None, self._queue, "header", None)
         self._channel = channel
         self._arrived: deque[RawDelivery] = deque()
-        self._changed = Signal()
+        self._changed = Signal()  # wakes `fetch`
         self._failure: str | None = None  # why the channel or the consumer has ended
         self._is_stopped = False
         channel.on_delivery = self._receive
@@ -66,7 +68,7 @@ class BroadcastSource(Source):
         return ()
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:
-        """See `Source.settle`."""
+        """See `Source.settle`. Nothing to do, because the messages need no acknowledgement."""
         return ()
 
     async def flush(self, deadline: float) -> None:

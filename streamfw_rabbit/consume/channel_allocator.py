@@ -29,7 +29,7 @@ class ChannelAllocator:
 
     @property
     def supervisors(self) -> list[ConnectionSupervisor]:
-        """All of them. The caller closes them."""
+        """The supervisors of all these connections. The caller closes them."""
         return list(self._reserved)
 
     def find_connection(self, channels: int, channel_max: int) -> ConnectionSupervisor:
@@ -47,8 +47,9 @@ class ChannelAllocator:
         for supervisor, sources in self._reserved.items():
             for source in [other for other in sources if other.closed]:
                 del sources[source]
-            if not sources or sum(sources.values()) + channels <= capacity:
+            if not sources or sum(sources.values()) + channels <= capacity:  # an unused connection takes any source
                 return supervisor
+        # All connections are full, so open another one.
         options = self._first.options
         name = f"{options.name} {len(self._reserved) + 1}"
         added = ConnectionSupervisor(

@@ -1,36 +1,35 @@
-"""One consumer on one channel, and its prefetch.
+"""A queue's AMQP consumer (`Consumer`), and the choice of its prefetch (`PrefetchWindow`).
 
-Theory of operation
-    RabbitMQ pushes messages up to the prefetch, no matter how large they are and who could handle them sooner. Messages
-    that wait in this process are not available to others. Their ``consumer_timeout`` also runs. After it, the server
-    takes them back and counts a delivery, even if no handler has started.
+**The problem.** RabbitMQ pushes messages up to the prefetch, no matter how large they are and who could handle them
+sooner. A small prefetch slows fast handlers down. With a large one, messages wait in this process, where they are not
+available to others. Their ``consumer_timeout`` also runs. After it, the server takes them back and counts a delivery,
+even if no handler has started.
 
-    So the prefetch begins with what the workers can start at once, and grows only with the number of *settled*
-    messages: by a factor of eight per step, up to one second of work at the measured pace, and never to more than a
-    quarter of the server's timeout. A fast handler has a prefetch of a thousand after three steps. The prefetch also
-    never exceeds the subscription's byte limit, estimated from the average body.
+**Choosing the prefetch.** It begins with what the workers can start at once. It grows only with the *pace*, the number
+of messages settled per second: by a factor of eight per step, up to one second of work, and never to more than a
+quarter of the server's timeout. A fast handler has a prefetch of a thousand after three steps. The prefetch also never
+exceeds the subscription's byte limit, estimated from the average body. *Held* messages, which wait in the process for a
+retry or a limit, do not count against the prefetch.
 
-    If the pace drops, messages go back when another process could start them (see `PrefetchTuner`), or when they have
-    waited for almost half of the server's timeout. The consumer pauses until the workers have capacity, and then begins
-    again with a small prefetch. Messages that wait for a retry or a limit do not count against the prefetch.
+If the pace drops, messages go back when another process could start them (see `PrefetchTuner`), or when they have
+waited for almost half of the server's timeout. The consumer pauses until the workers have capacity, and then begins
+again with a small prefetch.
 
-    AMQP applies a new prefetch only to consumers that start later. (There is also a prefetch for the whole channel, but
-    not for quorum queues.) So the consumer is cancelled and another one starts on the same channel. Deliveries stay
-    valid. Two mistakes would change the order of messages:
+**Changing the prefetch.** AMQP applies a new prefetch only to consumers that start later. (There is also a prefetch for
+the whole channel, but not for quorum queues.) So the consumer is cancelled and another one starts on the same channel.
+Deliveries stay valid. A consumer's prefetch counts only its own deliveries. So to reduce the total, the next consumer
+starts when enough of the earlier deliveries are settled. Two mistakes would change the order of messages:
 
-    - With both consumers at the same time, the queue would serve them in turn.
-    - If a consumer is cancelled while deliveries are in transit, a quorum queue takes them back and delivers them in
-      another order (seen on 3.10.8). None are in transit when the whole prefetch has arrived. So acknowledgements are
-      deferred until that is the case, and until the next consumer has started. If it never happens because the queue is
-      empty, nothing changes.
+- With both consumers at the same time, the queue would serve them in turn.
+- If a consumer is cancelled while deliveries are in transit, a quorum queue takes them back and delivers them in
+  another order (seen on 3.10.8). None are in transit when the whole prefetch has arrived. So acknowledgements are
+  deferred until that is the case, and until the next consumer has started. If it never happens because the queue is
+  empty, nothing changes.
 
-    For the same reason the prefetch is fixed where the queue would do something else in between: serve the next
-    consumer in an order, or delete itself after its last consumer. Such a prefetch never shrinks, because a quorum
-    queue would mix up the returned messages. It can grow on a new channel (see `PrefetchTuner`), and its messages are
-    kept from the server's timeout (see `consumer_timeout`).
-
-    A consumer's prefetch counts only its own deliveries. So to reduce the total, the next consumer starts when enough
-    of the earlier deliveries are settled.
+**Fixed prefetch.** Some queues must not be without our consumer even for a moment. A queue with a single active
+consumer would activate another process, and a temporary queue may delete itself. Their prefetch is fixed. It never
+shrinks, because a quorum queue would mix up the returned messages. It can grow on a new channel (see `PrefetchTuner`),
+and its messages are kept from the server's timeout (see `consumer_timeout`).
 """
 
 from __future__ import annotations
@@ -92,15 +91,19 @@ async def _ignore_delivery(message: object) -> None:
 
 
 class PrefetchWindow:
-    """The prefetch of a subscription: its current value and the best one. It is kept when the channel is replaced.
-    `timeout`: seconds after which the server takes back unsettled messages."""
+    """Computes the prefetch of a subscription, from its pace and the size of its bodies. Does no I/O.
+
+    `size` is the prefetch in force. `best_size` and the ``size_...`` methods propose another one, which `Consumer` or
+    `PrefetchTuner` then applies. The object is kept when the channel is replaced. `timeout`: seconds after which the
+    server takes back unsettled messages.
+    """
 
     def __init__(self, plan: TopologyPlan, subscription: Subscription, timeout: float) -> None:
-        source = plan.source
+        source = plan.source  # the queue's options; `lasting` means that it is not temporary
         is_sole_consumer = subscription.ordered_by is not None or source.single_active or source.exclusive_consumer
         self.can_replace_consumer = source.lasting and not is_sole_consumer
         """Whether the consumer may be cancelled and started again, with another prefetch."""
-        # The prefetch does not follow the pace.
+        # If True, the prefetch does not follow the pace: the user has set it, or the consumer cannot be replaced.
         self.is_fixed = source.prefetch is not None or not self.can_replace_consumer
         self.can_replace_channel = (
             is_sole_consumer and source.lasting and not source.exclusive_consumer and source.prefetch is None
@@ -113,7 +116,8 @@ class PrefetchWindow:
         self._min_size = min(self.max_size, worker_capacity)
         self.size = self.max_size  # the prefetch in force
         if source.prefetch is None:
-            # Messages of one busy key may fill the prefetch and keep workers from other keys. So it is large.
+            # The initial size. A prefetch that follows the pace starts with the workers' capacity. A fixed one starts
+            # large, because messages of one busy key may fill it and keep workers from other keys.
             fixed_size = (
                 max(_FIXED_PREFETCH, subscription.max_bytes // _ASSUMED_BODY_BYTES)
                 if self.can_replace_channel
@@ -167,7 +171,7 @@ class PrefetchWindow:
         )
 
     def best_size(self, is_buffer_empty: bool, settled_count: int, now: float) -> int:
-        """Return the best prefetch.
+        """Return the prefetch that suits the current pace and body size. It is `size` if no change is worthwhile.
 
         `is_buffer_empty`: no messages wait in this process. `settled_count`: number of settled messages on this
         channel. `now`: seconds of any clock.
@@ -176,8 +180,10 @@ class PrefetchWindow:
         if self.is_fixed or now < self._cooldown_until:
             return self.size
         limit = min(self.max_size + self.held_count, self.max_size_by_bytes, _MAX_PREFETCH)
+        # Shrink only if the prefetch exceeds the limit by more than half, because each change replaces the consumer.
         if self.size > limit + limit // 2:
             return limit
+        # Grow only if the workers have run out of messages, and the prefetch would at least double or reach the limit.
         target = min(limit, self.size * _GROWTH_FACTOR, int(self._pace * self._seconds_ahead))
         is_worth_changing = target >= 2 * self.size or target == limit
         return max(self.size, target) if is_buffer_empty and is_worth_changing else self.size
@@ -189,14 +195,18 @@ class PrefetchWindow:
         self.held_count = held_count
         if self.is_fixed or held_count + self._min_size <= self.size:
             return self.size
+        # Leave room for twice the held messages, so that not every further one needs a change.
         return max(
             self.size,
             min(self.max_size + held_count, self.max_size_by_bytes, _MAX_PREFETCH, 2 * held_count + self._min_size),
         )
 
     def size_for_next_channel(self, ready: int, max_held: int) -> int:
-        """Return the prefetch for the next channel, if a waiting key fills this one and `ready` messages are behind it.
-        `max_held`: how many messages may wait."""
+        """Return a larger prefetch for the next channel, because the messages of a waiting key fill the present one.
+
+        `ready` is the number of messages that wait in the queue. `max_held` is how many messages may be held in the
+        process. A new channel is expensive, so the prefetch grows at least fourfold, within the limits.
+        """
         return min(
             max(4 * self.size, 2 * (self.size + ready)),
             max_held + self._initial_size,
@@ -205,6 +215,9 @@ class PrefetchWindow:
         )
 
     def _measure_pace(self, settled_count: int, now: float) -> None:
+        """Update `_pace` once a whole prefetch of messages, and at least `_MIN_SAMPLE_SIZE`, has been settled since the
+        last update.
+        """
         count = settled_count - self._sample_start_count
         if count < 0 or not self._sample_started_at:  # a new channel
             self._sample_start_count = settled_count
@@ -233,11 +246,17 @@ class PrefetchWindow:
 class Consumer:
     """The consumer of a queue on a channel. It is cancelled and started again to change the prefetch.
 
-    - `defers_acks`: nothing may be acknowledged now. `on_acks_allowed` is called when that is over.
-    - `is_paused`: it is cancelled until the prefetch has capacity again. Call `resume` after each acknowledgement.
+    It is *running*, *changing* (`is_changing`: a background task replaces it), *paused* (`is_paused`), or cancelled for
+    good by `cancel`.
+
+    - `defers_acks`: nothing may be acknowledged now, because a change waits until no delivery is in transit.
+      `on_acks_allowed` is called when that is over.
+    - `is_paused`: it is cancelled on the server until the prefetch has capacity again. Call `resume` after each
+      acknowledgement.
     - `waits_for_worker`: it stays paused, because no worker is free.
-    - `last_tag` returns the last received tag. `count_unacked` returns how many tags between two are not acknowledged.
-    - `lifts_timeout`: it asks the queue never to take its messages back.
+    - `last_tag` returns the last delivery tag received on the channel. `count_unacked` returns how many tags between
+      two are not acknowledged.
+    - `lifts_timeout`: it asks the queue never to take its messages back, by a very long ``x-consumer-timeout``.
     """
 
     def __init__(
@@ -276,7 +295,9 @@ class Consumer:
         tag = f"{self._plan.queue[:100]}-{secrets.token_hex(4)}"
         arguments: dict[str, FieldValue] = {"x-priority": source.consumer_priority} if source.consumer_priority else {}
         if source.type == "classic" and self._plan.declare == "declare" and () < self._server_version < (4, 0):
-            arguments["x-cancel-on-ha-failover"] = True  # like `forbid_restart`; other queues refuse this
+            # After a failover, cancel the consumer instead of restarting it silently. Other queue types refuse this
+            # argument.
+            arguments["x-cancel-on-ha-failover"] = True
         if self._lifts_timeout:
             arguments |= LIFTED_TIMEOUT
         self._prefetch = prefetch or self._window.size
@@ -287,6 +308,7 @@ class Consumer:
         await self._forbid_restart()
 
     async def _forbid_restart(self) -> None:
+        """Make the server cancel the consumer if its quorum queue is deleted; see `Channel.forbid_restart`."""
         if self._plan.source.type == "quorum":
             await self._channel.forbid_restart()
 
@@ -318,8 +340,10 @@ class Consumer:
             self._start_change(self._resize(wanted))
 
     def _has_unused_capacity(self, wanted: int) -> bool:
-        """Return whether this consumer started with a reduced prefetch beside older deliveries that are settled
-        by now.
+        """Return whether the running consumer's prefetch is smaller than it could be now.
+
+        `resume` starts a consumer with only the capacity that the deliveries of earlier consumers leave. Once these are
+        settled, it needs replacing to get the full prefetch `wanted`.
         """
         return self._prefetch < wanted and self._prefetch < wanted - self._count_older()
 
@@ -335,7 +359,7 @@ class Consumer:
         self._start_change(self._shrink(after_pause))
 
     def resume(self) -> None:
-        """Check whether to start again, after an acknowledgement."""
+        """Start a paused consumer again if the prefetch has free capacity. Call it after each acknowledgement."""
         if (
             self.is_paused
             and not self.is_changing
@@ -346,6 +370,7 @@ class Consumer:
             self._start_change(self.start(capacity))
 
     def _free_capacity(self) -> int:
+        """Return the part of the prefetch that the channel's unacknowledged deliveries leave unused."""
         return self._window.size - self._count_unacked(1, self._last_tag())
 
     def _count_older(self) -> int:
@@ -385,7 +410,9 @@ class Consumer:
 
     async def _shrink(self, after_pause: Callable[[], Awaitable[None]]) -> None:
         self.defers_acks = True
-        await self._wait_until_full()  # this may change the order, but the waiting messages are more important
+        # Go on even if deliveries are still in transit. That may change their order, but freeing the waiting messages
+        # is more important.
+        await self._wait_until_full()
         if self._is_cancelled:
             return
         self._window.shrink()
@@ -420,15 +447,20 @@ class Consumer:
 
     @property
     def may_outlive_channel(self) -> bool:
-        """Whether the queue may keep this consumer after its channel has ended; see `KEEPS_DISPLACED`. A queue that
-        others have declared is left out, because it may serve several consumers in turn."""
+        """Whether the queue may keep this consumer after its channel has ended, and so stand still.
+
+        That is a fault of quorum queues with a single active consumer; see `KEEPS_DISPLACED`. The result is False for a
+        queue that others have declared, because it may serve several consumers in turn.
+        """
         is_single_active = self._plan.is_single_active_quorum and self._plan.declare == "declare"
         return bool(self._consumer_tag) and is_single_active and self._server_version >= KEEPS_DISPLACED
 
     async def displace(self) -> None:
-        """Start a second consumer on the channel, which becomes active when this one has no messages.
+        """Start a second consumer with the highest priority on this channel, so that the first one gets no more
+        messages.
 
-        Returns when the deliveries in transit have arrived. Raises a `BrokerError`.
+        The queue activates the second consumer once the first has no unsettled messages. Returns when the deliveries in
+        transit have arrived. Raises a `BrokerError`.
         """
         await self._channel.consume(
             self._plan.queue, f"{self._consumer_tag}-last", arguments={"x-priority": _TOP_PRIORITY}
@@ -442,5 +474,5 @@ class Consumer:
 
     async def round_trip(self) -> None:
         """Return when the server has read everything that was sent on the channel. Raises a `BrokerError`."""
-        await self._channel.qos(self._window.size)
-        await self._forbid_restart()
+        await self._channel.qos(self._window.size)  # any call with a reply would do
+        await self._forbid_restart()  # `qos` has undone it

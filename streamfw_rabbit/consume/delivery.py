@@ -1,6 +1,12 @@
-"""`RabbitDelivery`, and how it is made from a raw message of a queue.
+"""`RabbitDelivery`, a message as a RabbitMQ source hands it over, and `delivery_factory`, which makes it from a raw
+AMQP message.
 
-A message's *route* is its exchange and routing key. A *ladder* is the chain of retry queues of a subscription.
+A message's *route* is its exchange and routing key. A retry is a copy that was published through the subscription's
+retry queues (its *ladder*), so it arrives by another route than the original. Our own headers carry the original route
+and the attempt. Handlers see the original route.
+
+A sender may have written malformed properties. Reading them raises `ValueError`, and the code here falls back to empty
+values, so that the message can still be handled.
 """
 
 from __future__ import annotations
@@ -36,7 +42,7 @@ class RabbitDelivery(Delivery, gc=False, kw_only=True):
     properties: Properties
 
     was_retried: bool = False
-    """Whether it seems to come from a retry queue."""
+    """Whether it has our header with the attempt, and so seems to come from a retry queue."""
 
     dead_letter_key: str | None = None
     """The ``x-dead-letter-routing-key`` of its queue, if the subscriber has stated one."""
@@ -66,7 +72,12 @@ class RabbitDelivery(Delivery, gc=False, kw_only=True):
 
     @property
     def was_rerouted(self) -> bool:
-        """Whether the server no longer knows the message by `routing_key`."""
+        """Whether the server has lost the message's original routing key, because a copy was published with another
+        key.
+
+        The server would then route a dead letter by the wrong key. A retry that carries the original key in its ``CC``
+        header has not lost it.
+        """
         try:
             table = self.properties.headers
             key = _original_route(self.raw, table)[1]
@@ -83,6 +94,8 @@ class RabbitDelivery(Delivery, gc=False, kw_only=True):
     def route_before_detour(self) -> tuple[str, str] | None:
         """The first exchange and routing key, if the message has left its `RabbitQueue` through a dead letter exchange
         and has returned."""
+        # The queue whose detour is meant. The handler of ``on_dead_letter=`` means the queue in which the message has
+        # failed.
         queue = self.headers.get(ORIGIN, "") if self.name.startswith(ON_DEAD_LETTER) else self.name
         try:
             return routes_before_detours(self.properties.headers, is_direct=not self.exchange).get(queue)
@@ -113,7 +126,14 @@ def delivery_factory(
     ladder: RetryLadder | None,
     dead_letter_key: str | None = None,
 ) -> DeliveryFactory:
-    """Return the function that makes deliveries for a subscription to `name` from messages of `queue`."""
+    """Return the function that makes deliveries for a subscription to `name` from messages of `queue`.
+
+    - `ordered_by` decides the *lane*: deliveries with the same lane run one after another. It is the message's key, the
+      whole queue (for "partition"), or None.
+    - `key_from`: with "routing_key", a message without a key header gets its routing key as its key.
+    - `ladder`: the subscription's retry queues. Only messages from there may state their attempt.
+    - `dead_letter_key`: the queue's ``x-dead-letter-routing-key``.
+    """
     by_routing_key = key_from == "routing_key"
     by_key = ordered_by == "key"
     queue_lane: Hashable | None = queue if ordered_by == "partition" else None
@@ -122,6 +142,7 @@ def delivery_factory(
         table: Mapping[str, FieldValue] = {}
         headers: Headers | Properties
         try:
+            # The properties stand in for the headers until a handler reads them; see `decode_headers`.
             headers = raw.properties
             properties = headers
             table = add_expiration_header(properties) if properties.expiration else properties.headers
@@ -151,7 +172,7 @@ def delivery_factory(
             properties=properties,
             was_retried=ATTEMPT_HEADER in table,
             dead_letter_key=dead_letter_key,
-            may_ask=properties.reply_to is not None or REPLY_TO in table,
+            may_ask=properties.reply_to is not None or REPLY_TO in table,  # it may be a request that expects a reply
             may_expire=EXPIRES in table,
         )
 
@@ -181,13 +202,18 @@ def _is_from_retry_queue(raw: RawDelivery, ladder: RetryLadder | None) -> bool:
 
 
 def _trusted_attempt(raw: RawDelivery, table: Mapping[str, FieldValue], ladder: RetryLadder | None) -> int:
-    """Return the attempt. Only messages from our own retry queues may set it, because others could be forged."""
+    """Return the attempt in the message's header, or 1 if it did not come from our retry queues, because any sender
+    could forge the header.
+    """
     value = table[ATTEMPT_HEADER]
     return value if type(value) is int and value > 1 and _is_from_retry_queue(raw, ladder) else 1
 
 
 def remaining_delay_of(delivery: RabbitDelivery, ladder: RetryLadder) -> float:
-    """Return the remaining seconds of a delay, for a message from our retry queues."""
+    """Return the seconds that a message from our retry queues still has to wait, or 0.
+
+    A message comes back early if the retry queues could not hold it for its whole delay.
+    """
     try:
         value = delivery.properties.headers.get(REMAINING_DELAY_HEADER)
     except ValueError:

@@ -1,4 +1,8 @@
-"""The warning that messages are near the delivery limit of their quorum queue."""
+"""Warns that messages are near the delivery limit of their quorum queue.
+
+A quorum queue counts how often a message comes back unsettled, such as by a crash or a restart. Beyond the limit, the
+queue dead-letters the message. `RabbitSource` warns before that, at most once per channel.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +20,7 @@ log = logging.getLogger("streamfw.rabbit")
 
 def warn_near_delivery_limit(plan: TopologyPlan, subscription: Subscription, oldest: RabbitDelivery) -> None:
     """Log a warning that names the message that has returned most often (`oldest`), and the remedies."""
+    # The limit of a queue that others declare is unknown.
     limit = plan.arguments.get("x-delivery-limit") if plan.declare == "declare" else "20 by default"
     remedy = "Let it finish before more restarts"
     if oldest.message_id:

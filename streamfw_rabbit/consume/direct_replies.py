@@ -25,7 +25,11 @@ from .delivery import delivery_factory
 
 
 class ReplySource(Source):
-    """The reply inbox at `address`. Requests that name it as their reply address are published on its channel."""
+    """The source of the replies to this process's requests.
+
+    `address` is streamfw's name for this inbox. The publisher sends every request with that reply address on this
+    source's channel, and puts RabbitMQ's pseudo-queue in its place. The first request opens the channel.
+    """
 
     def __init__(
         self,
@@ -42,6 +46,7 @@ class ReplySource(Source):
         self._confirm_channel = ConfirmChannel(
             supervisor, settings, on_opened=self._consume, on_closed=self._on_channel_closed
         )
+        # Converts raw messages to deliveries: without an order, with the key from a header, and without retry queues.
         self._make_delivery = delivery_factory(address, None, REPLY_TO, "header", None)
         self._channel: Channel | None = None  # None until the first request, and after the channel has ended
         self._waiter: asyncio.Future[None] | None = None  # `fetch` waits for it
@@ -50,6 +55,7 @@ class ReplySource(Source):
         publisher.add_inbox(address, self._confirm_channel)
 
     async def _consume(self, channel: Channel) -> None:
+        """Start consuming replies on a new channel, before the first request is published on it."""
         channel.on_delivery = self._wake
         self._channel = channel
         await channel.consume(REPLY_TO, "replies", no_ack=True)
@@ -57,7 +63,7 @@ class ReplySource(Source):
     def _on_channel_closed(self, closed: CloseReason) -> None:
         """Fail the requests that wait for a reply, because none can come any more."""
         self._channel = None
-        if not self._is_closed and self.forgot is not None:
+        if not self._is_closed and self.forgot is not None:  # the app's callback, which fails the waiting requests
             self.forgot(BrokerUnavailable(f"the connection was lost before a reply came: {closed}"))
 
     def _wake(self) -> None:

@@ -1,12 +1,15 @@
-"""Explains why a queue with a single active consumer delivers nothing after a lost connection.
+"""Explains in health and in the log why a queue with a single active consumer delivers nothing after a lost connection.
+It changes nothing.
 
-From RabbitMQ 4.3 on, a quorum queue keeps a consumer whose node is unreachable, and so activates no other. That lasts
-until the node is back, or for ``consumer_disconnected_timeout``
+Suppose that this process was the active consumer, its node went down, and it has reconnected to another node. From
+RabbitMQ 4.3 on, a quorum queue keeps the old consumer while that node is unreachable, and so activates no other. That
+lasts until the node is back, or for ``consumer_disconnected_timeout``
 (https://www.rabbitmq.com/docs/quorum-queues#consumer-timeout). The wait protects the order, because the node may only
-be cut off from the others while its consumer works on. So it is not shortened.
+be cut off from the others while its consumer works on. So we do not shorten it.
 
-The server notifies no client of this wait. The sign is that messages wait, and that none reaches the new consumer or
-leaves the queue. A standby that has taken over may look the same, so the subscriber stays healthy.
+The server notifies no client of this wait. The signs are that messages wait, and that none reaches the new consumer or
+leaves the queue. If a standby process has taken over, it may look the same. So the subscriber stays healthy, and only
+gets a `reason`.
 """
 
 from __future__ import annotations
@@ -35,7 +38,8 @@ _POLL_SECONDS: Final = 2.0  # between two queries of the queue's counts
 class LostNodeWatch:
     """Watches one source for these signs.
 
-    `queue_counts` returns the numbers of the queue's ready messages and consumers.
+    The source calls `record_loss` when its connection is lost, `start` for each new consumer, and `stop` when that
+    consumer ends. `queue_counts` returns the numbers of the queue's ready messages and consumers.
     """
 
     def __init__(self, plan: TopologyPlan, queue_counts: Callable[[], Awaitable[tuple[int, int]]]) -> None:
@@ -60,7 +64,8 @@ class LostNodeWatch:
         """Watch a new consumer, if the queue may still wait for the last one."""
         may_wait = self._plan.is_single_active_quorum and server >= QUORUM_TIMEOUTS
         if may_wait and asyncio.get_running_loop().time() < self._wait_ends_at:
-            tasks = owner.child()  # the last watch, which has the same name, may still be ending
+            # A new task group, because `repeat` would return the previous task of this name if that is still ending.
+            tasks = owner.child()
             self._task = tasks.repeat("watching for a lost node", partial(self._watch, unsettled), first=_POLL_SECONDS)
 
     def stop(self) -> None:
@@ -72,10 +77,11 @@ class LostNodeWatch:
     async def _watch(self, unsettled: UnsettledDeliveries) -> StepResult:
         """Poll the queue until it delivers or the server's wait is over, and set `reason` while the signs last."""
         most_ready = 0
+        # Tag 0: nothing has arrived.
         while not unsettled.last_tag() and asyncio.get_running_loop().time() < self._wait_ends_at:
             ready = await self._count_ready(default=most_ready)
             if ready < most_ready or unsettled.last_tag():
-                break  # the queue delivers
+                break  # the queue delivers, to this process or another
             most_ready = ready
             if self.reason is None and (ready or self._had_messages):
                 self._report()
@@ -97,7 +103,6 @@ class LostNodeWatch:
             f"queue {self._plan.queue!r} has sent nothing here since the connection was lost. If the active consumer's "
             "node is down, RabbitMQ activates no other consumer until that node is back, or "
             f"consumer_disconnected_timeout ({self._wait_seconds:g} s, unless the server has another value) has "
-            "passed. "
-            "Otherwise another process has taken over"
+            "passed. Otherwise another process has taken over"
         )
         log.warning("%s: %s", self._plan.where, self.reason)

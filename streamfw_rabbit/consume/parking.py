@@ -39,8 +39,10 @@ def can_park(server_version: tuple[int, ...]) -> bool:
 
 
 class Parking:
-    """Sends the acknowledgements of a channel that has had a *late* delivery, which is one near the
-    server's timeout.
+    """Sends all acknowledgements of a channel through AMQP transactions, once the channel has had a *late* delivery.
+
+    A delivery is late if the server's timeout is near for it. While there is one, each commit is followed by parking
+    all other deliveries; see `Channel.commit`. Acknowledgements are collected, and one background task commits them.
     """
 
     def __init__(self, channel: Channel) -> None:
@@ -48,17 +50,17 @@ class Parking:
         self._pending_acks: Acks = []
         self._pending_rejects: list[int] = []
         self._has_late_delivery = False
-        self._is_commit_due = False
+        self._is_commit_due = False  # the task has to commit once more
         self._parked_through = 0  # the last tag that had arrived at the last check
         self._commit_task: asyncio.Task[None] | None = None
 
     def check(self, has_late_delivery: bool, last_tag: int) -> None:
-        """Park all deliveries up to `last_tag` while one of them is late."""
-        changed = not self._has_late_delivery or last_tag > self._parked_through
+        """Park all deliveries up to `last_tag` while one of them is late. The source calls this at intervals."""
+        has_unparked = not self._has_late_delivery or last_tag > self._parked_through
         self._has_late_delivery = has_late_delivery
         self._parked_through = last_tag
-        if has_late_delivery and changed:
-            self.acknowledge([])
+        if has_late_delivery and has_unparked:
+            self.acknowledge([])  # an empty commit, which ends with parking
 
     def acknowledge(self, acks: Acks, rejected: Sequence[int] = ()) -> None:
         """Commit these acknowledgements and rejections soon."""

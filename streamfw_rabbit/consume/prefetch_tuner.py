@@ -1,26 +1,36 @@
-"""`PrefetchTuner`: reacts if the prefetched messages of a queue do not move, behind slow handlers or a key that waits.
+"""`PrefetchTuner`: reacts when prefetched messages are stuck in this process, behind slow handlers or behind a key that
+waits.
 
-Each `RabbitSource` has one. A *standby* is a consumer that waits for its turn as the queue's single active consumer.
-The *attempt log* is a queue in which all processes share records; see `AttemptLog`.
+Each `RabbitSource` has one. While the source has unsettled deliveries, the tuner checks five times a second. Terms:
+
+- The *pump* is the subscriber's loop that runs handlers. It *holds* messages that wait for a retry or a limit, or
+  behind a message of their key that does.
+- *Ready* messages still wait in the queue.
+- A *standby* is a consumer that waits for its turn as the queue's single active consumer.
+- The *attempt log* is a queue in which all processes share records; see `AttemptLog`.
 
 **Without ordering**, messages that have waited here for half a second are requeued if another process can start them.
-That is likely if the queue has another consumer and nothing ready. Before RabbitMQ 4.3 a return counts towards the
+That is likely if the queue has another consumer and nothing ready. Before RabbitMQ 4.3 a requeue counts towards the
 delivery limit, so it is not done without these signs.
 
-**With ordering**, a waiting key fills the prefetch, which cannot change. So the channel is replaced by one with a
-larger prefetch. All consumers must agree on it: a quorum queue puts a returned message behind those returned earlier,
-so a consumer that takes a part of them and returns it changes their order. The size is therefore stored in the attempt
-log. The standbys become active one after another, before the new channel does. Each reads the record, and replaces its
-channel too. The record is removed when a process finds the queue short and without consumers.
+**With ordering**, the held messages of one key can fill the prefetch, and then no other key arrives. The prefetch of
+such a consumer cannot change. So the channel is replaced by one with a larger prefetch.
 
-Processes may also be configured with different sizes. So each stores its own before it consumes, unless it finds a
-larger one. It reads the record again when its consumer has started, because the size may have grown meanwhile.
-Consumers become active in the order of their starts, so none follows one with a larger prefetch.
+All consumers must agree on that prefetch. A quorum queue puts a returned message behind those returned earlier. So a
+consumer with a smaller prefetch, which takes a part of the returned messages and returns it again, changes their order.
+They agree as follows:
 
-From RabbitMQ 4.0 on, a consumer with a higher priority *displaces* the active one. The queue then delivers nothing
-until that one has settled all its messages, so one waiting key would stop all others. The server notifies neither
-consumer. The sign is that messages stay ready although the prefetch is not full. The displaced consumer then replaces
-its channel, which returns its messages in order.
+- The size is stored in the attempt log. When the channel closes, the standbys become active one after another, before
+  the new channel does. Each reads the record, and replaces its channel too.
+- Processes may also be configured with different sizes. So each stores its own before it consumes, unless it finds a
+  larger one. It reads the record again when its consumer has started, because the size may have grown meanwhile.
+  Consumers become active in the order of their starts, so none follows one with a larger prefetch.
+- The record is removed when a process finds the queue short and without consumers.
+
+**Displacement.** From RabbitMQ 4.0 on, a consumer with a higher priority *displaces* the active one. The queue then
+delivers nothing until the displaced consumer has settled all its messages, so one waiting key would stop all others.
+The server notifies neither consumer. The sign is that messages stay ready although the prefetch is not full. The
+displaced consumer then *yields*: it replaces its channel, which returns its messages in order.
 
 A queue that others have declared may delete messages at its delivery limit. So a message of such a queue is requeued
 only if it has never come back before.
@@ -65,6 +75,8 @@ _CANNOT_YIELD_REASON: Final = (
 class PrefetchTuner:
     """Watches the prefetch of one source while it has unsettled deliveries; see the top of the module.
 
+    - `plan` describes the queue, and `window` computes its prefetch.
+    - `retries` sends messages to the retry queues.
     - `requeue_unstarted` requeues the messages whose handlers have not started.
     - `wake` is called when the source should replace its channel: after `must_yield` is set, or after
       `proposed_prefetch` is set. In the second case the source then calls `store_larger_prefetch`.
@@ -89,7 +101,8 @@ class PrefetchTuner:
         self._requeue_unstarted = requeue_unstarted
         self._wake = wake
         self._retries = retries
-        # A consumer with a priority would become active before the standbys have read the record.
+        # None: the prefetch is not shared, and never grows by a new channel. That includes a consumer with a priority,
+        # whose new channel would become active before the standbys have read the record.
         self._attempt_log = attempt_log if window.can_replace_channel and not plan.source.consumer_priority else None
         self._task: asyncio.Task[None] | None = None  # runs `_watch`
         self._next_query_at = 0.0  # loop time before which `_may_query` is false
@@ -100,10 +113,14 @@ class PrefetchTuner:
         self._passed_over_count = 0  # successive replies that showed ready messages, since the last arrival
 
     def watch(self, unsettled: UnsettledDeliveries, owner: Supervisor) -> None:
-        """Watch these deliveries until all are settled, and until the consumer no longer waits for a free worker.
-        Without deliveries, no acknowledgement would end that wait."""
+        """Start the checks in the background.
+
+        They run until all deliveries are settled, and the consumer no longer waits for a free worker. The second
+        condition is needed because an acknowledgement usually ends that wait, and without deliveries none would come.
+        """
         self.is_watching = True
-        tasks = owner.child()  # the last watch, which has the same name, may still be ending
+        # A new task group, because `repeat` would return the previous task of this name if that is still ending.
+        tasks = owner.child()
         self._task = tasks.repeat("watching the prefetch", partial(self._watch, unsettled))
 
     def stop(self) -> None:
@@ -113,7 +130,7 @@ class PrefetchTuner:
         self.must_yield = False
         self._idle_checks = 0
         self._passed_over_count = 0
-        self._subscription.pump.crowded(None)
+        self._subscription.pump.crowded(None)  # withdraws a report to health that the prefetch is stuck
         if self._task is not None:
             self._task.cancel()
 
@@ -126,9 +143,12 @@ class PrefetchTuner:
         full_checks = 0  # successive checks that have found the prefetch full at this size
         while True:
             await asyncio.sleep(_CHECK_SECONDS)
-            waiting, max_held = pump.held
-            full_checks = full_checks + 1 if waiting >= window.size == size else 0
+            held_count, max_held = pump.held
+            # Count up while held messages fill the prefetch, and its size is the same as at the last check.
+            full_checks = full_checks + 1 if held_count >= window.size == size else 0
             size = window.size
+            # Step 1: report to health whether the prefetch is stuck. `crowded` makes health fail with that reason, and
+            # None withdraws it.
             if full_checks > _MAX_CHECKS_WHILE_FULL:
                 pump.crowded(f"they fill RabbitMQ's prefetch of {size}")
             elif self._is_displaced and not self._may_requeue(unsettled):
@@ -136,16 +156,19 @@ class PrefetchTuner:
             else:
                 pump.crowded(None)
             try:
+                # Step 2: try to get messages moving.
                 if self._can_be_displaced:
                     await self._check_displacement(unsettled, last_tags[-1])
                 if not window.is_fixed:
                     blocked_retries = 0 if self._retries is None else self._retries.blocked_count
+                    # These messages also occupy the prefetch without needing a worker: dead letters that cannot be
+                    # published, rejections that are withheld, and retries that cannot be stored.
                     stuck = pump.stuck_letters + min(unsettled.withheld_count + blocked_retries, max_held)
                     await self._share_with_other_consumers(
-                        unsettled, waiting + stuck, last_tags[0] if len(last_tags) > 1 else 0
+                        unsettled, held_count + stuck, last_tags[0] if len(last_tags) > 1 else 0
                     )
-                # The prefetch is full, and three quarters of it wait.
-                elif unsettled.open_count >= window.size and waiting * 4 >= window.size * 3:
+                # A fixed prefetch is full, and at least three quarters of its messages are held.
+                elif unsettled.open_count >= window.size and held_count * 4 >= window.size * 3:
                     await self._propose_larger_prefetch(unsettled, max_held)
             except BrokerError as error:
                 log.debug("%s: %s", self._plan.where, error)
@@ -163,11 +186,12 @@ class PrefetchTuner:
         return (0, 0) if reply is None else (reply.message_count or 0, reply.consumer_count or 0)
 
     async def is_passed_over(self, has_received: bool) -> bool:
-        """Return whether the queue has ready messages that it should give to this consumer, which has none.
+        """Return whether the queue has ready messages that it should have given to this idle consumer. That would be a
+        stall.
 
-        Only one consumer gets the messages of an ordered queue, and a queue that others have declared may be such a
-        queue. A quorum queue does not count its standbys. So only a consumer that `has_received` a message is known to
-        be the active one, and only if no other can displace it by a priority.
+        But a standby rightly gets nothing. Only one consumer gets the messages of an ordered queue, and a queue that
+        others have declared may be such a queue. A quorum queue does not count its standbys. So only a consumer that
+        `has_received` a message is known to be the active one, and only if no other can displace it by a priority.
         """
         may_stand_by = "x-single-active-consumer" in self._plan.arguments or self._plan.declare != "declare"
         if may_stand_by and (not has_received or self._plan.source.consumer_priority):
@@ -181,20 +205,25 @@ class PrefetchTuner:
     # Without ordering
 
     async def _share_with_other_consumers(self, unsettled: UnsettledDeliveries, waiting: int, overdue_tag: int) -> None:
-        """Raise the prefetch beside `waiting` messages, and requeue unstarted ones that another process could start.
+        """Raise the prefetch to make room beside held messages, and requeue unstarted ones that another process could
+        start.
 
-        `overdue_tag` is the last tag that has been here for too long.
+        `waiting` is the number of messages that occupy the prefetch but cannot start. `overdue_tag` is the last tag
+        that has been here for too long.
         """
         consumer = unsettled.consumer
         subscription = self._subscription
         batch_size = subscription.batch or 1
         running = len(subscription.pump.at_work())
         unstarted = unsettled.open_count - running - waiting
+        # The workers are occupied if all of them run, or if more than a full round of messages waits for them. The
+        # subscriptions of a template share its workers, so they may also be occupied by another subscription.
         is_occupied = running > (subscription.workers - 1) * batch_size or unstarted > subscription.workers * batch_size
         is_occupied |= subscription.pump.template_is_occupied
         consumer.waits_for_worker &= is_occupied
         consumer.grow_beside_held(waiting)
-        # Messages start in their order, so the unstarted ones are the newest.
+        # Messages start in their order, so the unstarted ones are the newest. If there are no more of them than have
+        # arrived after `overdue_tag`, none is overdue.
         if (
             not is_occupied
             or unstarted <= unsettled.last_tag() - overdue_tag
@@ -203,6 +232,7 @@ class PrefetchTuner:
         ):
             return
         ready, consumers = await self.queue_counts()
+        # Another consumer is probably idle.
         if consumers > 1 and not ready and not consumer.is_changing and not consumer.is_paused:
             consumer.waits_for_worker = True
             consumer.shrink(partial(self._requeue_unstarted, unsettled))
@@ -221,10 +251,13 @@ class PrefetchTuner:
         return self._passed_over_count > 1  # a single reply may count a message that is just being delivered
 
     async def _check_displacement(self, unsettled: UnsettledDeliveries, earlier_tag: int) -> None:
-        """Set `must_yield` if the consumer is displaced, and the queue waits for retries in this process.
+        """Set `must_yield` if the consumer is displaced, and its retries keep the queue from activating the other
+        consumer.
 
         `earlier_tag` is the last tag that had arrived at the previous check.
         """
+        # No sign of a displacement: a message has arrived, or nothing is unsettled, or the full prefetch explains the
+        # silence.
         if unsettled.last_tag() != earlier_tag or not unsettled.open_count or unsettled.consumer.is_full():
             self._idle_checks = 0
             self._passed_over_count = 0
@@ -244,7 +277,10 @@ class PrefetchTuner:
             self._wake()
 
     def _has_retries(self) -> bool:
-        """Return whether messages wait here or run again. All others are settled soon, without a further delivery."""
+        """Return whether messages are held here, or run as a retry.
+
+        All other messages are settled soon, so yielding would only cost them a delivery.
+        """
         pump = self._subscription.pump
         waiting, _ = pump.held
         return waiting > 0 or any(delivery.attempt > 1 for delivery in pump.at_work())
@@ -264,7 +300,7 @@ class PrefetchTuner:
         if (
             self._attempt_log is None
             or self.proposed_prefetch
-            or window.size_for_next_channel(0, max_held) <= window.size
+            or window.size_for_next_channel(0, max_held) <= window.size  # the prefetch is at its limit already
             or not self._may_query()
         ):
             return
@@ -285,12 +321,14 @@ class PrefetchTuner:
         proposed = self.proposed_prefetch
         self.proposed_prefetch = 0
         if can_replace_channel and proposed and self._attempt_log is not None:
+            # A record with an infinite pause never expires.
             self._attempt_log.put(_PREFETCH_RECORD, AttemptRecord(proposed, pause=math.inf))
             if await self._attempt_log.flush():
                 text = "%s: waiting messages fill its prefetch of %d; it starts again with %d"
                 log.info(text, self._plan.where, self._window.size, proposed)
                 self._window.agreed_size = proposed
                 return True
+            # Not stored in time, so take the proposal back.
             self._attempt_log.put(_PREFETCH_RECORD, AttemptRecord(self._window.agreed_size, pause=math.inf))
         self._next_query_at = asyncio.get_running_loop().time() + _COOLDOWN_SECONDS
         return False
@@ -324,6 +362,8 @@ class PrefetchTuner:
         if attempt_log is None:
             return
         records = await attempt_log.read()
+        # At the first start, drop a larger stored prefetch that is no longer needed: nobody consumes, and the queue's
+        # messages fit into our own.
         if not window.agreed_size and _PREFETCH_RECORD in records and records[_PREFETCH_RECORD].count > window.size:
             ready, consumers = await self.queue_counts()
             if not consumers and ready <= window.size:

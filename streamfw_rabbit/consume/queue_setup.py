@@ -1,4 +1,13 @@
-"""Prepares the queue of a source for each new consumer, and keeps messages routed to it."""
+"""`QueueSetup`: the work of a `RabbitSource` on the server that does not depend on its channel.
+
+- Before each new consumer, it declares the queue with its exchanges and bindings, as the subscription's *plan* lists
+  them.
+- Consuming from a damaged quorum queue closes the whole connection. After such a close, it tests the queue on a
+  separate connection first.
+- It *adopts* dead letters. If the subscribed name is one such as ``orders.dead``, its messages were stored in a queue
+  while it had no subscriber. They are moved to this subscription's queue.
+- It has deleted exchanges and bindings restored in the background.
+"""
 
 from __future__ import annotations
 
@@ -44,15 +53,18 @@ class QueueSetup:
 
     @property
     def _own_exchange(self) -> str | None:
-        """The exchange, if we declare it."""
+        """The exchange of a plain name, if we declare it. None for a `RabbitQueue`."""
         return self._plan.exchange if self._plan.declare == "declare" else None
 
     async def declare(self, server_version: tuple[int, ...]) -> None:
         """Declare the queue, and register it with the publisher. Raises a `BrokerError`."""
         await declare_plan(self._consuming, self._plan, server_version)
+        # Protects its retry queues and dead letters from an ``expires`` policy.
         self._publisher.keep_alive.keep_for(self._plan)
         if self._ladder is not None:
-            self._ladder.invalidate()  # other parts may have been deleted together with the queue
+            # Declare the retry queues again when they are next needed. They may have been deleted together with the
+            # queue.
+            self._ladder.invalidate()
         if self._own_exchange is not None:
             self._publisher.record_exchange(self._own_exchange)
 

@@ -1,27 +1,41 @@
-"""Continues messages that an earlier process had: their delays, their attempts, and the search for a poison message.
+"""`Recovery`: decides when redelivered messages may run, so that their attempts and delays continue and a poison
+message is found.
 
-The sources of queues and of streams use it. A *killer* is a message that crashes its process, and a *suspect* may be
-one. A *lane* is the deliveries of one key, which run one after another.
+The sources of queues and of streams use it. Terms:
 
-RabbitMQ only reports that a message was delivered before. It counts a drain like a crash, and a waiting message like a
-running one. So the evidence is in the `AttemptLog`. A message that comes for the first time has no record there, until
-it waits for a retry in the process. Therefore the first crash counts for no message.
+- A *returned* message is a redelivered one.
+- A *killer* is a poison message, which crashes its process. A *suspect* may be one, and runs apart from other messages.
+- The *pump* is the subscriber's loop that runs handlers. To *deliver* a message here means to hand it to the pump.
+- A *lane* is the deliveries of one key, which run one after another.
+- `recovered` is a message's count of crashes. From 2 on, it is a suspect. `ALONE` (100) is added if it ran alone, and
+  `SURVIVED` (1000) if it has outlived its time alone. `streamfw.brokerkit.suspects` has the rules.
 
-A *returned* (redelivered) message gets a *crash record* before it is delivered. That record describes the state after a
-crash, and is undone when the message is settled, waits for a retry, or is released in good order. So a record that the
-next process finds is true, and the rules of `streamfw.brokerkit.suspects` apply to it. A return without a record is no
-evidence, because an orderly stop causes one too.
+**The evidence.** RabbitMQ only reports that a message was delivered before. It counts a graceful stop like a crash, and
+a waiting message like a running one. So the evidence is kept in the `AttemptLog`, a store that all processes share. A
+returned message gets a *crash record* there before it is delivered. That record describes the state after a crash, and
+is undone when the message is settled, waits for a retry, or is released in good order. So a record that the next
+process finds is true. A return without a record is no evidence, because an orderly stop causes one too.
 
-At first, only messages are delivered that can start at once. A killer is among these, because the messages before it
-were acknowledged. Their number per worker, the *stride*, grows with the messages that have survived, so a backlog needs
-few writes. A crash uses no attempt of such a larger group, and only makes the next process deliver its messages with
-care.
+A message that comes for the first time has no record, until it waits for a retry in the process. So a killer goes
+through these steps:
+
+1. Its first crash counts for no message.
+2. It returns, gets a crash record, and crashes again. The next process finds `recovered` 1, and after a further crash
+   2.
+3. As a suspect, it runs in ever smaller groups, and finally alone.
+4. Once it has crashed alone and used up its attempts, it is *condemned*: it becomes a dead letter without running.
+
+**How many at a time.** At first, only as many messages are delivered as can start at once. A killer is among these,
+because the messages before it were acknowledged. Their number per worker, the *stride*, grows with the messages that
+have survived, so a backlog needs few writes. If the process crashes with a stride above 1, that uses no attempt of
+these messages. It only makes the next process deliver them with a stride of 1.
 
 A message that cannot start, because its delay lasts or its key waits, is delivered without a write.
 
-Each crash brings all messages of the process nearer to a quorum queue's delivery limit. Without ordering, messages near
-that limit are published again, which resets their count. With ordering they must keep their position. Then they run one
-by one, and the first crash alone ends a killer, so that it costs the others only one return.
+**The delivery limit.** Each crash brings all messages of the process nearer to a quorum queue's delivery limit. Without
+ordering, messages near that limit are published again, which resets their count. With ordering they must keep their
+position. Then they run one by one, and a killer is condemned at its first crash alone, so that it costs the others only
+one return.
 """
 
 from __future__ import annotations
@@ -56,7 +70,7 @@ class _TrackedDelivery:
         self.was_returned = was_returned
         self.name = record_name_of(delivery)  # the name of its record in the attempt log
         self.record: AttemptRecord | None = None  # as it was read, or stored for a retry; never the crash record
-        self.has_crash_record = False
+        self.has_crash_record = False  # a crash record is stored for it, and not undone yet
 
     @property
     def recovered(self) -> int:
@@ -82,7 +96,11 @@ def _truncate(text: str, max_bytes: int) -> str:
 
 
 class Recovery:
-    """Decides when the returned messages of one source are delivered. Others wait behind them, in `queue`.
+    """Holds back the returned messages of one source, and all that arrive behind them, until they may be delivered.
+
+    The source calls `add` for arrived messages, `read_records` while some are `unread`, and `take` to get the next
+    ones. It reports what becomes of them with `record_settled`, `record_retry` and `record_released`. The `Isolator`
+    stops the process's other handlers for a suspect, and calls `rests`, `note_begin` and `note_end`.
 
     - `near_limit_count`: from this ``x-delivery-count`` on, the server's delivery limit is near. None: there is no
       limit.
@@ -112,8 +130,8 @@ class Recovery:
         self._capacity = subscription.workers * self._batch_size  # messages that all workers handle at once
         self.queue: deque[_TrackedDelivery] = deque()  # not delivered to the pump yet, in order
         self.unread: list[_TrackedDelivery] = []  # the returned ones among them whose records were not read yet
-        # Those that have a record, by the `id` of their delivery. The source calls `record_settled` while there are
-        # any.
+        # The entries that have a record, by the `id` of their delivery. The source calls `record_settled` while there
+        # are any.
         self.recorded: dict[int, _TrackedDelivery] = {}
         # By `id`: delivered with a crash record, and running or about to.
         self._in_flight: dict[int, _TrackedDelivery] = {}
@@ -131,6 +149,7 @@ class Recovery:
 
     def add(self, deliveries: Iterable[RabbitDelivery], is_returned: Callable[[RabbitDelivery], bool]) -> None:
         """Queue deliveries. Call `read_records` while there are `unread` ones, and `take` while there is a `queue`."""
+        # After an idle second this is a new recovery, which starts again with a stride of 1.
         if not self.queue and time.monotonic() > self._last_take_at + 1.0:
             self._survivor_count = 0
             self._has_seen_crash = False
@@ -146,12 +165,14 @@ class Recovery:
             return records
         entries = self.unread
         self.unread = []
-        for entry in self.recorded.values():  # of two equal messages, the first has the record
+        # Identical messages have the same record name. The one that is tracked already keeps the record.
+        for entry in self.recorded.values():
             records.pop(entry.name, None)
         for entry in entries:
             delivery = entry.delivery
             record = records.pop(entry.name, None)
-            # Without an id, the record may be that of an equal message which runs in another process.
+            # Without an id, the record may belong to an identical message that runs in another process. Then it applies
+            # only if no other process has messages, or if this message has come back since the record was written.
             if record is not None and (
                 delivery.message_id or self._is_exclusive or return_count(delivery.raw) > record.returned
             ):
@@ -165,9 +186,13 @@ class Recovery:
     # Delivering
 
     async def take(self, limit: int) -> list[RabbitDelivery]:
-        """Return the next deliveries, or none after a short wait."""
+        """Return the next deliveries that may start, at most `limit`.
+
+        The result may be empty, and the caller then calls again.
+        """
         pump = self._subscription.pump
         self._last_take_at = time.monotonic()
+        # A suspect of this or another subscriber runs alone, so nothing else may start.
         if self._isolator.active or pump.solo.holds(pump):
             await self._progress.wait_for(_STALL_SECONDS)
             return []
@@ -177,33 +202,40 @@ class Recovery:
             return self._deliver(unrecorded)
         stride = max(1, self._survivor_count // self._capacity)
         chosen = self._choose_next(limit, stride)
+        # Nothing can start, because the workers or the lanes are busy.
         if not chosen:
             await self._progress.wait_for(_STALL_SECONDS)
             if time.monotonic() >= self._last_take_at + _STALL_SECONDS * 0.9:  # timers may be a little early
                 self._forget_stalled()
         elif self._is_condemned(chosen[0]):
+            # A proven killer.
             await self._dead_letter(chosen[0])
         elif self._is_suspect(chosen[0]):
+            # Suspects. The isolator stops the other handlers, and stores the crash records through `note_begin`.
             interrupts = self._interrupt_count
             recovered = max(entry.recovered for entry in chosen)
             self._suspects = chosen
             if await self._isolator.begin(_deliveries(chosen), recovered, lambda: interrupts != self._interrupt_count):
                 return self._deliver(chosen)
         elif all(entry.has_crash_record for entry in chosen):
+            # Their records were written in advance, with an earlier part of their stride.
             return self._deliver(chosen)
         elif free_workers := pump.reserve_workers(self._progress.set):
+            # The usual case: write the crash records first. `reserve_workers` returns how many workers may be used now.
             del chosen[free_workers * self._batch_size * stride :]
             if await self._store_crash_records(chosen, stride):
                 return self._deliver(chosen)
         else:
+            # The subscription shares its workers with others, and it is not its turn.
             await self._progress.wait_for(_STALL_SECONDS)
         return []
 
     async def _store_crash_records(self, chosen: list[_TrackedDelivery], stride: int) -> bool:
-        """Store the crash records of `chosen`, and of the remainder of their stride. Return False if the queue has
-        changed.
+        """Store the crash records of `chosen`, and of the other messages of their stride. Return False if the queue has
+        changed meanwhile.
 
-        A fetch may ask for one message only, because the pump's prefetch shrinks when writes are slow.
+        The others are included because a fetch may ask for one message only: the pump's prefetch shrinks when writes
+        are slow. Each message would then need a write of its own.
         """
         interrupts = self._interrupt_count
         remainder = self._choose_next(len(self.queue), stride) if stride > 1 else []
@@ -228,20 +260,22 @@ class Recovery:
         self.queue = deque(entry for entry in self.queue if entry not in removed)
 
     def _deliverable_without_record(self, limit: int) -> list[_TrackedDelivery]:
-        """Return the first entries that need no crash record: those that cannot start now, or any if none is a returned
-        one.
+        """Return the first entries that need no crash record, at most `limit`.
+
+        If no entry is a returned message, that is all of them. Otherwise it is the entries that cannot start now,
+        because their delay lasts or their lane waits. The pump holds those without running them.
         """
         if not any(entry.was_returned for entry in self.queue):
             return list(self.queue)[:limit]
         entries: list[_TrackedDelivery] = []
-        blocked_lanes: set[Hashable] = set()
+        blocked_lanes: set[Hashable] = set()  # lanes with an entry that stays here, which later ones must not overtake
         for entry in self.queue:
             lane = entry.delivery.lane
             if lane is not None and lane in blocked_lanes:
                 continue
             if entry.record is not None and entry.record.remaining_delay():
                 self._mark_lane_waiting(lane)
-            elif lane not in self._waiting_lanes:
+            elif lane not in self._waiting_lanes:  # it could start, so it needs a record
                 blocked_lanes.add(lane)
                 continue
             entries.append(entry)
@@ -250,11 +284,16 @@ class Recovery:
         return entries
 
     def _mark_lane_waiting(self, lane: Hashable | None) -> None:
+        # Otherwise later messages of the key may pass a retry.
         if lane is not None and self._subscription.retries_hold_key:
             self._waiting_lanes.add(lane)
 
     def _choose_next(self, limit: int, stride: int) -> list[_TrackedDelivery]:
-        """Return the first entries that may start together: of free lanes, and all or none of them suspects."""
+        """Return the first entries that may start together, at most `limit`.
+
+        They must fit the free workers, each of which may get `stride` batches. A lane gets no more than one worker's
+        share. Either all of the entries are suspects, or none is.
+        """
         busy_count = max(len(self._in_flight), len(self._subscription.pump.at_work()))
         count_by_lane = Counter(entry.delivery.lane for entry in self._in_flight.values())
         running_lanes = set(count_by_lane)
@@ -263,7 +302,10 @@ class Recovery:
         for entry in self.queue:
             lane = entry.delivery.lane
             is_a_suspect = self._is_suspect(entry)
+            # No stride for a message that has seen a crash.
             per_worker = self._batch_size * (1 if entry.recovered or is_a_suspect else stride)
+            # Skip the entry, and all later ones of its lane, if the lane has its share already. A suspect also needs an
+            # idle lane.
             if lane is not None and (
                 lane in blocked_lanes or count_by_lane[lane] >= per_worker or (is_a_suspect and lane in running_lanes)
             ):
@@ -281,9 +323,13 @@ class Recovery:
         return chosen
 
     def _forget_stalled(self) -> None:
-        """Stop counting delivered messages that do not start although a worker is free. They wait for a limit."""
+        """Stop counting delivered messages as in flight if they do not start although a worker is free.
+
+        They wait for a limit, and would otherwise keep all other messages from being delivered.
+        """
         running = self._subscription.pump.at_work()
         if len(running) < self._subscription.workers and not self._subscription.pump.template_is_occupied:
+            # Running lanes, and running messages that have no lane.
             active = {id(delivery) if delivery.lane is None else delivery.lane for delivery in running}
             for delivery_id, entry in list(self._in_flight.items()):
                 lane = entry.delivery.lane
@@ -302,6 +348,7 @@ class Recovery:
         )
 
     def _undo_crash_record(self, entry: _TrackedDelivery) -> None:
+        """Restore what was stored before the crash record. A record with the count 0 is a removal."""
         if entry.has_crash_record:
             entry.has_crash_record = False
             self.attempt_log.put(
@@ -316,7 +363,8 @@ class Recovery:
         if self._near_limit_count is None:
             return False
         returns = return_count(entry.delivery.raw)
-        # Returns that a message has not caused itself may be those of other killers, and more of them may follow.
+        # The returns beyond the message's own crashes (`recovered % ALONE`) may be due to other killers, and more of
+        # them may follow. A message that cannot be republished is therefore near the limit after half as many of those.
         foreign_returns = returns - entry.recovered % ALONE
         return returns >= self._near_limit_count or (
             self._republish is None and foreign_returns >= self._near_limit_count // 2
@@ -340,6 +388,9 @@ class Recovery:
         return True
 
     def _is_suspect(self, entry: _TrackedDelivery) -> bool:
+        """Return whether the message must run apart: it has seen two crashes, or it is near the delivery limit shortly
+        after another message's crash.
+        """
         return is_suspect(entry.recovered) or (
             self._has_seen_crash and self._survivor_count < _MAX_SOLO_AFTER_SUSPECT and self._is_near_limit(entry)
         )
@@ -359,24 +410,33 @@ class Recovery:
         attempts = self._subscription.attempts
         interrupts = self._interrupt_count
         reason = ""
-        if attempts is None or delivery.attempt <= attempts:
+        if attempts is None or delivery.attempt <= attempts:  # it has attempts left, so explain why it ends
             reason = "its queue's delivery limit is near, which would end other messages too"
         self._remove([entry])
 
         def is_open() -> bool:
             return id(delivery) in self.recorded and interrupts == self._interrupt_count
 
+        # `bury` has the pump make the dead letter, and waits a while until the message is settled.
         await bury(self._subscription, delivery, is_open, lambda: self._progress.wait_for(_STALL_SECONDS), reason)
         await self._commit()
 
     async def rests(self, seconds: float, but: Sequence[RabbitDelivery] = ()) -> bool:
-        """See `Evidence.rests`."""
+        """Wait at most `seconds` until no handler of this subscription runs, and return whether that is so.
+
+        Implements `Evidence.rests`.
+        """
         return await self._subscription.pump.quiesce(seconds)
 
     async def note_begin(self, suspects: Sequence[RabbitDelivery], alone: bool) -> bool:
-        """See `Evidence.note_begin`."""
+        """Store the crash records of the suspects that are about to start. Implements `Evidence.note_begin`.
+
+        With `alone`, the record says that a crash proves the suspect guilty. Returns False if the queue has changed
+        meanwhile, so that they must not start.
+        """
         interrupts = self._interrupt_count
         for entry in self._suspects:
+            # `mark` sets the level of the count, and ``+ 1`` is the crash that the record assumes.
             self._put_crash_record(entry, (mark(entry.recovered, ALONE) if alone else entry.recovered) + 1)
         await self.attempt_log.flush()
         if interrupts == self._interrupt_count:
@@ -386,11 +446,14 @@ class Recovery:
         return False
 
     async def note_end(self, suspects: Sequence[RabbitDelivery], survived: bool) -> None:
-        """See `Evidence.note_end`."""
+        """Store that other handlers run again. Implements `Evidence.note_end`.
+
+        `survived`: the suspect has outlived its time alone, so a later crash does not prove it guilty.
+        """
         first = self._suspects[0]
         if survived and first.has_crash_record:
             self._put_crash_record(first, mark(first.recovered, SURVIVED) + 1)
-        await self.attempt_log.flush()  # the next crash is not theirs
+        await self.attempt_log.flush()  # before others run, so that their crash is not blamed on the suspects
         self._progress.set()
 
     # Leaving

@@ -1,15 +1,17 @@
-"""Retries after a delay: publishes a copy to the retry queues, waits for its confirm, and then acknowledges the
-original.
+"""`RetryPublisher`: lets a message wait for its retry on the server, instead of in this process.
 
-The retry queues form a *ladder*, and each of them is a *rung*; see `RetryLadder`. A copy passes several rungs, whose
-times add up to its delay.
+It publishes a copy to the retry queues, waits for the confirm, and then has the original acknowledged. The retry queues
+form a *ladder*, and each of them is a *rung* that holds a message for 1, 2, 4, 8 and so on seconds; see `RetryLadder`.
+A copy with a delay of 5 seconds passes the rungs of 4 and 1 seconds, and then returns to its queue.
 
-If the copy cannot be stored, the pump gets the retry back. A queue without a leader blocks a channel for a minute per
-message. So until a queue has confirmed a copy, and after a failure, it gets one copy at a time, on a separate channel.
-That is a *trial*.
+A rung may be broken:
 
-Only the first queue of a delay confirms a copy. So if a lower one has failed, the copy begins there. It then returns
-early, and is sent again for the remainder of its delay.
+- If the copy cannot be stored, the retry goes back to the *pump*, the subscriber's loop that runs handlers. It then
+  waits in the process.
+- A queue without a leader blocks a channel for a minute per message. So until a rung has confirmed a copy, and after a
+  failure, it gets one copy at a time, on a separate channel. That is a *trial*.
+- Only the first rung of a delay confirms a copy. So if a lower rung has failed, the copy begins there, to test it. The
+  copy then returns early, and is sent again for the remainder of its delay.
 """
 
 from __future__ import annotations
@@ -57,7 +59,7 @@ class _RungHealth:
         self._remedy = broken_queue_remedy(name, vhost)
         self.is_working = False
         self.trial_lock = asyncio.Lock()
-        self.trouble = Trouble(log, f"storing a retry in queue {name!r}")
+        self.trouble = Trouble(log, f"storing a retry in queue {name!r}")  # logs an ongoing failure, and has its `text`
         self._cooldown_until = 0.0
 
     @property
@@ -76,6 +78,7 @@ class _RungHealth:
         if error is None:
             self.trouble.worked()
             return True
+        # The advice to delete a broken queue does not apply to a refusal, or to a server that blocks all publishers.
         is_explained = isinstance(error, Rejected) or (isinstance(error, Blocked) and not error.of_queue)
         remedy = "" if is_explained else f"; {self._remedy}"
         self.trouble.failed(f"{error}; retries wait in the process meanwhile{remedy}")
@@ -113,13 +116,14 @@ class RetryPublisher:
         self._on_stored = on_stored
         self.in_flight: dict[tuple[int, int], asyncio.Task[None]] = {}
         """The deliveries that are being sent to the retry queues, by channel id and tag."""
-        # Of them, those that have failed and cannot wait in the pump.
+        # The deliveries in `in_flight` whose copy has failed and that the pump cannot take back, each with the rung
+        # that has failed.
         self._stuck: dict[tuple[int, int], _RungHealth] = {}
         self._rungs: dict[str, _RungHealth] = {}  # by the queue's name
 
     @property
     def trouble(self) -> str | None:
-        """Why a message can wait neither on the server nor in the pump."""
+        """The reason for health if a message can wait neither on the server nor in the pump, else None."""
         for (channel_id, _), rung in list(self._stuck.items()):
             if self._is_channel_open(channel_id) and not rung.is_working:
                 return f"a message cannot be put aside for later: {rung.trouble.text}"
@@ -135,7 +139,7 @@ class RetryPublisher:
         if not delivery.properties.raw_headers:
             return True
         try:
-            # The largest possible numbers.
+            # `MAX_DELAY_SECONDS` stands in for every number, to get the largest encoding.
             properties = self._copy_properties(delivery, MAX_DELAY_SECONDS, MAX_DELAY_SECONDS, MAX_DELAY_SECONDS)
             max_size = frame_max - min(_MAX_DEATH_HEADER_BYTES, frame_max // 4)
             if self._keeps_routing_key:  # in `CC`, and in ``x-death`` for each rung
@@ -154,12 +158,17 @@ class RetryPublisher:
         }
         if remaining:
             table[REMAINING_DELAY_HEADER] = remaining
+        # The copy's routing key encodes its delay. ``CC`` keeps the original key as a second one, unless a rung would
+        # route by it.
         if self._keeps_routing_key and not matches_a_rung(delivery.routing_key, seconds):
             table[CC] = [delivery.routing_key]
         return properties_for_copy(delivery.properties, table)
 
     def start(self, delivery: RabbitDelivery, after: float, attempt: int, pump: PumpControl | None = None) -> None:
-        """Deliver the message again after `after` seconds, as this attempt. `pump` has asked for this retry."""
+        """Begin to send a copy that comes back after `after` seconds, as this attempt.
+
+        `pump` takes the retry back if the copy cannot be stored. Without it, storing is tried until it works.
+        """
         delivery_key = (delivery.channel_id, delivery.tag)
         task = self._tasks.spawn("sending a retry", self._move_to_retry_queue(delivery, after, attempt, pump))
         self.in_flight[delivery_key] = task
@@ -189,7 +198,7 @@ class RetryPublisher:
 
         tries = 0
         while self._is_channel_open(delivery.channel_id):
-            rung, seconds = self._first_rung(delay)
+            rung, seconds = self._first_rung(delay)  # `seconds` is less than `delay` if the copy begins at a lower rung
             if rung.is_cooling_down and leave_to_pump():
                 return
             is_stored = await self._try_to_store(rung, delivery, seconds, delay - seconds, attempt)
@@ -205,7 +214,10 @@ class RetryPublisher:
             tries += 1
 
     def _first_rung(self, delay: int) -> tuple[_RungHealth, int]:
-        """Return the queue in which a copy begins, and the seconds of its delay that pass from there."""
+        """Return the rung in which a copy begins, and the seconds that pass from there to the end of the ladder.
+
+        That is the highest rung of the delay, or else the lowest one that may be broken.
+        """
         queues = self._ladder.queues_of(delay)
         doubtful = [(name, seconds) for name, seconds in queues if self._may_be_broken(name)]
         name, seconds = doubtful[0] if doubtful else queues[-1]
@@ -221,7 +233,11 @@ class RetryPublisher:
     async def _try_to_store(
         self, rung: _RungHealth, delivery: RabbitDelivery, seconds: int, remaining: int, attempt: int
     ) -> bool:
-        """Return whether the copy is stored. The failure of a trial also counts for those that have waited for it."""
+        """Publish a copy, and return whether it is stored.
+
+        If the rung is not known to work, the first caller makes the trial. Other callers wait for its result. They
+        publish if it has worked, and otherwise return False without a try.
+        """
         if not rung.is_working or rung.trial_lock.locked():
             is_first = not rung.trial_lock.locked()
             async with rung.trial_lock:

@@ -1,24 +1,26 @@
-"""Source for a RabbitMQ queue. Opens one channel after another, and acknowledges with as few frames as possible.
+"""`RabbitSource`: fetches and settles the messages of one subscription to a RabbitMQ queue.
 
-Theory of operation
-    `reopen` builds everything in order: wait for the connection, declare, set the prefetch, consume. The source is live
-    after the server's ConsumeOk. Deliveries wait in `UnsettledDeliveries` until `fetch` takes them. Each call of
-    `settle` sends as few acknowledgements as possible.
+Its caller is the *pump*, the subscriber's loop that calls `fetch`, runs the handlers and calls `settle`. The source
+also steers the pump: `hold` pauses it, `release` resumes it, and `quiesce` waits until no handler runs.
 
-    When a channel ends, all its unsettled deliveries are lost, and the server delivers them again to any consumer. The
-    pump is notified at once, so it starts no handler for them. Late settlements are answered with `StaleDelivery`, and
-    nothing is sent.
+**Opening.** The source uses one channel after another. `reopen` builds everything in order: wait for the connection,
+declare, set the prefetch, consume. The source is *live* after the server's ConsumeOk, and otherwise *away*.
 
-    For a retry after a delay, a copy is published to the retry queues in the background. The message is acknowledged
-    when the copy is confirmed. If the channel ends before that, the message comes twice.
+**Fetching and settling.** Deliveries wait in `UnsettledDeliveries` until `fetch` takes them. Messages that were
+delivered before go through `Recovery`, which looks for poison messages, and so do later ones while it has any. Each
+call of `settle` sends as few acknowledgements as possible.
 
-    Messages that were delivered before go through `Recovery`, and so do later ones while it has any.
+**Retries.** For a retry after a delay, a copy is published to the retry queues in the background. The message is
+acknowledged when the copy is confirmed. If the channel ends before that, the message comes twice.
 
-    An ordered subscription closes differently. If its consumer were cancelled, the next consumer would start at once,
-    and would get messages behind those that are still unsettled here. So the source keeps consuming into its inbox
-    until it closes. Then everything returns together, in order. If it loses its channel or its consumer, another
-    process continues at once. So its running handlers are cancelled, also when the server may soon give up an
-    unresponsive connection.
+**A lost channel.** All its unsettled deliveries are lost, and the server delivers them again to any consumer. The pump
+is notified at once, so it starts no handler for them. Late settlements are answered with `StaleDelivery`, and nothing
+is sent.
+
+**Ordered subscriptions** close differently. If the consumer were cancelled, the next consumer would start at once, and
+would get messages behind those that are still unsettled here. So the source keeps consuming into its inbox until it
+closes. Then everything returns together, in order. If it loses its channel or its consumer, another process continues
+at once. So its running handlers are cancelled, also when the server may soon give up an unresponsive connection.
 """
 
 from __future__ import annotations
@@ -75,7 +77,8 @@ _QUIESCE_TIMEOUT_SECONDS: Final = 5.0  # for handlers to finish before a new cha
 _ACK_LINGER_SECONDS: Final = 0.25  # until a quorum queue has certainly got what its channel has read
 _CLOSE_TIMEOUT_SECONDS: Final = 2.0  # to finish retries when the source closes
 _STOP_POLL_SECONDS: Final = 1.0  # between two checks whether the source was stopped
-_COMMIT_TIMEOUT_SECONDS: Final = 2.0  # for the server to get the acknowledgements before a suspect starts
+# For the server to get the acknowledgements before a possible poison message starts.
+_COMMIT_TIMEOUT_SECONDS: Final = 2.0
 _is_redelivered: Final = attrgetter("raw.redelivered")
 _LOST_ROUTING_KEY_REASON: Final = (
     "a rejected message stays unsettled: it has lost its routing key in a requeue or a pause, so the queue's dead "
@@ -84,8 +87,10 @@ _LOST_ROUTING_KEY_REASON: Final = (
 
 
 def _lacks_routing_key(delivery: RabbitDelivery) -> bool:
-    """Return whether the server's dead letter would lack the key by which a dead letter exchange of others
-    may route.
+    """Return whether the server would dead-letter this message with the wrong routing key.
+
+    That happens if a retry or a requeue has replaced the original key, and the queue sets no key of its own. A dead
+    letter exchange that routes by keys might then drop the message.
     """
     return delivery.was_rerouted and delivery.dead_letter_key is None
 
@@ -93,7 +98,21 @@ def _lacks_routing_key(delivery: RabbitDelivery) -> bool:
 class RabbitSource(Source):
     """The `streamfw.broker.Source` of one subscription to a queue.
 
-    `plan` says what is declared for it. `has_retry_queues`: it has retry queues, and with them an attempt log.
+    `plan` lists what is declared for it. `has_retry_queues`: it has retry queues, and with them an *attempt log*, a
+    queue that stores attempts and delays.
+
+    Its state is `_phase` (running, stopped or closed) and `_away_reason` (None while a consumer runs). It delegates to
+    these parts:
+
+    - `_unsettled`: the current channel with its consumer, deliveries and acknowledgements. It is replaced with the
+      channel.
+    - `_setup`: declares the queue, and restores its bindings.
+    - `_window`: computes the prefetch. `_prefetch_tuner`: reacts if prefetched messages are stuck.
+    - `_retry_publisher`: sends retries to the retry queues.
+    - `_recovery`: continues the attempts of redelivered messages, and isolates possible poison messages.
+    - `_timeout_clock`: triggers the checks against the server's ``consumer_timeout``.
+    - `_lost_node`: explains in health why nothing arrives after a node was lost.
+    - `_stall_guard`: pauses the pump after this process was suspended.
     """
 
     def __init__(
@@ -142,7 +161,7 @@ class RabbitSource(Source):
                 publisher,
                 is_channel_open=self._is_channel_open,
                 on_stored=self._on_retry_stored,
-                keeps_routing_key=plan.dead_letter is None,
+                keeps_routing_key=plan.dead_letter is None,  # a dead letter exchange that we do not know may need it
                 owner=self._tasks,
             )
             attempt_log = AttemptLog(ladder, consuming, publisher)
@@ -191,7 +210,10 @@ class RabbitSource(Source):
         self._setup.start_restoring_routes()
 
     def _arrival_marker(self) -> Hashable | None:
-        """Return a value that changes whenever a message arrives, or None while the source is not receiving."""
+        """Return a value that changes whenever a message arrives, or None while the source is not receiving.
+
+        `RouteRestorer` compares it to find an idle queue, whose bindings may have been deleted.
+        """
         unsettled = self._unsettled
         if unsettled is None or not self._is_receiving:
             return None
@@ -210,7 +232,9 @@ class RabbitSource(Source):
             return
 
     async def _open(self, connection: ServerConnection) -> None:
-        """Start consuming, and start again while another process has stored a larger prefetch meanwhile."""
+        """Start consuming. If another process has stored a larger prefetch meanwhile, start again with
+        that prefetch.
+        """
         try:
             await self._setup.probe_if_damaged()
             await self._declare_and_consume(connection)
@@ -237,7 +261,10 @@ class RabbitSource(Source):
         self._setup.start_adopting_dead_letters(self._tasks)
 
     def _should_lift_timeout(self, connection: ServerConnection) -> bool:
-        """Return whether to ask the queue never to take messages back; see `consumer_timeout`."""
+        """Return whether to ask the queue never to take messages back; see the module `consumer_timeout`.
+
+        That is for a consumer that cannot requeue late messages, on a server whose quorum queues have the timeout.
+        """
         if not self._settings.heartbeat:
             return False  # then only the timeout frees the messages of a frozen process
         if self._subscription.ordered_by is None and "x-consumer-timeout" in self._plan.source.arguments:
@@ -249,6 +276,7 @@ class RabbitSource(Source):
         channel = await connection.channel(timeout=self._consuming.options.timeout)
         self._window.start_channel()
         try:
+            # A queue that was deleted just now is declared again by the next try.
             with missing_as_transient(self._plan):
                 await self._consume(channel, connection.server_version, lifts_timeout)
         except BaseException:
@@ -258,6 +286,10 @@ class RabbitSource(Source):
             raise
 
     async def _consume(self, channel: Channel, version: tuple[int, ...], lifts_timeout: bool) -> None:
+        """Make `channel` the current one, and start its consumer.
+
+        The source is then live, unless either has ended meanwhile.
+        """
         timeout = self._timeout_clock.seconds
         unsettled = UnsettledDeliveries(
             channel,
@@ -281,7 +313,7 @@ class RabbitSource(Source):
             raise ChannelGone(channel.closed, "opening")
         await unsettled.consumer.start()
         self._require_open()  # it may have been closed meanwhile
-        was_cancelled = channel.on_cancelled is None
+        was_cancelled = channel.on_cancelled is None  # `_on_consumer_cancelled` clears that callback
         if self._is_current(channel) and not was_cancelled:
             self._away_reason = None
             self._lost_node.start(unsettled, version, self._tasks)
@@ -301,9 +333,14 @@ class RabbitSource(Source):
         self._lose_channel(channel, str(closed))
 
     def _on_consumer_cancelled(self, channel: Channel, tag: str) -> None:
+        """React to the server's end of the consumer. The channel is still open, and its deliveries can be settled.
+
+        An ordered source gives up the channel, because another process gets its keys now. Any other source keeps it
+        until `reopen`, which follows when `fetch` raises.
+        """
         if not self._is_current(channel):
             return
-        channel.on_cancelled = None
+        channel.on_cancelled = None  # also tells a running `_consume` about the cancellation
         self._adapt_to_timeout(None)
         reason = (
             f"the server ended the consumer of queue {self._plan.queue!r}: it was deleted, or lost its leader, or "
@@ -316,6 +353,9 @@ class RabbitSource(Source):
             self._wake_fetch()
 
     def _on_server_silent(self, channel: Channel) -> None:
+        """Give up the channel of an ordered source before the server does, so that its handlers end before another
+        process starts.
+        """
         if self._unsettled is not None and self._is_current(channel) and self._unsettled.open_count:
             self._lost_node.record_loss(self._unsettled)
             self._abandon_channel(channel, "the server is silent, and may soon give the messages to another process")
@@ -326,12 +366,14 @@ class RabbitSource(Source):
         self._channel_close_tasks.spawn("closing a channel", channel.close())
 
     def _lose_channel(self, channel: Channel, reason: str) -> None:
+        """Forget the channel, make the pump drop its deliveries, and let `fetch` raise `reason`."""
         self._forget_channel()
         self._away_reason = reason
         self._drop_from_pump(channel.channel_id)
         self._wake_fetch()
 
     def _forget_channel(self) -> None:
+        """Reset everything that belongs to the current channel. The channel itself is not closed here."""
         if self._unsettled is not None:
             self._unsettled.mark_ended()
         self._unsettled = None
@@ -349,7 +391,8 @@ class RabbitSource(Source):
 
     def _resume_pump(self) -> None:
         if not self._is_stopped:
-            self._subscription.pump.hold()  # `_drop_from_pump` may have ended the earlier pause
+            # `release` needs a pause, and `_drop_from_pump` may have ended the earlier one.
+            self._subscription.pump.hold()
             self._subscription.pump.release()
 
     def _wake_fetch(self) -> None:
@@ -364,11 +407,12 @@ class RabbitSource(Source):
         return self._phase == "closed"
 
     async def fetch(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
-        """See `Source.fetch`."""
+        """See `Source.fetch`. Raises `BrokerUnavailable` if there is no consumer and nothing left to deliver."""
         while True:
             self._require_open()
             if self._phase == "stopped":
                 return ()
+            # First replace the channel if the tuner asks for that.
             if self._prefetch_tuner.proposed_prefetch and await self._grow_prefetch():
                 continue
             if self._prefetch_tuner.must_yield:
@@ -380,6 +424,7 @@ class RabbitSource(Source):
                 self._window.warn_of_bytes(self._plan.where)
             if recovery is None and any(map(_is_redelivered, deliveries)):
                 self._record_return_counts(deliveries)
+            # Once `Recovery` holds messages, later ones queue behind them to keep the order.
             if recovery is not None and (recovery.queue or any(map(_is_redelivered, deliveries))):
                 deliveries = await self._pass_through_recovery(recovery, deliveries, limit)
                 if not deliveries and self._away_reason is None:
@@ -395,12 +440,13 @@ class RabbitSource(Source):
         self, recovery: Recovery, deliveries: list[RabbitDelivery], limit: int
     ) -> list[RabbitDelivery]:
         """Queue all messages that have arrived, and return the next ones that may be delivered."""
-        deliveries += self._take_arrived(sys.maxsize, sys.maxsize)
+        deliveries += self._take_arrived(sys.maxsize, sys.maxsize)  # everything, without a limit
         self._record_return_counts(deliveries)
         recovery.add(deliveries, _is_redelivered)
         if not recovery.unread:
             return await recovery.take(limit)
-        # The attempt log may also say that all consumers have to use a larger prefetch.
+        # Read the attempt log for the new messages. It may also say that all consumers have to use a larger prefetch.
+        # Then the running handlers are cancelled, and the channel is replaced.
         if self._prefetch_tuner.adopt_stored_prefetch(await recovery.read_records()) and not self._is_stopped:
             self._subscription.pump.hold()
             await self._subscription.pump.hand_over(self._timeout_clock.seconds / 2)
@@ -417,7 +463,8 @@ class RabbitSource(Source):
             return
         most_returned = max(deliveries, key=lambda delivery: return_count(delivery.raw))
         returns = return_count(most_returned.raw)
-        # Usually; see `_republish_near_limit`.
+        # A message that can be published again usually gets a new count at the threshold (see `_republish_near_limit`).
+        # So it is only worth a warning at 1.5 times that count.
         is_republished = self._retry_publisher is not None and self._subscription.ordered_by is None
         warn_threshold = self._republish_threshold * 3 // 2 if is_republished else self._republish_threshold
         if unsettled.max_return_count < warn_threshold <= returns:
@@ -476,6 +523,7 @@ class RabbitSource(Source):
         self._require_open()
         final_settlements = settlements
         retries: Sequence[Settlement] = ()
+        # Usually all outcomes are plain acks, and then no lists are built.
         for settlement in settlements:
             if settlement.outcome is not ACK:
                 final_settlements, retries = self._split_off_retries(settlements)
@@ -517,6 +565,7 @@ class RabbitSource(Source):
         being_retried = None if self._retry_publisher is None else self._retry_publisher.in_flight
         for settlement in settlements:
             delivery: RabbitDelivery = settlement.delivery  # type: ignore[assignment]
+            # A delivery whose copy is being published was settled already, with a retry.
             is_being_retried = being_retried and (channel_id, delivery.tag) in being_retried
             if delivery.channel_id != channel_id or is_being_retried:
                 was_open = False
@@ -530,11 +579,14 @@ class RabbitSource(Source):
         return errors
 
     def can_reject(self, delivery: Delivery) -> bool:
-        """See `Source.can_reject`. Not if the server would lose a message that `dead_letter=` can take."""
+        """See `Source.can_reject`.
+
+        Return False if the server might lose the rejected message, while we could publish its dead letter.
+        """
         assert isinstance(delivery, RabbitDelivery)
         plan = self._plan
         if plan.declare == "declare" and plan.dead_letter is not None:  # our own exchange, which takes any key
-            return not plan.declares_dead_letters_lazily
+            return not plan.declares_dead_letters_lazily  # a queue that is declared lazily may not exist yet
         return plan.dead_letter is None or not _lacks_routing_key(delivery)
 
     def _settle_not_acked(self, unsettled: UnsettledDeliveries, delivery: RabbitDelivery, outcome: Outcome) -> bool:
@@ -546,6 +598,7 @@ class RabbitSource(Source):
             return unsettled.tags.settle(delivery.tag)
         if self._plan.dead_letter is not None or not _lacks_routing_key(delivery):
             return unsettled.reject(delivery.tag)
+        # Withhold the rejection, and log that once per channel. Health fails meanwhile.
         if not unsettled.withheld_count:
             log.error("%s: %s (its key was %.300r)", self._plan.where, _LOST_ROUTING_KEY_REASON, delivery.routing_key)
         unsettled.withheld_count += 1
@@ -577,7 +630,11 @@ class RabbitSource(Source):
         ):
             return False
         self._retry_publisher.start(
-            delivery, retry.after or 0.0, delivery.attempt + retry.counted, self._subscription.pump
+            # An uncounted retry keeps its attempt.
+            delivery,
+            retry.after or 0.0,
+            delivery.attempt + retry.counted,
+            self._subscription.pump,
         )
         return True
 
@@ -592,7 +649,10 @@ class RabbitSource(Source):
         )
 
     def note_attempt(self, delivery: Delivery) -> None:
-        """See `Source.note_attempt`."""
+        """See `Source.note_attempt`.
+
+        The pump will retry this delivery in the process, so store its attempt and delay.
+        """
         assert isinstance(delivery, RabbitDelivery)
         unsettled = self._unsettled
         if unsettled is None or delivery.channel_id != unsettled.channel_id:
@@ -600,10 +660,15 @@ class RabbitSource(Source):
         if self._recovery is not None:
             self._recovery.record_retry(delivery)
         if self._is_receiving:
+            # The waiting message occupies the prefetch, so make room beside it. `held[0]` is the number of such
+            # messages.
             unsettled.consumer.grow_beside_held(self._subscription.pump.held[0])
 
     async def commit_finished(self) -> None:
-        """See `Source.commit_finished`."""
+        """See `Source.commit_finished`.
+
+        Sends the acknowledgements now, because a possible poison message is about to start.
+        """
         with suppress(BrokerClosed):
             await self.flush(asyncio.get_running_loop().time() + _COMMIT_TIMEOUT_SECONDS)
 
@@ -651,6 +716,8 @@ class RabbitSource(Source):
         try:
             async with asyncio.timeout_at(deadline):
                 await unsettled.channel.flush()
+                # Shortly after an acknowledgement, make sure that the channel has read it, and give the queue time to
+                # get it.
                 if (linger := unsettled.last_ack_at + _ACK_LINGER_SECONDS - loop.time()) > 0:
                     await unsettled.consumer.round_trip()
                     await asyncio.sleep(linger)
@@ -667,6 +734,7 @@ class RabbitSource(Source):
         if self._recovery is not None:
             self._recovery.interrupt()
         unsettled = self._unsettled
+        # An ordered source keeps its consumer until it closes; see the top of the module.
         if unsettled is None or self._subscription.ordered_by is not None:
             return
         try:
@@ -680,7 +748,8 @@ class RabbitSource(Source):
     async def _requeue_unstarted(self, unsettled: UnsettledDeliveries) -> None:
         """Return the messages that no handler has started, for other processes."""
         self._republish_near_limit(unsettled)
-        # Without retry queues their count cannot begin again, and the delivery limit may be unknown.
+        # Without retry queues, a message's delivery count cannot be reset, and the delivery limit may be unknown. Then
+        # only messages that have never come back are requeued.
         await unsettled.requeue_unstarted(lambda raw: self._retry_publisher is not None or not return_count(raw))
 
     def _republish_near_limit(self, unsettled: UnsettledDeliveries) -> None:
@@ -738,7 +807,7 @@ class RabbitSource(Source):
         try:
             if self._recovery is not None:
                 await self._recovery.attempt_log.flush()
-            await unsettled.step_down()
+            await unsettled.step_down()  # works around a queue that would keep our dead consumer
         finally:
             await unsettled.channel.close()
 
@@ -765,31 +834,32 @@ class RabbitSource(Source):
             return Health(False, "closed")
         if (reason := self._away_reason) is not None:
             return Health(False, reason, "away")
-        trouble = self._setup.problem
-        if trouble is None and self._retry_publisher is not None:
-            trouble = self._retry_publisher.trouble
-        if trouble is None and self._unsettled is not None and self._unsettled.withheld_count:
-            trouble = _LOST_ROUTING_KEY_REASON
-        if trouble is not None:
-            return Health(False, trouble, "blocked")
+        problem = self._setup.problem
+        if problem is None and self._retry_publisher is not None:
+            problem = self._retry_publisher.trouble
+        if problem is None and self._unsettled is not None and self._unsettled.withheld_count:
+            problem = _LOST_ROUTING_KEY_REASON
+        if problem is not None:
+            return Health(False, problem, "blocked")
         if self._lost_node.reason is not None:
             return Health(True, self._lost_node.reason, "blocked")
         return Health(True)
 
     async def due_messages(self) -> Collection[Hashable]:
-        """See `Source.due_messages`.
+        """See `Source.due_messages`. Return a marker for the next message that `fetch` should deliver, or nothing.
 
-        Returns a marker for the next due message, or nothing. While messages are unsettled here, the prefetch may keep
-        others in the queue.
+        The app reports a stall if the same marker keeps coming back. While messages are unsettled here, the queue is
+        not asked, because the prefetch may rightly keep its messages back.
         """
         unsettled = self._unsettled
         pump = self._subscription.pump
         if unsettled is None or self._away_reason is not None:
             return ()
-        if self._recovery is not None and self._recovery.queue:  # they start one after another
+        # These messages start one after another, so the next is only due when none runs or waits in the pump.
+        if self._recovery is not None and self._recovery.queue:
             return () if pump.at_work() or pump.held[0] else [id(self._recovery.queue[0])]
-        if unsettled.unfetched_count:
+        if unsettled.unfetched_count:  # messages have arrived and were not fetched
             return [(unsettled.channel_id, unsettled.last_tag() - unsettled.unfetched_count)]
         if unsettled.open_count or not await self._prefetch_tuner.is_passed_over(has_received=unsettled.last_tag() > 0):
             return ()
-        return [(unsettled.channel_id, unsettled.last_tag())]
+        return [(unsettled.channel_id, unsettled.last_tag())]  # the queue has messages and does not send them

@@ -4,6 +4,9 @@ A process stalls if it is suspended, or if its event loop is blocked. The server
 for two heartbeat intervals, and gives its messages to other processes. The stalled process learns of that only some
 iterations of the event loop later. So the pump is paused until the server has replied to a request. If the connection
 has ended, the source has dropped its deliveries by then.
+
+The *pump* is the subscriber's loop that starts handlers. A timer keeps extending a deadline, up to which the connection
+is certainly alive. If the timer or the pump finds that deadline passed, the process has stalled.
 """
 
 from __future__ import annotations
@@ -27,7 +30,10 @@ _RETRY_SECONDS: Final = 0.1  # between two requests
 
 
 class StallGuard:
-    """Watches the clock for one source, from `start` to `close`. `resume` continues the pump, if the source may."""
+    """Detects stalls for one source, from `start` to `close`.
+
+    `resume` is the source's callback that continues the pump.
+    """
 
     def __init__(
         self,
@@ -64,6 +70,8 @@ class StallGuard:
             self._timer.cancel()
         self._timer = asyncio.get_running_loop().call_later(_RENEW_EVERY_HEARTBEATS * heartbeat, self._tick)
         self._valid_until = time.monotonic() + _VALID_FOR_HEARTBEATS * heartbeat
+        # After that time, the pump calls `_pause_if_stalled` before it starts a handler. After a stall, a worker may
+        # run before our timer does.
         self._subscription.pump.claims_valid_for(_VALID_FOR_HEARTBEATS * heartbeat, self._pause_if_stalled)
 
     def _tick(self) -> None:
@@ -75,7 +83,7 @@ class StallGuard:
     def _pause_if_stalled(self) -> None:
         if time.monotonic() < self._valid_until:
             return
-        self._subscription.pump.hold()
+        self._subscription.pump.hold()  # pauses the pump
         self._tasks.repeat("asking after a standstill", self._probe_server, retry=_RETRY_SECONDS)
 
     async def _probe_server(self) -> StepResult:

@@ -1,8 +1,16 @@
-"""The unsettled deliveries of one channel of a `RabbitSource`. They are lost when the channel ends.
+"""`UnsettledDeliveries`: the deliveries of one channel of a `RabbitSource`, from their arrival to their
+acknowledgement.
 
-The `acknowledgements` module computes which acknowledgements to send. A *gap* is an unsettled tag that delays the
-acknowledgement of later ones. A delivery is *late* if the server's ``consumer_timeout`` is near for it. A consumer that
-cannot requeue late deliveries *parks* them; see `Parking`.
+A delivery passes these places: the channel's inbox, this object's `_inbox`, perhaps `Recovery`, and the *pump*, which
+is the subscriber's loop that runs handlers. It is *unfetched* in the two inboxes, and *unstarted* after that until its
+handler begins. When it is settled, `tags` records that, and `flush_acks` tells the server. All deliveries are lost when
+the channel ends.
+
+- A *gap* is an unsettled tag that delays the acknowledgement of later ones. To *step over* it is to acknowledge the
+  later tags singly; see `acknowledgements`.
+- A delivery is *late* or *overdue* if it has used almost half of the server's ``consumer_timeout``.
+- A consumer that cannot requeue late deliveries *parks* them, by an acknowledgement that is never committed; see
+  `Parking`.
 """
 
 from __future__ import annotations
@@ -34,9 +42,10 @@ _REPLY_TIMEOUT_SECONDS: Final = 2.0  # for the server's reply when the consumer 
 class UnsettledDeliveries:
     """The deliveries of a channel's consumer, from their arrival until they are acknowledged or requeued.
 
+    - `window`: computes the subscription's prefetch.
     - `timeout`: seconds after which the server takes back unsettled messages.
-    - `on_acks_allowed`: called when the consumer allows acknowledgements again.
-    - `recovery`: has the deliveries that were taken from here and not fetched yet.
+    - `on_acks_allowed`: called when the consumer allows acknowledgements again, after a change of its prefetch.
+    - `recovery`: holds the redelivered messages that were taken from here, and have not reached the pump yet.
     - `lifts_timeout`: the consumer asks the queue never to take its messages back.
     """
 
@@ -92,7 +101,8 @@ class UnsettledDeliveries:
             lifts_timeout=lifts_timeout,
         )
         self.settled_count = 0  # deliveries that were settled or requeued
-        # Settled deliveries whose outcome is not sent to the server, so that they return with the channel.
+        # Rejected deliveries whose rejection is not sent, because the server might lose them. They stay unsettled, and
+        # return with the channel.
         self.withheld_count = 0
         self.max_return_count = 0  # the highest ``x-delivery-count`` so far
         self.last_ack_at = float("-inf")  # loop time
@@ -136,7 +146,7 @@ class UnsettledDeliveries:
     @property
     def open_count(self) -> int:
         """The number of unsettled deliveries."""
-        return self.last_tag() - self.settled_count + self.withheld_count
+        return self.last_tag() - self.settled_count + self.withheld_count  # tags count the deliveries from 1
 
     def last_tag(self) -> int:
         """Return the tag of the last delivery that has arrived."""
@@ -150,7 +160,7 @@ class UnsettledDeliveries:
             self._inbox = self.channel.take()
             if self._inbox:
                 self._last_taken_tag = self._inbox[-1].tag
-                self._window.record_body_size(len(self._inbox[-1].body))
+                self._window.record_body_size(len(self._inbox[-1].body))  # one body per batch is enough for the average
             if may_resize:
                 self.consumer.adjust_prefetch(not self._inbox, self.settled_count)
         inbox = self._inbox
@@ -201,9 +211,9 @@ class UnsettledDeliveries:
         """Send the acknowledgements that are possible now. `step_over`: include deliveries behind a gap."""
         consumer = self.consumer
         tags = self.tags
-        if consumer.defers_acks:
+        if consumer.defers_acks:  # the consumer is being replaced, and calls `on_acks_allowed` afterwards
             return
-        acks = tags.take_acks(step_over or bool(self._rejected))
+        acks = tags.take_acks(step_over or bool(self._rejected))  # `take_for_reject` requires that no settled tag waits
         rejected: Sequence[int] = ()
         if self._rejected:
             rejected = tags.take_for_reject(sorted(self._rejected), max(self._rejected))
@@ -217,7 +227,7 @@ class UnsettledDeliveries:
                     self.channel.ack(tag, multiple)
                 for tag in rejected:
                     self.channel.reject(tag, requeue=False)
-            if consumer.is_paused:
+            if consumer.is_paused:  # the acknowledgements have freed capacity
                 consumer.waits_for_worker = False
                 consumer.resume()
         if self._gap_timer is None and tags.gap is not None:
@@ -256,23 +266,29 @@ class UnsettledDeliveries:
         ]
         self._tags_to_requeue += [raw.tag for raw in self.take_unfetched(matches)]
         if self._recovery is not None:
-            await self._recovery.attempt_log.flush()  # otherwise the next process would read of a crash
+            # Store first that their crash records are undone, or the next process would take the return for a crash.
+            await self._recovery.attempt_log.flush()
         if self._parking is not None:
-            return 0  # they return with the channel
+            return 0  # a channel in a transaction does not requeue; they return when it closes
         self.flush_acks(step_over=True)
         requeued_tags = self.tags.take_for_reject(sorted(self._tags_to_requeue), self._last_taken_tag)
         self._tags_to_requeue.clear()
         self.settled_count += len(requeued_tags)
-        # Not for retries, which have to count towards the delivery limit. From 4.3 on, this does not count.
+        # A nack, because from RabbitMQ 4.3 on it does not count towards the delivery limit. Retries must not use it,
+        # because they have to count.
         for tag in requeued_tags:
             self.channel.nack(tag, requeue=True)
         return len(requeued_tags)
 
     async def step_down(self) -> None:
-        """Return all messages before the channel closes, if the queue would otherwise keep a displaced consumer.
+        """Return all messages before the channel closes, if the queue would otherwise keep a dead consumer.
 
-        The server does not report whether ours is displaced. If it is not, it would get these messages again, behind
-        those in transit. So a second consumer displaces it first, gets them in order, and returns them with the
+        A single active consumer is *displaced* when one with a higher priority waits. From RabbitMQ 4.3 on, a quorum
+        queue keeps a displaced consumer whose channel has ended with unsettled messages, and later stands still
+        (`KEEPS_DISPLACED`). So the messages are requeued first.
+
+        The server does not report whether our consumer is displaced. If it is not, it would get these messages again,
+        behind those in transit. So a second consumer displaces it first, gets them in order, and returns them with the
         channel.
         """
         if not self.open_count or not self.consumer.may_outlive_channel:

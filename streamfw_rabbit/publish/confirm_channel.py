@@ -10,6 +10,9 @@ Theory of operation
 
     After the channel has ended, the next publish opens a new one. While the server blocks publishers, nothing is sent,
     so we know that those messages are not stored. For messages that were already in the socket, we cannot know.
+
+Results go to the caller's `Receipts`, which have one slot per message. One timer for all publishes (`expire_at`) fails
+the slots that have no confirm by their deadline.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from streamfw_rabbit.settings import Settings
 
 _REOPEN_DELAY_SECONDS: Final = 0.05  # between two attempts to open a channel
 _EXPIRY_CHECK_SECONDS: Final = 0.25  # between two checks for expired publishes
-_MAX_WATCHED_BEFORE_CLEANUP: Final = 1000  # finished receipts may stay in the list until it is this long
+_MAX_WATCHED_BEFORE_CLEANUP: Final = 1000  # finished receipts may stay in the list of deadlines until it is this long
 
 
 class NotSent(Exception):
@@ -60,17 +63,20 @@ class ConfirmChannel:
         self._on_closed = on_closed
         self._send_lock = asyncio.Lock()  # keeps waiting publishers in order
         self._change_waiter: asyncio.Future[None] | None = None  # of the publisher that has the lock
-        self._watched: deque[tuple[float, Receipts]] = deque()  # deadline and receipts, in the order of the deadlines
+        self._deadlines: deque[tuple[float, Receipts]] = deque()  # deadline and receipts, in the order of the deadlines
         self._expiry_timer: asyncio.TimerHandle | None = None
         self._is_closed = False
 
     def channel_if_ready(self, size: int) -> Channel | None:
-        """Return the channel if a body of `size` bytes can be sent at once, without overtaking another publisher."""
+        """Return the channel if a body of `size` bytes can be sent at once, without overtaking another publisher.
+
+        This is the fast path. If it returns None, use `send`.
+        """
         channel = self.channel
         if channel is None or self._send_lock.locked() or channel.blocked:
             return None
         unconfirmed = channel.unconfirmed
-        if unconfirmed:  # the same as in `_has_capacity`
+        if unconfirmed:  # `_has_capacity`, inlined for speed
             settings = self._settings
             if unconfirmed >= settings.window or channel.unconfirmed_bytes + size > settings.window_bytes:
                 return None
@@ -110,7 +116,7 @@ class ConfirmChannel:
                 try:
                     channel.publish(exchange, key, properties, body, receipts, index, mandatory=mandatory)
                 except ChannelGone:
-                    continue
+                    continue  # nothing was sent, so try the next channel
                 return
 
     async def _wait_until_ready(self, size: int, deadline: float) -> Channel:
@@ -140,7 +146,10 @@ class ConfirmChannel:
             )
 
     async def _open(self, deadline: float) -> None:
-        """Open a channel. Also returns if that failed but may work soon."""
+        """Try once to open a channel, and set `channel`.
+
+        After a transient failure it returns without one, and the caller tries again.
+        """
         try:
             async with asyncio.timeout_at(deadline):
                 channel = await self._supervisor.channel(confirms=True)
@@ -184,7 +193,7 @@ class ConfirmChannel:
 
     async def _wait_for_change(self, deadline: float) -> bool:
         """Wait for a change. Return False if there was none until `deadline`."""
-        # Only one task waits at a time.
+        # One future is enough, because only the publisher that has `_send_lock` waits here.
         change = asyncio.get_running_loop().create_future()
         self._change_waiter = change
         try:
@@ -201,20 +210,21 @@ class ConfirmChannel:
 
         Deadlines must not decrease.
         """
-        self._watched.append((deadline, receipts))
+        self._deadlines.append((deadline, receipts))
         if self._expiry_timer is None:
             self._expiry_timer = asyncio.get_running_loop().call_later(_EXPIRY_CHECK_SECONDS, self._expire_overdue)
 
     @property
     def watched_count(self) -> int:
-        """The number of watched receipts, including some that are finished."""
-        return len(self._watched)
+        """The number of receipts that `expire_at` still tracks, including some that are finished."""
+        return len(self._deadlines)
 
     def _expire_overdue(self) -> None:
         """Fail the receipts whose deadline has passed, and free their capacity in a full window."""
         loop = asyncio.get_running_loop()
         now = loop.time()
-        watched = self._watched
+        watched = self._deadlines
+        # Remove the leading entries that are complete or overdue. Each entry is a pair of deadline and receipts.
         while watched and (not watched[0][1].pending_count or watched[0][0] <= now):
             _, receipts = watched.popleft()
             if receipts.pending_count:
@@ -223,16 +233,16 @@ class ConfirmChannel:
         if channel is not None and not self._has_capacity(channel, 0) and channel.forget_abandoned():
             self.wake()
         if len(watched) > _MAX_WATCHED_BEFORE_CLEANUP:
-            # Receipts without a result must not keep finished ones behind them in memory.
+            # One open entry at the front would keep all finished ones behind it in memory.
             watched = deque([entry for entry in watched if entry[1].pending_count])
-            self._watched = watched
+            self._deadlines = watched
         self._expiry_timer = loop.call_later(_EXPIRY_CHECK_SECONDS, self._expire_overdue) if watched else None
 
     def _fail_unconfirmed(self, receipts: Receipts) -> None:
         blocked = self._supervisor.blocked_since is not None
         reason = "the server takes no publishes" if blocked else f"no answer in {self._settings.publish_timeout:g} s"
         for index in range(len(receipts.results)):
-            receipts.set_result(index, CloseReason("local", 0, reason))
+            receipts.set_result(index, CloseReason("local", 0, reason))  # keeps the results that are set already
 
     # Closing
 

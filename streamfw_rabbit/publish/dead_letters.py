@@ -1,7 +1,10 @@
-"""Makes a dead letter fit an exchange and consumers that were set up for the server's own dead letters.
+"""Gives a dead letter that streamfw publishes the routing key and properties that the server's own dead letter would
+have.
 
-The server keeps the properties of a message. It routes the dead letter by the queue's ``x-dead-letter-routing-key``, or
-else by the message's routing key (https://www.rabbitmq.com/docs/dlx).
+A user's dead letter exchange and its consumers may have been set up for dead letters that RabbitMQ makes itself. The
+server keeps the properties of a message. It routes the dead letter by the queue's ``x-dead-letter-routing-key``, or
+else by the message's routing key (https://www.rabbitmq.com/docs/dlx). `RabbitPublisher` uses these functions to do the
+same.
 """
 
 from __future__ import annotations
@@ -25,7 +28,11 @@ _UNROUTABLE_REMEDY: Final = (
 
 @runtime_checkable
 class OriginalDelivery(Protocol):
-    """The delivery that a dead letter is made of. `RabbitDelivery` describes these attributes."""
+    """The delivery that a dead letter is made of.
+
+    `exchange` and `routing_key` are those of its first publish. `last_route` is the pair by which it has reached its
+    queue. `dead_letter_key` is that queue's ``x-dead-letter-routing-key``.
+    """
 
     @property
     def properties(self) -> Properties: ...
@@ -40,11 +47,13 @@ class OriginalDelivery(Protocol):
 
 
 def dead_letter_routing_keys(original: OriginalDelivery, exchange: str, default_key: str) -> list[str]:
-    """Return the routing keys to try at `exchange`, in order. `default_key` is the one that any other message would
-    get.
+    """Return the routing keys to try at `exchange`, in order.
 
-    A key by which `exchange` has delivered the message is left out. The dead letter would return to its queue without
-    end.
+    They are the queue's key for dead letters, `default_key` (the key that any other message would get), and the
+    message's original key.
+
+    If `exchange` has itself delivered the message by one of the last two, that key is left out, because the dead letter
+    would return to its queue without end. The exchange's name then replaces `default_key`.
     """
     routes = (original.exchange, original.routing_key), original.last_route
     looping_keys = {key for route_exchange, key in routes if route_exchange == exchange}
@@ -60,6 +69,7 @@ def copy_original_properties(properties: Properties, original: OriginalDelivery)
     """
     original_properties = original.properties
     table = properties.headers
+    # streamfw's headers are bytes. Restore the AMQP type of each header that has not changed.
     for name, value in original_properties.headers.items():
         if name in table and table[name] == as_bytes(value):
             with suppress(ValueError, TypeError):  # a value that we can read but not write stays text

@@ -1,8 +1,17 @@
-"""Publishing to RabbitMQ, with one result per message.
+"""`RabbitPublisher`: publishes messages with publisher confirms, and returns an error or None for each.
 
-The `routing` module finds the exchange. For the routing key, see `routing_key_of`. Everything is mandatory
-(`Unroutable` if no queue accepts it) and confirmed. The exception are replies to ``amq.rabbitmq.reply-to.*``, because
-the server reports them as unroutable even when they arrive; see `reply_addresses`.
+A publish takes four steps:
+
+1. Find the *route* of the message's name: the exchange of that name, or else the queue (see `routing`). Routes are
+   cached. `routing_key_of` gives the routing key.
+2. Send the message on a `ConfirmChannel`, which limits the number of unconfirmed messages.
+3. Wait for the `Receipts`, which get the server's reply for each message of the call.
+4. Turn each reply into a `PublishError`, or None.
+
+`_publish` does this for any messages. `_publish_one` is a fast path for one message with a cached route.
+
+Every message is mandatory, so it fails with `Unroutable` if no queue accepts it. Replies to ``amq.rabbitmq.reply-to.*``
+are the exception, because the server reports them as unroutable even when they arrive; see `reply_addresses`.
 """
 
 from __future__ import annotations
@@ -66,8 +75,12 @@ class PublishCall(msgspec.Struct):
 class RabbitPublisher:
     """Publishes for one connection, and turns the server's replies into a `PublishError` or None per message.
 
-    `consuming` is the connection of the consumers. Lookups and declarations use it, because they would hang on the
-    publishing one while the server blocks publishers.
+    `supervisor` is the connection for publishing, and `consuming` is the connection of the consumers. Lookups and
+    declarations use it, because they would hang on the publishing one while the server blocks publishers.
+
+    Most messages share `_confirm_channel`. Other channels are used for requests (`_reply_inboxes`), for names whose
+    publishes have timed out or were forbidden (`_unconfirmed_channel`), and for one message to a queue that may be
+    broken (`_single_use_channels`).
     """
 
     def __init__(self, supervisor: ConnectionSupervisor, consuming: ConnectionSupervisor, settings: Settings) -> None:
@@ -75,10 +88,12 @@ class RabbitPublisher:
         self._settings = settings
         self._confirm_channel = ConfirmChannel(supervisor, settings, on_closed=self._on_channel_closed)
         self._unconfirmed_channel = ConfirmChannel(supervisor, settings, on_closed=self._on_channel_closed)
-        """For names whose publishes are not confirmed, so that they do not fill the window of the others."""
+        """For names whose last publish got no confirm, so that they neither fill the window of other names nor close
+        their channel.
+        """
         self._priorities = settings.priorities
         self.keep_alive = QueueKeepAlive(consuming, settings.keep_queues)
-        """Keeps the queues in which published messages wait without a consumer."""
+        """Protects retry queues and queues of dead letters from an ``expires`` policy."""
         self._routing = Routing(consuming, supervisor, settings, self.keep_alive)
         self._routes = self._routing.routes  # name -> its `Route`; the cache of `_routing`
         self._reply_inboxes: dict[str, ConfirmChannel] = {}  # reply address -> the channel of its requests
@@ -93,7 +108,7 @@ class RabbitPublisher:
 
     @property
     def confirm_channel(self) -> ConfirmChannel:
-        """The channel for everything except requests."""
+        """The channel that most messages share."""
         return self._confirm_channel
 
     def add_inbox(self, address: str, confirm_channel: ConfirmChannel) -> None:
@@ -114,9 +129,13 @@ class RabbitPublisher:
         return self._publish_one(messages[0]) if len(messages) == 1 else self._publish(messages)
 
     async def _publish_one(self, message: Outgoing) -> Sequence[PublishError | None]:
-        """Publish a message that does not have to wait for anything, in fewer steps."""
-        if self._is_closed:
+        """Publish one message in fewer steps if it does not have to wait for anything.
+
+        Otherwise fall back to `_publish`.
+        """
+        if self._is_closed:  # tested here to save a call per publish
             self._check_open()
+        # A dead letter of a RabbitMQ delivery.
         if message.original is not None and isinstance(message.original, OriginalDelivery):
             return await self._publish_dead_letter(message, message.original)
         started_at = self._loop.time()
@@ -155,7 +174,9 @@ class RabbitPublisher:
         """Return the channel that takes this message without a wait, or None if it needs the steps of `_send`."""
         size = len(message.body)
         needs_lookup = route.valid_until < now or message.delay
+        # Only the route of a reply is not mandatory.
         may_need_other_channel = route.is_unconfirmed or not route.mandatory
+        # `stored`: a retry or dead letter, whose body was accepted before.
         is_too_large = size > self._settings.max_body and not message.stored
         if needs_lookup or may_need_other_channel or is_too_large:
             return None
@@ -171,6 +192,7 @@ class RabbitPublisher:
         for key in keys:
             results = await self._publish((dead_letter,), key)
             route = self._routes.get(dead_letter.name)
+            # Try the next key only if an exchange has found no queue for this one.
             if not results or not isinstance(results[0], Unroutable) or route is None or not route.exchange:
                 return results
         return (unroutable_dead_letter(dead_letter, keys),)
@@ -191,7 +213,7 @@ class RabbitPublisher:
                     await self._send(call, index, message)
                 except _NOT_SENT_ERRORS as error:
                     errors[index] = _error_of_unsent(message, error, is_late=receipts.results[index] is not OPEN)
-                    receipts.set_result(index, None)
+                    receipts.set_result(index, None)  # so that `wait` does not wait for it; `errors` has its result
             results = await receipts.wait()
         finally:
             self._finish_call(receipts)
@@ -205,6 +227,7 @@ class RabbitPublisher:
         ]
 
     def _start_call(self, count: int) -> tuple[PublishCall, Receipts]:
+        """Begin a call for `count` messages, and start its timeout. The caller must end it with `_finish_call`."""
         started_at = self._loop.time()
         call = PublishCall(
             Receipts(count, self._loop), started_at, started_at + self._settings.publish_timeout, int(time.time())
@@ -214,15 +237,21 @@ class RabbitPublisher:
         return call, call.receipts
 
     async def _send(self, call: PublishCall, index: int, message: Outgoing) -> None:
-        """Send a message. Raises one of `_NOT_SENT_ERRORS` if it was certainly not sent."""
+        """Send message `index` of a call, without waiting for its confirm.
+
+        Raises one of `_NOT_SENT_ERRORS` if it was certainly not sent.
+        """
         body = message.body
         if len(body) > self._settings.max_body and not message.stored:
             text = f"its body of {len(body)} bytes is larger than max_body={self._settings.max_body}"
             raise publish_error(TooLarge, message, text)
         properties = properties_of(message, call.timestamp, self._amqp_priority(message))
+        # A dead letter of a RabbitMQ delivery.
         if message.original is not None and isinstance(message.original, OriginalDelivery):
             copy_original_properties(properties, message.original)
-            if message.name.startswith(ON_DEAD_LETTER):  # its handler, and the next letter, need the first route
+            # The handler of ``on_dead_letter=`` must see the original route, and so must the dead letter that it passes
+            # on.
+            if message.name.startswith(ON_DEAD_LETTER):
                 properties.headers[ROUTE_HEADER] = properties.headers[DEAD_LETTER_ROUTE_HEADER]
 
         route = self._routes.get(message.name)
@@ -236,7 +265,7 @@ class RabbitPublisher:
                 if call.dead_letter_key is None
                 else call.dead_letter_key
             )
-        if message.delay > 0:
+        if message.delay > 0:  # it goes to the retry queues, which pass it on when it is due
             exchange, key = await self._routing.route_delayed(message, route, key, properties)
         call.destinations[index] = exchange, key
 
@@ -244,6 +273,8 @@ class RabbitPublisher:
         if is_reply_to_new_address:
             await self._send_first_reply(call, index, message, properties)
             return
+        # Choose the channel. A request must use the channel on which its reply arrives, with RabbitMQ's pseudo-queue as
+        # its reply address.
         confirm_channel = self._unconfirmed_channel if route.is_unconfirmed else self._confirm_channel
         if (
             properties.reply_to is not None
@@ -268,7 +299,10 @@ class RabbitPublisher:
         call.receipts.set_result(index, None)
 
     def _amqp_priority(self, message: Outgoing) -> int | None:
-        """Convert a priority to AMQP's, where larger numbers come first. Priority 0 is the middle of the range."""
+        """Convert streamfw's priority, where smaller numbers come first, to AMQP's, where larger ones do.
+
+        Priority 0 becomes the middle of the range. Returns None if priorities are off.
+        """
         highest = self._priorities
         return max(0, min(highest, highest // 2 - message.priority)) if highest else None
 
@@ -292,6 +326,7 @@ class RabbitPublisher:
         except NotSent as error:
             return publish_error(error.kind, message, str(error))
         except (ValueError, TypeError) as error:
+            # `Channel.publish` also raises `ValueError` if the deadline has already set the result.
             return (
                 _unencodable_error(message, error)
                 if receipts.pending_count
@@ -312,9 +347,9 @@ class RabbitPublisher:
         """Return the error for the result of a publish, or None if it was confirmed. Also updates the name's route."""
         if result is None:
             return None
-        if isinstance(result, Returned):
+        if isinstance(result, Returned):  # no queue has accepted it
             route = self._routes.get(message.name)
-            if route is not None and not route.exchange:
+            if route is not None and not route.exchange:  # the name was taken for a queue
                 route.valid_until = float("-inf")  # the exchange may be created any moment
                 if route.refusal:
                     return access_error(message, f"there is no queue of this name; {route.refusal}")
@@ -326,10 +361,10 @@ class RabbitPublisher:
             blocked = Blocked(text, name=message.name, message_id=message.message_id)
             blocked.of_queue = True
             return blocked
-        if isinstance(result, CloseReason):
+        if isinstance(result, CloseReason):  # the channel has ended, or the deadline has passed ("local")
             is_forbidden = is_write_refused(result, exchange, key)
             if (result.kind == "local" or is_forbidden) and (known_route := self._routes.get(message.name)) is not None:
-                known_route.is_unconfirmed = True  # its next tries do not close the channel of other names
+                known_route.is_unconfirmed = True  # its next publishes use `_unconfirmed_channel`
             if is_forbidden:
                 route = None if exchange else self._routes.get(message.name)
                 prefix = f"{route.refusal}; as a queue: " if route and route.refusal else ""
@@ -338,8 +373,10 @@ class RabbitPublisher:
         return publish_error(OutcomeUnknown, message, "no answer came")
 
     def _record_confirmed(self, messages: Sequence[Outgoing], results: Sequence[PublishResult]) -> None:
-        """Use the normal channel again for names that are confirmed again, once none of their earlier messages is
-        open."""
+        """Move the names whose messages were confirmed back to the shared channel.
+
+        That waits until `_unconfirmed_channel` has nothing in flight, so that no message overtakes an earlier one.
+        """
         channel = self._unconfirmed_channel.channel
         if channel is None or not channel.unconfirmed:
             for message, result in zip(messages, results, strict=True):
@@ -351,6 +388,7 @@ class RabbitPublisher:
         `OutcomeUnknown`.
         """
         match = _TOO_LARGE_TEXT.search(closed.text)
+        # Group 2 is the server's limit.
         if closed.code == 406 and match is not None and len(message.body) > int(match[2]):
             return publish_error(TooLarge, message, f"its body of {len(message.body)} bytes: {closed}")
         return publish_error(OutcomeUnknown, message, f"it may be stored: {closed}")
@@ -405,6 +443,7 @@ def _error_of_unsent(message: Outgoing, cause: Exception, is_late: bool) -> Publ
     """
     if isinstance(cause, PublishError):
         return cause
+    # `Channel.publish` raises `ValueError` both for a message that cannot be encoded and for one whose result is set.
     if isinstance(cause, ValueError | TypeError):
         return publish_error(Unavailable, message, _TOO_LATE_TEXT) if is_late else _unencodable_error(message, cause)
     if isinstance(cause, ChannelGone):

@@ -1,4 +1,8 @@
-"""Finds the messages that a closed channel has certainly refused. Others that were in flight may be stored."""
+"""Recognizes a publish that the server has refused for a missing permission.
+
+The server then closes the channel, which fails every unconfirmed message on it. Only the messages to the exchange (and
+topic) that its text names were certainly refused. The others may be stored.
+"""
 
 from __future__ import annotations
 
@@ -9,13 +13,18 @@ from streamfw.errors import Rejected
 from streamfw.message import Outgoing
 from streamfw_rabbit.errors import AccessRefused, CloseReason, is_permanent
 
-# RabbitMQ names the vhost behind the exchange, and LavinMQ does not.
+# Matches "... to exchange 'x'" and "... to topic 'k' in exchange 'x'". The pattern ends there, because RabbitMQ names
+# the vhost behind the exchange, and LavinMQ does not.
 _WRITE_REFUSED_TEXT: Final = re.compile(r"to (?:topic '(?P<key>.*)' in )?exchange '(?P<exchange>[^']*)'", re.DOTALL)
 
 
 def is_write_refused(closed: CloseReason, exchange: str, key: str) -> bool:
-    """Return whether the user may not write to this exchange with this routing key. An expired token does not count."""
+    """Return whether `closed` says that the user may not write to this exchange with this routing key.
+
+    An expired token does not count.
+    """
     match = _WRITE_REFUSED_TEXT.search(closed.text) if closed.code == 403 and is_permanent(closed) else None
+    # "amq.default" is the server's name for "".
     if match is None or match["exchange"] not in (exchange, exchange or "amq.default"):
         return False
     return match["key"] in (None, key)

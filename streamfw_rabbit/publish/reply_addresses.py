@@ -56,7 +56,15 @@ class ReplyAddresses:
             confirm_channel.expire_at(receipts, deadline)
             try:
                 await confirm_channel.send(
-                    "", message.name, properties, message.body, receipts, 0, mandatory=False, deadline=deadline
+                    # To the default exchange; the message's name is the reply address.
+                    "",
+                    message.name,
+                    properties,
+                    message.body,
+                    receipts,
+                    0,
+                    mandatory=False,
+                    deadline=deadline,
                 )
                 (result,) = await receipts.wait()
             finally:
@@ -64,7 +72,7 @@ class ReplyAddresses:
                     receipts.abandon()
         if result is None:
             if len(self._known) >= _MAX_KNOWN_ADDRESSES:
-                del self._known[next(iter(self._known))]
+                del self._known[next(iter(self._known))]  # the oldest
             self._known[message.name] = None
             return None
         if isinstance(result, CloseReason) and result.code == _INTERNAL_ERROR:
@@ -74,6 +82,7 @@ class ReplyAddresses:
         return OutcomeUnknown(f"the reply may have been sent: {result}", **message_fields)
 
     def _get_confirm_channel(self) -> ConfirmChannel:
+        """Return the channel of the separate connection, which is created at the first call."""
         if self._confirm_channel is None:
             options = connection_options(self._settings, "answering")
             self._supervisor = ConnectionSupervisor(options, settings_worked=True, owner=self._tasks)

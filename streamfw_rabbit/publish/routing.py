@@ -1,7 +1,14 @@
-"""Finds out where a name leads: to the exchange with that name, or else to the queue, unless that is a group's.
+"""Finds the *route* of a name that is published to: the AMQP exchange and routing key to use.
+
+- If an exchange has that name, the message goes there. That is the case for a name with subscribers, such as
+  ``orders``.
+- Otherwise it goes through the default exchange to the queue of that name. This is looked up again every ten seconds,
+  because the exchange may appear.
+- If that queue belongs to a group, such as ``orders.shop``, the publish is `Unroutable`.
+- A direct reply address needs no lookup.
 
 Publishing to an exchange that does not exist closes the channel, with everything that is in flight on it. So each name
-is looked up before the first publish.
+is looked up before the first publish, and its route is cached.
 """
 
 from __future__ import annotations
@@ -48,10 +55,13 @@ _MAX_KNOWN_ROUTES: Final = 10_000
 class Route(msgspec.Struct):
     """The destination of a name.
 
+    - `exchange`: empty for the default exchange, which leads to the queue named by `key`.
     - `key`: the routing key (None: the message's own).
-    - `valid_until`: how long this is valid (loop time).
-    - `delay_ladder`: the retry queues for delayed messages.
-    - `is_unconfirmed`: messages to this name are not being confirmed.
+    - `valid_until`: when the name must be looked up again (loop time).
+    - `mandatory`: False only for a direct reply address.
+    - `delay_ladder`: the chain of queues in which delayed messages wait. It is set by the first of them.
+    - `is_unconfirmed`: a recent publish to this name timed out or was forbidden, so the publisher uses a separate
+      channel for it.
     - `refusal`: the server's reply if an exchange of this name, should it exist, may not be written to.
     """
 
@@ -94,7 +104,8 @@ class Routing:
 
     async def find_route(self, message: Outgoing, deadline: float) -> Route:
         """Look up an unknown name. Calls for the same name share one lookup. Raises a `PublishError` if it fails."""
-        name = exact_text(message.name)  # aiormq would ask for the `str` of an enum's member
+        # A plain `str`, because aiormq would send `str()` of an enum's member, not its value.
+        name = exact_text(message.name)
         if name.startswith(_REPLY_PREFIXES):
             return Route("", name, mandatory=False)
         if (mistake := name_mistake(name, MAX_EXCHANGE_NAME_LENGTH)) is not None:
@@ -117,6 +128,7 @@ class Routing:
         loop = self._loop
         while True:
             try:
+                # Declares the dead letters of a temporary queue at their first use.
                 await self._keep_alive.declare_on_demand(name)
                 route = await self._look_up(name, deadline)
             except TimeoutError:
@@ -144,6 +156,8 @@ class Routing:
     async def _look_up(self, name: str, deadline: float) -> Route | None:
         """Return the route to the exchange of this name, or else to the queue. None if that is the queue of a group."""
         connection = await self._consuming.connected(max(0.0, deadline - self._loop.time()))
+        # Whether to use passive declarations. Newer servers require a permission for them, which a user with
+        # ``declare="off"`` may lack.
         may_query = not self._is_declare_off or connection.server_version < GUARDED_LOOKUPS
         try:
             route = await self._route_to_exchange(name, deadline, may_query)
@@ -160,9 +174,13 @@ class Routing:
 
         `may_query`: a passive declaration may be used to find it. If the user may not write to the exchange, the route
         leads to the queue, and has the `Route.refusal`.
+
+        There are three ways to find out, and each is tried if the one before is not allowed: declare the exchange of a
+        broadcast, declare it passively, or publish in a transaction that is rolled back.
         """
         doing = f"looking for exchange {name!r}"
-        if self._may_declare and is_broadcast(name):  # or each publish before the first listener would need a lookup
+        # Declare it, or each publish before the first listener would need a lookup.
+        if self._may_declare and is_broadcast(name):
             with suppress(AccessRefused):
                 async with self._consuming.declarations(doing) as channel:
                     await channel.exchange_declare(name, exchange_type="fanout", durable=True)
@@ -177,12 +195,18 @@ class Routing:
             async with asyncio.timeout_at(deadline), self._publishing.declarations(doing) as channel:
                 await channel.publish_and_roll_back(name)
         except AccessRefused as error:
-            if "access to topic" not in str(error):  # that is about the key, in an exchange that exists
+            # A refused topic concerns only the routing key, and shows that the exchange exists.
+            if "access to topic" not in str(error):
                 return Route("", name, valid_until=self._loop.time() + _QUEUE_ROUTE_SECONDS, refusal=str(error))
         return Route(name)
 
     async def route_delayed(self, message: Outgoing, route: Route, key: str, properties: Properties) -> tuple[str, str]:
-        """Return exchange and routing key that deliver the message later to its destination."""
+        """Return the exchange and routing key of the retry queues that hold a delayed message and then pass it on to
+        `route`.
+
+        That routing key encodes the delay. So the real route is stored in a header of `properties`. Raises a
+        `PublishError`.
+        """
         if not self._may_declare:
             raise publish_error(
                 Rejected, message, f"delay={message.delay}: it needs queues, and declare= forbids to make them"

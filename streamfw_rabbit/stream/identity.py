@@ -5,8 +5,9 @@ Theory of operation
     miss the new messages before it. So a reader first reads a message again that it has seen, and compares id, time and
     a hash of the body.
 
-    Only one message is remembered: the last one of each group that arrived together. It is hashed when the offset is
-    stored, a few times a second. Its body is not kept any longer.
+    Only the last message that was read is remembered. It is hashed when the offset is stored, a few times a second, and
+    its body is then released. Its offset and hash are stored with the group's offset, so that the next process can make
+    the same check.
 
     The remembered message must lie before the stored offset, because the next reader gets all later messages again. So
     the last message at one check is stored when a later check finds that the position has passed it.
@@ -63,7 +64,9 @@ class SeenMessage(NamedTuple):
 class IdentityTracker:
     """Chooses the message that identifies a stream, for one `ReadSession`.
 
-    `stored` is the one to store with the offset.
+    `last` is the last message read. `stored` is the message to store with the offset, and lies before the *position*,
+    which is the lowest unfinished offset. If handlers keep lagging behind the reader, `last` never does. So
+    `_candidate` keeps an earlier `last` until the position has passed it.
     """
 
     __slots__ = ("_candidate", "_last", "stored")

@@ -1,24 +1,30 @@
-"""Membership in a group that reads a stream: which process reads, where it starts, and which offset is stored.
+"""`GroupMembership`: decides whether this process reads a stream for its group, where it starts, and which offset is
+stored.
 
-Theory of operation
-    What this process has read does not depend on a channel. Settlements go into our own position
-    (`stream.ReadSession`), and it is stored in a *bookmark*, the group's entry in an `OffsetStore`, which one process
-    owns at a time. So after a channel has ended, everything stays valid until another process takes the bookmark. The
-    next channel continues where reading has stopped.
+A RabbitMQ stream has no consumer groups over AMQP 0-9-1. So they are built from these parts:
 
-    `keep_reading` runs in a loop: connect, declare, take the group's lock, check the bookmark, start a reader, and wait
-    for its end. Without a reader, no new handlers start, because another process may have taken over, and two processes
-    would break the order. Without the lock, this process stands by and tries again.
+- The *lock* is an exclusive queue. The process that has it reads, and the others stand by.
+- The *reader* (`StreamReader`) is the channel that has the lock and consumes the stream.
+- The *position* is the lowest unfinished offset. A `ReadSession` (`reading`) tracks it.
+- The *bookmark* is the group's entry in an `OffsetStore`, where the position is stored. One process owns it at a time.
+  Taking it keeps the former owner from storing. Its `witness` identifies a message of the stream.
+- The *pump* is the subscriber's loop that runs handlers. `hold` pauses it, and `release` resumes it.
 
-    `keep_storing` stores the position a few times a second. If another process has taken the bookmark, all unsettled
-    deliveries are lost. The pump is notified at once, and a late settlement finds that its `ReadSession` is over.
+A `ReadSession` does not depend on a channel. So after a channel has ended, everything stays valid until another process
+takes the bookmark. The next channel continues where reading has stopped.
 
-    A stream may be deleted and recreated. That is certain if it was missing before it was declared, or if a reader does
-    not find the message that it remembers (see `ResumePoint`). The group then starts like a new one.
+`keep_reading` runs in a loop: connect, declare, take the group's lock, check the bookmark, start a reader, and wait for
+its end. Without a reader, no new handlers start, because another process may have taken over, and two processes would
+break the order. Without the lock, this process stands by and tries again.
 
-    `move` (a seek) pauses the reader first, so that old messages do not count for the new position. It stores the new
-    offset before it continues. The lock `_store_lock` excludes storing and moving, and `_open_lock` excludes starting a
-    reader and moving.
+`keep_storing` stores the position a few times a second. If another process has taken the bookmark, all unsettled
+deliveries are lost. The pump is notified at once, and a late settlement finds that its `ReadSession` is over.
+
+A stream may be deleted and recreated. That is certain if it was missing before it was declared, or if a reader does not
+find the message that it remembers (see `ResumePoint`). The group then starts like a new one.
+
+`move` (a seek) pauses the reader first, so that old messages do not count for the new position. It stores the new
+offset before it continues.
 """
 
 from __future__ import annotations
@@ -48,7 +54,7 @@ log = logging.getLogger("streamfw.rabbit")
 STORE_INTERVAL_SECONDS: Final = 0.2
 STANDBY_RETRY_SECONDS: Final = 1.0  # between two attempts of a standby
 END_CHECK_SECONDS: Final = 5.0  # between two checks where the stream ends
-SHORT_STREAM_SECONDS: Final = 10.0  # if a stream ends before the position for that long, it is another stream
+SHORT_STREAM_SECONDS: Final = 10.0  # a stream that ends before our position for this long counts as recreated
 _BLOCKED_CHECK_SECONDS: Final = 0.05  # replaces `END_CHECK_SECONDS` while the reader's messages are not accepted
 _CONNECT_WAIT_SECONDS: Final = 1.0  # after each such wait, the failure is recorded
 _MAX_BACKOFF_SECONDS: Final = 2.0  # between two attempts while there is a connection
@@ -56,7 +62,16 @@ _MAX_PREFETCH: Final = 65535  # AMQP's prefetch has 16 bits
 
 
 class GroupMembership:
-    """The membership of one subscription. `wake` is set if there are new messages, or nothing more to wait for."""
+    """The membership of one subscription in its group. `wake` is set if there are new messages, or nothing more to wait
+    for.
+
+    Two attributes give the state:
+
+    - `reader` and `reading` are set: this process reads.
+    - Only `reading` is set: the channel has ended, but no other process is known to have taken the bookmark. The pump
+      is paused.
+    - Neither is set: this process stands by (`_is_standby`), or has not connected.
+    """
 
     def __init__(
         self,
@@ -76,8 +91,8 @@ class GroupMembership:
         self._lock_name = lock_name(stream.name, subscription.group)
         self._prefetch = min(stream.prefetch or subscription.prefetch, _MAX_PREFETCH)
         self._bookmark: Bookmark = stream.store.open(Place(settings.vhost, stream.name, subscription.group))
-        self._open_lock = asyncio.Lock()
-        self._store_lock = asyncio.Lock()
+        self._open_lock = asyncio.Lock()  # keeps starting a reader and `move` apart
+        self._store_lock = asyncio.Lock()  # one use of the bookmark at a time
         self.reader: StreamReader | None = None  # None: this process does not read
         self.reading: ReadSession | None = None  # the state of what was read, with or without a reader
         self.store_now = Signal()  # set it to store the offset at once
@@ -134,14 +149,18 @@ class GroupMembership:
             log.info("%s: standing by: another process of the group reads it", self._plan.where)
         self._is_standby = True
         self._was_recreated = False  # the process that reads will find that out by itself
-        await self._check_bookmark()  # the lock may belong to our own last connection
+        # A `ReadSession` ends only if the bookmark was taken, because the lock may still belong to our own last
+        # connection.
+        await self._check_bookmark()
 
     async def _activate_reader(self, reader: StreamReader, connection: ServerConnection) -> None:
         """Start a reader that has the group's lock: take the bookmark if needed, consume, and resume the pump."""
         await self._check_bookmark()
+        # Without a session, take the bookmark, which starts one. If that starts from scratch, the position needs no
+        # check against the stream.
         is_verified = self.reading is None and await self._take_bookmark(connection)
         assert self.reading is not None
-        if self._was_recreated:
+        if self._was_recreated:  # a session has survived, but its stream has not
             async with self._store_lock:
                 await self._store_and_move(
                     self.reading, await self._start_offset("it was not there any more", connection)
@@ -161,6 +180,7 @@ class GroupMembership:
 
     async def _start_at_position(self, reader: StreamReader, reading: ReadSession, is_verified: bool) -> None:
         """Consume where `reading` has stopped. `is_verified`: the position is known to belong to this stream."""
+        # `watermark.end` is the first offset that was not read yet.
         self.resume_point = ResumePoint(reading.watermark.end, reading.identity_tracker.last, is_verified)
         await reader.start(self.resume_point.requested_offset)
 
@@ -171,10 +191,14 @@ class GroupMembership:
                 self._lose_bookmark()
 
     async def _take_bookmark(self, connection: ServerConnection) -> bool:
-        """Take the bookmark, and return whether no offset was stored. If so, store the start, so that messages which
-        are published while the group is stopped are not skipped."""
+        """Take the bookmark, and start a `ReadSession` at its offset.
+
+        If no offset is stored, or the stream was recreated, the session begins at the configured start, and the result
+        is True. That start is stored at once, so that messages which are published while the group is stopped are not
+        skipped.
+        """
         async with self._store_lock:
-            self._bookmark.witness = None
+            self._bookmark.witness = None  # `take` sets it, if the store keeps one
             stored = await self._bookmark.take()
             if stored is not None and not self._was_recreated:
                 identity = StreamIdentity.from_text(self._bookmark.witness, stored, MAX_WINDOW_MESSAGES)
@@ -214,8 +238,10 @@ class GroupMembership:
         return result
 
     async def current_end(self) -> int:
-        """Return the offset behind the last message. A survey reads messages, so it is repeated only if the server
-        counts another number of them. Raises a `BrokerError`."""
+        """Return the offset behind the last message. Raises a `BrokerError`.
+
+        Finding the end means reading messages. So that is repeated only if the server's count of messages has changed.
+        """
         async with self._consuming.declarations(f"looking at stream {self._stream.name!r}") as channel:
             reply = await channel.queue_declare(self._stream.name, passive=True)
         count = None if reply is None else reply.message_count
@@ -267,7 +293,7 @@ class GroupMembership:
         self._is_pump_paused = False
         self.on_reading_ended()
         self._subscription.pump.hold()
-        self._subscription.pump.release(drop=_is_reading_over)
+        self._subscription.pump.release(drop=_is_reading_over)  # resumes the pump, without the session's deliveries
 
     # The loop
 
@@ -278,7 +304,8 @@ class GroupMembership:
             try:
                 if self.reader is not None:
                     await self._monitor_reader(self.reader)
-                # Another process also believes that it holds the lock, so wait before the next attempt.
+                # Another process has taken the bookmark, and so also believes that it holds the lock. Wait before the
+                # next attempt.
                 if self._was_ousted:
                     self._was_ousted = False
                     await asyncio.sleep(STANDBY_RETRY_SECONDS)
@@ -300,9 +327,9 @@ class GroupMembership:
                 await self._record_failure(error)
 
     async def _record_failure(self, error: BrokerError) -> None:
-        """Record that this process does not read for now.
+        """Record why this process does not read for now. Raises `error` if it is permanent.
 
-        Its messages may belong to another process. Raises a permanent error.
+        Without a reader, it also checks the bookmark, because another process may have taken over meanwhile.
         """
         if not error.transient:
             raise error
@@ -319,7 +346,8 @@ class GroupMembership:
     async def _monitor_reader(self, reader: StreamReader) -> None:
         """Return when the reader has ended.
 
-        Meanwhile check the stream's bounds at intervals, unless it is verified and read to its end.
+        Meanwhile query where the stream begins and ends, at intervals. That is skipped if the stream is known to be the
+        same one, and the reader has caught up.
         """
         while reader.end_reason is None:
             await self._reader_changed.wait_for(
@@ -333,8 +361,10 @@ class GroupMembership:
     # Beginning and end of the stream
 
     def accept_first(self, first: StreamDelivery) -> bool:
-        """Check the first message of a reader, and return whether to accept it. If it is not the expected one, the
-        reason is found out soon."""
+        """Check the first message of a reader against the remembered one, and return whether to accept it.
+
+        If that does not prove the stream to be the same, `_monitor_reader` is woken to find out why.
+        """
         is_accepted = self.resume_point.accept_first(first.as_seen())
         if not self.resume_point.is_verified:
             self._reader_changed.set()
@@ -355,11 +385,11 @@ class GroupMembership:
             log.warning("%s: %s, which was read", self._plan.where, resume_point.reason)
         if resume_point.missing_range is not None:
             log.error("%s: offsets %d to %d are gone", self._plan.where, *resume_point.missing_range)
-        if verdict == "another":
+        if verdict == "another":  # the stream was recreated
             start = await self._start_offset(resume_point.reason)
             if self.resume_point is resume_point:  # the position was not moved meanwhile
                 await self.move(start)
-        elif verdict == "no telling":
+        elif verdict == "no telling":  # the server has deleted the remembered message
             await self._resume_without_identity(reader, reading)
 
     async def _resume_without_identity(self, reader: StreamReader, reading: ReadSession) -> None:
@@ -391,10 +421,14 @@ class GroupMembership:
                 async with self._store_lock:
                     await self._store_and_move(reading, offset)
             finally:
+                # A new session means that the move has worked.
                 await self._restart_reader(reader, is_verified=reading is not self.reading)
 
     async def _store_and_move(self, reading: ReadSession, offset: int) -> None:
-        reading.committed = None  # after an error it may have arrived, so the valid offset is stored again
+        """Store `offset`, and replace the session by a new one that starts there. The caller holds `_store_lock`."""
+        # If the store fails, the new offset may have arrived anyway. None makes `keep_storing` store the old position
+        # again.
+        reading.committed = None
         self._bookmark.witness = None
         if not await self._bookmark.store(offset):
             self._lose_bookmark()
@@ -431,7 +465,7 @@ class GroupMembership:
             try:
                 is_owner = await self._bookmark.store(position)
             except BrokerError as error:
-                reading.committed = None
+                reading.committed = None  # unknown whether it has arrived
                 self._record_store_error(error)
                 return False
             self._store_trouble = ""
@@ -460,7 +494,7 @@ class GroupMembership:
         """
         storing = self._consuming.tasks.spawn("storing the last position", self._store_final_position())
         await asyncio.wait({storing}, timeout=timeout)
-        await ended((storing,))
+        await ended((storing,))  # cancels it if it is still running
         reading = self.reading
         self.reading = None
         if reading is not None:

@@ -1,12 +1,16 @@
-"""Reads a stream over a channel, and holds the group's lock.
+"""Reads a RabbitMQ stream over AMQP 0-9-1. `GroupMembership` uses both parts:
+
+- `StreamReader` consumes from an offset. It also holds the group's lock, so that only one process of a group reads.
+- `query_bounds` finds where a stream begins and ends. AMQP has no call for that, so it starts short-lived consumers at
+  both ends and looks at the offsets that they get.
 
 Facts about the server (3.10.8; also 4.0.5 and 4.3.6 unless noted; https://www.rabbitmq.com/docs/streams):
 
 - A consumer needs a prefetch and acknowledgements. Without acknowledgements, the server closes the whole *connection*
   (540). Before 4.0 it also did for ``basic.nack``, and before 4.3 for an invalid offset (541). An acknowledgement
   settles nothing. It only allows one more message.
-- The server sends whole chunks, so more than the prefetch. Of the first chunk, it leaves out messages below the
-  requested offset.
+- The server sends whole *chunks*, the groups of messages that it has written together, and so more than the prefetch.
+  Of the first chunk, it leaves out messages below the requested offset.
 - Offsets have gaps, because the log has other entries as well.
 - A consumer with an offset behind the end waits for it, without an error.
 - ``queue.declare`` returns a number of messages that is some seconds old. It does not show the end, but a number above
@@ -67,8 +71,8 @@ async def query_bounds(
     connection: ServerConnection, stream: str, start: Start = "next", timeout: float = 10.0
 ) -> StreamBounds:
     """Find out where a stream begins and ends, and the offset of `start` if that is a time. Raises a `BrokerError`."""
-    async with connection.declarations(f"looking at stream {stream!r}") as library:
-        reply = await library.queue_declare(stream, passive=True)
+    async with connection.declarations(f"looking at stream {stream!r}") as declaring_channel:
+        reply = await declaring_channel.queue_declare(stream, passive=True)
     count = 0 if reply is None else reply.message_count or 0
     channel = await connection.channel(timeout=timeout)
     try:
@@ -90,8 +94,10 @@ async def query_bounds(
 
 
 async def _probe_offsets(channel: Channel, stream: str, start: Start, may_be_empty: bool) -> dict[str, list[int]]:
-    """Start consumers at ``first``, ``last`` and, for a time, ``at``. Return the offsets that each has got, by that
-    name.
+    """Start short-lived consumers, and return the offsets that each has got, by its consumer tag.
+
+    ``first`` starts at the beginning, and ``last`` at the last chunk. If `start` is a time, ``at`` starts there.
+    `may_be_empty`: give up if nothing arrives for a moment.
 
     The server serves all consumers of a channel in one go, so when the last chunk has arrived, the others are complete.
     """
@@ -110,7 +116,9 @@ async def _probe_offsets(channel: Channel, stream: str, start: Start, may_be_emp
                 async with asyncio.timeout(_EMPTY_TIMEOUT_SECONDS):
                     await arrived.wait()
         arrived.clear()
-        await channel.qos(1)  # the reply comes after everything that was sent before, also if this process was slow
+        # Only a round trip. Its reply comes after everything that the server has sent before, also if this process was
+        # slow.
+        await channel.qos(1)
         for raw in channel.take():
             if (offset := offset_of(raw)) is not None:
                 offsets[raw.consumer_tag].append(offset)
@@ -129,7 +137,7 @@ def offset_of(raw: RawDelivery) -> int | None:
 
 
 class StreamReader:
-    """The channel that reads a stream for a group. Create it with `acquire`, and call `start` to start.
+    """The channel that reads a stream for a group. Create it with `acquire`, and then call `start`.
 
     The lock is an exclusive queue with a consumer on the same channel. When the channel ends for any reason, another
     reader can get the lock at once.
@@ -161,10 +169,10 @@ class StreamReader:
         """Take the lock and return a reader, or None if another process has it. Raises a `BrokerError`."""
         doing = f"locking the group's reader by queue {lock_queue!r}"
         try:
-            async with connection.declarations(doing) as library:
-                await library.queue_declare(lock_queue, exclusive=True, auto_delete=True)
+            async with connection.declarations(doing) as declaring_channel:
+                await declaring_channel.queue_declare(lock_queue, exclusive=True, auto_delete=True)
         except ChannelGone as error:
-            if error.closed.code == _RESOURCE_LOCKED:
+            if error.closed.code == _RESOURCE_LOCKED:  # another connection owns the exclusive queue
                 return None
             raise
         channel = await connection.channel(timeout=timeout)
@@ -193,7 +201,7 @@ class StreamReader:
         await channel.qos(self._prefetch)
         arguments: dict[str, FieldValue] = {STREAM_OFFSET: offset}
         await channel.consume(self._stream, self._consumer_tag, arguments=arguments)
-        await channel.forbid_restart()
+        await channel.forbid_restart()  # the server must cancel the consumer if the stream is deleted
         self._raise_if_ended()
         self._is_consuming = True
 
@@ -204,6 +212,7 @@ class StreamReader:
             self._is_consuming = False
             await self._channel.cancel(self._consumer_tag)
         self._buffer += self._channel.take()
+        # Acknowledge the dropped messages too, or they would keep occupying the prefetch.
         self._record_taken(self._buffer)
         self._buffer.clear()
         self._acknowledge()
@@ -261,6 +270,7 @@ class StreamReader:
         del self._buffer[:count]
         if taken:
             self._record_taken(taken)
+            # Acknowledge in batches of half the prefetch.
             if not self._buffer or self._unacked_count * 2 >= self._prefetch:
                 self._acknowledge()
         return taken
@@ -268,7 +278,8 @@ class StreamReader:
     def _record_taken(self, taken: Sequence[RawDelivery]) -> None:
         self._unacked_count += len(taken)
         for raw in reversed(taken):
-            # Not for messages that were published to the lock's queue, which has no acknowledgements.
+            # Find the last message of the stream's consumer. Somebody may have published to the lock's queue, and such
+            # messages must not be acknowledged.
             if raw.consumer_tag == self._consumer_tag:
                 self._last_taken_tag = raw.tag
                 break

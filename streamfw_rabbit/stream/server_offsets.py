@@ -1,20 +1,22 @@
-"""Stores stream offsets in the stream itself, as other clients of RabbitMQ do. Uses the stream protocol.
+"""`ServerOffsets`: stores a group's offset in the stream itself, as other clients of RabbitMQ do.
 
-Theory of operation
-    A consumer's offset is an entry in the stream's own log, under a name. We use the group's name. The entry has the
-    last finished message, so it is one below our offset. -1 (in two's complement, like other clients) means that
-    nothing is finished.
+That needs RabbitMQ's stream protocol, which the library rstream speaks. Each reader gets a `Bookmark`, its handle on
+the group's offset: `take` makes it the owner and returns the offset, and `store` fails once another process has taken
+over.
 
-    The protocol does not confirm a store. But a query on the same connection is answered in order by the same server
-    process, so what it returns has been stored. On a closed connection, a store does nothing and the query gets no
-    reply.
+A consumer's offset is an entry in the stream's own log, under a name. We use the group's name. The entry has the offset
+of the last finished message, while streamfw's offset is the next one to read. So the stored value is one less. -1 (in
+two's complement, like other clients) means that nothing is finished.
 
-    The server knows no owner of an offset. So before each store we check whether the existing value is ours. If not,
-    another process has read on. Between the check and the store, only the reader's lock keeps others away. The worst
-    result is a repetition.
+The protocol does not confirm a store. But a query on the same connection is answered in order by the same server
+process, so what it returns has been stored. On a closed connection, a store does nothing and the query gets no reply.
 
-    rstream's `Client` is the connection itself, without recovery. After any failure it is replaced. It does not close a
-    lost connection, and its callers would wait for ever. So we close it, and check it before each call.
+The server knows no owner of an offset. So before each store we check whether the existing value is one that we have
+read or written. If not, another process has read on. Between the check and the store, only the reader's lock (an
+exclusive queue) keeps others away. At worst, messages are repeated.
+
+rstream's `Client` is the connection itself, without recovery. After any failure it is replaced. It does not close a
+lost connection, and its callers would wait for ever. So we close it, and check it before each call.
 """
 
 from __future__ import annotations
@@ -115,7 +117,8 @@ class _ServerBookmark(Bookmark):
         self._place = place
         self._client: Client | None = None
         self._connection_lost: asyncio.Future[None] | None = None  # resolves when the client's connection ends
-        # Values that may be ours; several if it is unknown which ones have arrived.
+        # The stored values that mean that we are still the owner. There are several after a store whose result is
+        # unknown.
         self._own_values: set[int | None] = set()
         self._is_closed = False
         self._has_worked = False  # a request has succeeded, so a refusal is only an outage
@@ -132,7 +135,7 @@ class _ServerBookmark(Bookmark):
         if not await self.is_ours():
             return False
         last_finished = (offset - 1) % _OFFSET_MODULUS
-        self._own_values.add(last_finished)
+        self._own_values.add(last_finished)  # first, because the store may arrive although the request fails
         stored = await self._run_request(self._store_and_query(last_finished))
         if stored != last_finished:
             raise BrokerUnavailable(
@@ -156,9 +159,9 @@ class _ServerBookmark(Bookmark):
             return None
 
     async def _run_request(self, request: Coroutine[object, None, _T]) -> _T:
-        """Run a request, and return its result.
+        """Run a request and return its result, unless the timeout passes or the connection is lost first.
 
-        After a timeout the connection is not used again. Raises a `BrokerError`.
+        After any failure the connection is not used again. Raises a `BrokerError`.
         """
         lost = asyncio.get_running_loop().create_future()
         self._connection_lost = lost
@@ -174,7 +177,7 @@ class _ServerBookmark(Bookmark):
             self._has_worked = True
             return result
         except BaseException as error:
-            await ended((task,))
+            await ended((task,))  # cancels the request, and waits for its end
             await self._close_client()
             if isinstance(error, BrokerError) or not isinstance(error, Exception):
                 raise
@@ -222,7 +225,7 @@ class _ServerBookmark(Bookmark):
             connection_name="streamfw stream offsets",
             connection_closed_handler=on_closed,
         )
-        client.add_stream(self._place.stream)  # otherwise no callback is called
+        client.add_stream(self._place.stream)  # otherwise rstream would not call `on_closed`
         return cast("Client", client)
 
     def _translate_error(self, error: Exception) -> BrokerError:
@@ -239,6 +242,7 @@ class _ServerBookmark(Bookmark):
         self._client = None
         if client is None:
             return
+        # Close the socket too, because the client does not close it after a lost connection.
         socket: Any = client._conn
         for close in (client.close, *([socket.close] if socket is not None else [])):
             try:
@@ -252,7 +256,9 @@ class _ServerBookmark(Bookmark):
 
 
 _REFUSAL_CODES: Final = frozenset({8, 9, 11, 12, 16})
-"""Error codes of the protocol: authentication, the loopback rule, the vhost, and a permission."""
+"""Error codes of the stream protocol: failed authentication (8, 9), a user who may only connect locally (11), no access
+to the vhost (12), and a missing permission (16).
+"""
 
 
 def _import_rstream() -> Any:

@@ -1,13 +1,18 @@
-"""Source for a stream: delivers messages, accepts settlements in any order, and stores one offset.
+"""`StreamSource`: delivers the messages of a RabbitMQ stream, accepts settlements in any order, and stores one offset.
 
-    reader (a channel) -> mark as open -> deliveries -> ... -> settle -> position -> timer -> bookmark
+Its caller is the *pump*, the subscriber's loop that calls `fetch`, runs the handlers and calls `settle`.
+`GroupMembership` decides in the background whether this process reads. It provides the `reader`, a channel that
+consumes the stream, and the `reading`, a `ReadSession` that tracks offsets.
 
-Taking a message from the reader and marking its offset as open happen without a suspension in between. So a message is
-either open, or will be read again. `membership` decides which process reads, and where it starts.
+1. `fetch` takes messages from the reader, and marks their offsets as *open*. There is no suspension in between, so a
+   message is either open or will be read again.
+2. `settle` marks offsets as finished.
+3. The *position* is the lowest open offset. The membership stores it a few times a second.
 
-A stream does not show which messages were delivered before. So a record in the attempt log says that a process reads,
-and is removed when it closes. If the next process finds any record, the messages up to the stream's end count as
-returned; see `Recovery`.
+`Recovery` continues the attempts of redelivered (*returned*) messages, and looks for poison messages among them. But a
+stream does not show which messages were delivered before. So a reading process keeps a record in the *attempt log*, a
+store that the group shares, and removes that record when it closes. If the next process finds any record there, the
+messages up to the stream's end count as returned.
 """
 
 from __future__ import annotations
@@ -59,7 +64,7 @@ log = logging.getLogger("streamfw.rabbit")
 
 STORE_AFTER_MESSAGES: Final = 5000  # so many settlements make it store the offset at once
 _FLUSH_RETRY_SECONDS: Final = 0.05  # until a failed store is repeated while `flush` waits
-_STORE_TIMEOUT_SECONDS: Final = 2.0  # for storing the position at a close, or before a suspect starts
+_STORE_TIMEOUT_SECONDS: Final = 2.0  # for storing the position at a close, or before a possible poison message starts
 _READER_RECORD: Final = "reads"  # the name of the record that a process has until it closes
 _MAX_RECOVERY_QUEUE: Final = 1000  # messages that may wait for `Recovery`
 _FULL_REASON: Final = (
@@ -87,6 +92,7 @@ class StreamSource(Source):
         self._membership = GroupMembership(subscription, stream, settings, consuming, self._wake)
         plan = stream_plan(subscription, stream, settings)
         self._route_monitor = route_monitor
+        # Restores deleted exchanges and bindings.
         self._route_restorer = RouteRestorer(consuming, plan, self._arrival_marker)
         self._recovery: Recovery | None = None  # None without an attempt log
         if has_attempt_log(subscription, stream, settings):
@@ -95,8 +101,9 @@ class StreamSource(Source):
                 subscription, attempt_log, near_limit_count=None, is_exclusive=True, commit=self.commit_finished
             )
             self._membership.on_reading_ended = self._recovery.forget_all
+        # Pauses the pump after this process was suspended.
         self._stall_guard = StallGuard(subscription, settings, consuming, self._resume_pump, supervisor_of(self))
-        self._recovered_reading: ReadSession | None = None  # the one for which the attempt log was read
+        self._recovered_reading: ReadSession | None = None  # the session for which `_take_over` has run
         self._returned_below = 0  # messages before this offset count as returned
         self._background_tasks = supervisor_of(self).child()
         self._settled_since_store = 0  # counts towards `STORE_AFTER_MESSAGES`
@@ -131,7 +138,7 @@ class StreamSource(Source):
             await work()
         except BrokerError as error:
             self._failure = self._failure or error
-            self._subscription.pump.fetch_failure()
+            self._subscription.pump.fetch_failure()  # makes even a paused pump call `fetch`
         except Exception as error:
             self._failure = self._failure or BrokerRefused(f"{self._subscription!r}: {error!r}")
             raise
@@ -161,13 +168,14 @@ class StreamSource(Source):
             recovery = self._recovery
             reading = self._membership.reading
             if recovery is not None and reading is not None and self._membership.reader is not None:
-                if reading is not self._recovered_reading:
+                if reading is not self._recovered_reading:  # a new session
                     await self._take_over(recovery, reading)
                     continue
+                # Possibly returned messages, and all behind them while `Recovery` holds any, go through `Recovery`.
                 if recovery.queue or reading.watermark.end < self._returned_below:
                     if recovered := await self._pass_through_recovery(recovery, limit, max_bytes):
                         return recovered
-                    if recovered is None:
+                    if recovered is None:  # None: wait for messages; empty: try again at once
                         await self._wake.wait()
                     continue
             if deliveries := self._take_arrived(limit, max_bytes):
@@ -177,18 +185,23 @@ class StreamSource(Source):
         return ()
 
     async def _take_over(self, recovery: Recovery, reading: ReadSession) -> None:
-        """Find out which messages an earlier process may have had."""
+        """Set `_returned_below` for a new session, and record in the attempt log that this process reads."""
         self._returned_below = 0
         if await recovery.attempt_log.read():
+            # An earlier process cannot have read beyond these limits, nor beyond the stream's end.
             self._returned_below = reading.watermark.end + MAX_OPEN_MESSAGES + MAX_WINDOW_MESSAGES
             with suppress(BrokerError):
                 self._returned_below = min(self._returned_below, await self._membership.resolve_start("next"))
         self._recovered_reading = reading
+        # An infinite pause: it never expires.
         recovery.attempt_log.put(_READER_RECORD, AttemptRecord(1, pause=math.inf))
         await recovery.attempt_log.flush()
 
     async def _pass_through_recovery(self, recovery: Recovery, limit: int, max_bytes: int) -> Sequence[Delivery] | None:
-        """Return the next messages that may be delivered. None: there are none to decide about."""
+        """Return the next messages that `Recovery` lets through.
+
+        An empty result means that the caller should ask again. None means that `Recovery` has no messages.
+        """
         if len(recovery.queue) < _MAX_RECOVERY_QUEUE:
             recovery.add(self._take_arrived(_MAX_RECOVERY_QUEUE, max_bytes), self._is_returned)
         if recovery.unread:
@@ -205,11 +218,12 @@ class StreamSource(Source):
         reader = membership.reader
         reading = membership.reading
         deliveries: list[StreamDelivery] = []
+        # Blocked: it may be a recreated stream.
         if reader is None or reading is None or membership.resume_point.is_blocked:
             return deliveries
         if reading.is_full != self._is_full:
             self._is_full = reading.is_full
-            self._subscription.pump.crowded(_FULL_REASON if self._is_full else None)
+            self._subscription.pump.crowded(_FULL_REASON if self._is_full else None)  # a reason makes health fail
         while not deliveries and not self._is_full and (raw_messages := reader.take(limit, max_bytes)):
             if membership.resume_point.awaits_first_message and not self._is_same_stream(raw_messages, reading):
                 return deliveries
@@ -217,16 +231,19 @@ class StreamSource(Source):
             make = self._make_delivery
             for raw in raw_messages:
                 delivery = make(raw, reading, watermark.end)
-                if delivery.offset >= watermark.end:  # below the position: the message was read before
-                    watermark.hold(delivery.offset)
+                if delivery.offset >= watermark.end:  # a lower offset was read before, or is not from the stream
+                    watermark.hold(delivery.offset)  # marks it as open
                     deliveries.append(delivery)
         if deliveries:
+            # Remember the last message, by which a later reader recognizes this stream.
             reading.identity_tracker.record_message(deliveries[-1].as_seen())
         return deliveries
 
     def _is_same_stream(self, raw_messages: Sequence[RawDelivery], reading: ReadSession) -> bool:
-        """Return whether the first messages of a reader belong to the expected stream. If not, or if that is unknown,
-        none are taken, and they come again."""
+        """Return whether the first messages of a reader belong to the expected stream, and not to a recreated one.
+
+        If they do not, or if that is unknown, the caller drops them. The reader is restarted later, so they come again.
+        """
         requested_offset = self._membership.resume_point.requested_offset
         for raw in raw_messages:
             delivery = self._make_delivery(raw, reading, requested_offset)
@@ -247,6 +264,8 @@ class StreamSource(Source):
             offsets_by_reading.setdefault(delivery.reading, []).append(delivery.offset)
         errors: list[SettleError] = []
         for reading, offsets in offsets_by_reading.items():
+            # `resolve_all` marks the offsets as finished, and returns those that were not open. In a session that is
+            # over, none is open.
             if not_open := reading.watermark.resolve_all(offsets) if reading.is_live else offsets:
                 errors += self._stale_errors(settlements, reading, not_open)
         self._settled_since_store += len(settlements)
@@ -260,13 +279,19 @@ class StreamSource(Source):
         return errors
 
     def note_attempt(self, delivery: Delivery) -> None:
-        """See `Source.note_attempt`."""
+        """See `Source.note_attempt`.
+
+        The pump will retry this delivery in the process, so store its attempt and delay.
+        """
         assert isinstance(delivery, StreamDelivery)
         if self._recovery is not None and delivery.reading.is_live:
             self._recovery.record_retry(delivery)
 
     async def commit_finished(self) -> None:
-        """See `Source.commit_finished`."""
+        """See `Source.commit_finished`.
+
+        Stores the position now, because a possible poison message is about to start.
+        """
         with suppress(BrokerClosed):
             await self.flush(asyncio.get_running_loop().time() + _STORE_TIMEOUT_SECONDS)
 
@@ -295,7 +320,7 @@ class StreamSource(Source):
         self._require_open()
         start = start_of(to)
         await self._membership.move(await self._membership.resolve_start(start))
-        self._recovered_reading = self._membership.reading
+        self._recovered_reading = self._membership.reading  # after a seek, no message counts as returned
         self._returned_below = 0
 
     # Closing
@@ -351,20 +376,28 @@ class StreamSource(Source):
         return self._membership.health()
 
     async def due_messages(self) -> Collection[Hashable]:
-        """See `Source.due_messages`."""
+        """See `Source.due_messages`. Return a marker for the next message that `fetch` should deliver, or nothing.
+
+        The app reports a stall if the same marker keeps coming back.
+        """
         membership = self._membership
         pump = self._subscription.pump
         reader = membership.reader
         reading = membership.reading
         if reader is None or reading is None or reading.is_full or membership.resume_point.is_blocked:
             return ()
-        if self._recovery is not None and self._recovery.queue:  # they start one after another
+        # These messages start one after another, so the next is only due when none runs or waits in the pump.
+        if self._recovery is not None and self._recovery.queue:
             return () if pump.at_work() or pump.held[0] else [id(self._recovery.queue[0])]
         position = reading.watermark.end
         return [position] if reader.buffered_count or position < await membership.current_end() else []
 
     def gauges(self) -> Mapping[str, float]:
-        """See `Source.gauges`. Without a reader here, there are none."""
+        """See `Source.gauges`.
+
+        ``lag``: offsets from the position to the end. ``open``: unsettled messages. ``partitions``: 1 if this process
+        reads.
+        """
         reader = self._membership.reader
         reading = self._membership.reading
         if reader is None or reading is None:

@@ -1,4 +1,12 @@
-"""`Stream`: a subscription to a RabbitMQ stream, its options, and its deliveries."""
+"""`Stream`, the public options of a subscription to a RabbitMQ stream, and the data types for reading one.
+
+The first half validates the options and derives what to declare. A *mistake* is a sentence about an invalid option,
+which the app reports when it is built.
+
+The second half has `ReadSession`, which tracks the offsets that were read, and `StreamDelivery`. An offset is *open*
+from the fetch of its message until its settlement. The *position* is the lowest open offset, and is the one that is
+stored for the group.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +36,7 @@ STREAM_OFFSET: Final = "x-stream-offset"
 """Header with a message's offset, and the consumer's argument that says where to start."""
 LOCK_TAG: Final = "reader"
 """The consumer that holds the group's lock. Its messages do not belong to the stream."""
+# Reading pauses at so many unsettled messages, or when it is `MAX_WINDOW_MESSAGES` ahead of the position.
 MAX_OPEN_MESSAGES: Final = 10_000
 MAX_WINDOW_MESSAGES: Final = 50_000  # limits how many messages a crash repeats
 _PARTITION: Final = 0  # a stream has only this one
@@ -102,6 +111,7 @@ class Stream(msgspec.Struct, frozen=True, repr_omit_defaults=True):
 
     def mistakes(self, group: str) -> list[str]:
         """Return what is wrong with these options, as sentences."""
+        # Check the options that queues have as well, and let their texts name `Stream`.
         mistakes = [mistake.replace("RabbitQueue(", "Stream(") for mistake in self.queue().mistakes(False)]
         if not mistakes and (mistake := name_mistake(lock_name(self.name, group), MAX_QUEUE_NAME_LENGTH)) is not None:
             mistakes.append(f"Stream({self.name!r}) of group {group!r}: the queue that its reader holds: {mistake}")
@@ -128,6 +138,7 @@ class Stream(msgspec.Struct, frozen=True, repr_omit_defaults=True):
         return mistakes
 
 
+# The arguments that must not be given in ``arguments=``, with the option that sets each.
 _OPTION_BY_ARGUMENT: Final = {
     "x-queue-type": "Stream itself",
     "x-max-age": "max_age=",
@@ -155,7 +166,10 @@ def start_mistake(start: object) -> str | None:
 
 
 def start_of(to: Position) -> Start:
-    """Return the start position for a seek. Raises `ValueError` if it is invalid."""
+    """Convert the target of a seek, such as "earliest" or ``{0: 42}``, to a start position.
+
+    Raises `ValueError` if it is invalid.
+    """
     if isinstance(to, Mapping):
         if unknown := sorted(map(repr, set(to) - {_PARTITION})):
             raise ValueError(f"a stream is one partition, number {_PARTITION}; there is no {', '.join(unknown)}")
@@ -177,7 +191,7 @@ def start_of(to: Position) -> Start:
 
 
 def lock_name(stream: str, group: str) -> str:
-    """Return the name of the queue that the reader of a group holds."""
+    """Return the name of the exclusive queue that serves as the lock of a group's reader."""
     return f"{group_queue(stream, group)}.reader"
 
 
@@ -204,6 +218,7 @@ def stream_mistakes(subscription: Subscription, stream: Stream) -> Iterable[str]
 
 def has_attempt_log(subscription: Subscription, stream: Stream, settings: Settings) -> bool:
     """Return whether a group has an attempt log: a queue that stores the delays and attempts of its messages."""
+    # The log is named like the retry queues of a group's queue. So ask whether such a queue could have retry queues.
     queue = RabbitQueue(group_queue(stream.name, subscription.group), declare=stream.declare)
     return can_use_retry_queues(Subscription(queue.name, source=queue), settings)
 
@@ -212,7 +227,7 @@ def capabilities_of_stream(base: Capabilities, has_attempt_log: bool) -> Capabil
     """Return the capabilities of a stream. Retries happen in the process, and each group has one reader."""
     return msgspec.structs.replace(
         base,
-        settlement="positional",
+        settlement="positional",  # durable once the position is stored
         retry=False,
         attempts="durable" if has_attempt_log else "process",
         ordered_by=frozenset({"key", "partition"}),
@@ -229,13 +244,13 @@ def capabilities_of_stream(base: Capabilities, has_attempt_log: bool) -> Capabil
 class ReadSession:
     """The messages that were read from one start position, while this process owns the group's offset.
 
-    Each delivery refers to it, so a late settlement sees at once whether it is over.
+    Each delivery refers to it, so a late settlement sees at once whether the session is over.
     """
 
     __slots__ = ("committed", "identity_tracker", "is_live", "last_position", "watermark")
 
     def __init__(self, start: int, committed: int | None, identity: StreamIdentity | None = None) -> None:
-        self.watermark = Watermark(start)  # which offsets are open
+        self.watermark = Watermark(start)  # which offsets are open; its `end` is the next offset to read
         self.identity_tracker = IdentityTracker(identity)  # the remembered messages that identify the stream
         self.last_position = start  # as `update_position` last computed it
         self.committed = committed  # the stored offset; None: unknown
@@ -281,18 +296,23 @@ StreamDeliveryFactory: TypeAlias = Callable[[RawDelivery, ReadSession, int], Str
 
 
 def stream_delivery_factory(subscription: Subscription, stream: Stream) -> StreamDeliveryFactory:
-    """Return the function that makes deliveries for a reading. Its last argument is the offset for messages whose own
-    offset cannot be read. It is the next expected one, and at worst too low, which repeats a message. Messages that are
-    not from the stream get -1."""
+    """Return the function that makes a `StreamDelivery` from a raw message.
+
+    That function's last argument is the offset for a message whose own offset cannot be read. It is the next expected
+    offset, and at worst too low, which repeats a message. A message that was published to the lock's queue is not from
+    the stream, and gets -1.
+    """
     name = subscription.name
     by_routing_key = stream.key == "routing_key"
     by_key = subscription.ordered_by == "key"
+    # Deliveries with the same lane run one after another: those of a key, or those of the whole stream.
     stream_lane: Hashable | None = stream.name if subscription.ordered_by == "partition" else None
 
     def make(raw: RawDelivery, reading: ReadSession, fallback_offset: int) -> StreamDelivery:
         table: Mapping[str, FieldValue] = {}
         headers: Headers | Properties
         try:
+            # The properties stand in for the headers until a handler reads them.
             headers = raw.properties
             properties = headers
             table = add_expiration_header(properties, in_stream=True) if properties.expiration else properties.headers
@@ -313,11 +333,11 @@ def stream_delivery_factory(subscription: Subscription, stream: Stream) -> Strea
             timestamp=properties.timestamp or 0.0,
             raw_headers=headers,
             lane=key if by_key else stream_lane,
-            channel_id=0,
+            channel_id=0,  # a stream's delivery is not tied to a channel
             tag=raw.tag,
             raw=raw,
             properties=properties,
-            may_ask=properties.reply_to is not None or REPLY_TO in table,
+            may_ask=properties.reply_to is not None or REPLY_TO in table,  # it may be a request that expects a reply
             may_expire=EXPIRES in table,
             offset=offset,
             reading=reading,

@@ -36,7 +36,8 @@ _RECENT_HISTORY_TYPE: Final = "x-recent-history"
 
 
 def routes_of(bindings: Sequence[Binding]) -> dict[str, Route]:
-    """Return the exchanges of these bindings, and which of their messages reach the queue.
+    """Return a predicate for each exchange of these bindings, by its name. It tells whether a message to that exchange
+    reaches the queue.
 
     Raises `Unsupported` for exchange types with unknown rules.
     """
@@ -47,6 +48,11 @@ def routes_of(bindings: Sequence[Binding]) -> dict[str, Route]:
 
 
 def _combine_rules(exchange: str, rules: Iterable[_BindingRule]) -> Route:
+    """Return a predicate that accepts a message if any of the rules does.
+
+    It derives the routing key and the headers as a real publish would.
+    """
+
     def accepts(key: str | None, headers: Headers) -> bool:
         message = Outgoing(name=exchange, body=b"", message_id="", key=key, headers=headers)
         try:
@@ -60,6 +66,7 @@ def _combine_rules(exchange: str, rules: Iterable[_BindingRule]) -> Route:
 
 
 def _rule_of(binding: Binding) -> _BindingRule:
+    """Return the rule of one binding, which depends on the type of its exchange."""
     exchange = binding.exchange
     binding_key = binding.key
     exchange_type = _type_of(exchange)
@@ -98,7 +105,7 @@ def _words(key: str) -> list[str]:
 def _matches_topic(pattern: Sequence[str], words: Sequence[str]) -> bool:
     """Return whether words match a pattern, in which ``*`` is one word and ``#`` any number of words, including
     none."""
-    ends = {0}  # the possible numbers of matched words so far
+    ends = {0}  # each number of leading words that the pattern so far can match
     for part in pattern:
         if part == "#":
             ends = set(range(min(ends), len(words) + 1))
@@ -113,6 +120,7 @@ def _matches_headers(table: Mapping[str, FieldValue], arguments: Mapping[str, Fi
     """Return whether a header table has all (or any) of the headers in a binding's arguments. A void value accepts any
     value."""
     match_mode = str(arguments.get("x-match", "all"))
+    # Arguments that begin with ``x-`` are compared only in the modes ``all-with-x`` and ``any-with-x``.
     required = {
         name: value
         for name, value in arguments.items()

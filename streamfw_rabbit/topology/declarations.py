@@ -1,18 +1,21 @@
-"""Declares queues, exchanges and bindings, and defines their names.
+"""Defines which queues, exchanges and bindings a subscription needs and how they are named, and declares them.
 
-| for | the server has |
-|---|---|
-| the name `orders` | a fanout exchange ``orders`` |
-| its group `shop` | a quorum queue ``orders.shop``, bound to it (a ``.`` in a group becomes ``+2E``) |
-| its dead letters, `orders.dead` | an ordinary name; without a group, the quorum queue ``orders.dead`` |
-| delays | see `retry_queues`: ``orders.shop.retry``, and ``orders.delay`` for delayed publishing |
+`plan_of` turns a subscription into a `TopologyPlan`, without I/O. `declare_plan` creates what the plan lists, or only
+checks that it exists. A subscription has either a `RabbitQueue`, where the user names everything, or a *plain name*.
+For ``@subscriber("orders", group="shop")`` the server gets:
 
-A queue does not show whose it is. So the unbound exchange ``orders.shop.retry.0`` marks the queue of a group, and a
-publish to the name ``orders.shop`` does not fall back to it. The rights for the retry queues cover that name.
+- A fanout exchange ``orders``.
+- A quorum queue ``orders.shop``, bound to it. (A ``.`` in a group becomes ``+2E``.)
+- The name ``orders.dead`` for dead letters. It is an ordinary name, to which groups can subscribe.
+- When needed, *ladders*, which are chains of queues in which messages wait for a delay (see `retry_queues`):
+  ``orders.shop.retry`` for retries, and ``orders.delay`` for delayed publishing.
+- The *marker* ``orders.shop.retry.0``, an unbound exchange. A queue does not show whose it is, so the marker says that
+  ``orders.shop`` is a group's. A publish to the name ``orders.shop`` then does not fall back to that queue. The rights
+  for the retry queues cover the marker's name.
 
-The exchange of each name has ``<name>.kept`` as its alternate exchange, even if that does not exist. So dead letters
-are stored as long as no group has subscribed to them. The code calls such a name *kept*. A *ladder* is a chain of retry
-queues.
+Dead letters must be stored as long as no group has subscribed to them. So the exchange of each name has ``<name>.kept``
+as its alternate exchange, even if that does not exist. For dead letters it does exist: ``orders.dead.kept`` leads to
+the quorum queue ``orders.dead``. The code calls such a name *kept*.
 """
 
 from __future__ import annotations
@@ -82,11 +85,12 @@ class TopologyPlan(msgspec.Struct, kw_only=True):
 
     @property
     def declares_dead_letters_lazily(self) -> bool:
-        """Whether the queue for dead letters is declared only with the first dead letter.
+        """Whether the queue for dead letters is declared only when we publish the first dead letter.
 
-        It is named after a temporary queue, so each process may leave its own behind. The server does not declare it,
-        so it must not need it. Until the first dead letter, the server discards a message whose own ``expiration`` has
-        passed.
+        That is so for the default dead letters of a temporary queue. They are named after it, so each process could
+        leave a queue of its own behind. The server never declares that queue, so this is only done if the server makes
+        no dead letters by itself. One case remains: until the first dead letter, the server discards a message whose
+        own ``expiration`` has passed.
         """
         source = self.source
         server_needs_them = source.type != "classic" or any(name in self.arguments for name in _EVICTING_ARGUMENTS)
@@ -94,7 +98,10 @@ class TopologyPlan(msgspec.Struct, kw_only=True):
 
 
 def group_queue(name: str, group: str) -> str:
-    """Return the name of a group's queue. It is unique, because the part behind the last dot is only the group."""
+    """Return the name of a group's queue.
+
+    Dots in the group are escaped, so that no two pairs of name and group give the same result.
+    """
     return f"{name}.{group.replace('+', '+2B').replace('.', '+2E')}"
 
 
@@ -106,14 +113,16 @@ def marker_exchange_of(queue: str) -> str:
 def plan_of(subscription: Subscription, settings: Settings) -> TopologyPlan:
     """Return the plan for a plain name or a `RabbitQueue`.
 
-    The server's own dead letters go to `listed_at`, so that ``on_dead_letter=`` changes no argument of an existing
-    queue. The handler of that option leaves the name to the failing subscriber, which knows whether it may be declared.
+    With ``on_dead_letter=``, dead letters first pass a handler that has a subscription of its own. They end at
+    `listed_at`, the name under which operators find them. The server's own dead letters go there directly, so that the
+    option changes no argument of an existing queue. The plan of that handler does not declare the name. It leaves that
+    to the failing subscriber, which knows whether the name may be declared.
     """
     queue, source = _queue_name_and_options(subscription)
     is_plain_name = subscription.source is None
     is_ordered = subscription.ordered_by is not None
     arguments = source.queue_arguments(settings.delivery_limit, is_ordered, subscription.listed_at)
-    failing = subscription.letters_of
+    failing = subscription.letters_of  # set only in the subscription of an ``on_dead_letter=`` handler
     if failing is not None and (key := plan_of(failing, settings).dead_letter_key) is not None:
         arguments["x-dead-letter-routing-key"] = key
     return TopologyPlan(
@@ -122,6 +131,7 @@ def plan_of(subscription: Subscription, settings: Settings) -> TopologyPlan:
         source=source,
         declare=source.declare or settings.declare,
         arguments=arguments,
+        # `exact_text`, because aiormq would declare `str()` of an enum's member, not its value.
         exchange=exact_text(subscription.name) if is_plain_name else None,  # aiormq would declare the `str` of a member
         bindings=source.bindings(),
         dead_letter=subscription.listed_at if failing is None else None,
@@ -129,6 +139,7 @@ def plan_of(subscription: Subscription, settings: Settings) -> TopologyPlan:
 
 
 def _queue_name_and_options(subscription: Subscription) -> tuple[str, RabbitQueue]:
+    """Return the name of a subscription's queue, and its options. Without a `RabbitQueue`, these are the defaults."""
     source = subscription.source
     if isinstance(source, RabbitQueue):
         return str(source.name), source
@@ -143,6 +154,7 @@ def plain_name_mistakes(subscription: Subscription) -> list[str]:
         mistakes.append("a group has a name: group='' is none")
     if subscription.source is None:
         queue = group_queue(subscription.name, subscription.group)
+        # Each limit leaves room for the suffixes of the names that are derived from it.
         for label, name, max_length in (
             ("name", subscription.name, MAX_EXCHANGE_NAME_LENGTH - len(_KEPT_SUFFIX)),
             ("group", queue, MAX_EXCHANGE_NAME_LENGTH - _MAX_RETRY_SUFFIX_LENGTH),
@@ -197,7 +209,7 @@ def _can_have_ladders(queue: str) -> bool:
 
 
 def queue_ladder(queue: str, suffix: str = RETRY) -> RetryLadder:
-    """Return the retry queues that lead to a queue."""
+    """Return the retry queues that lead to a queue. This only describes them, and declares nothing."""
     return RetryLadder(
         f"{queue}.{suffix}", lambda channel, last_exchange: channel.queue_bind(queue, last_exchange, "#")
     )
@@ -209,7 +221,8 @@ def delay_ladder_of(exchange: str, queue: str) -> RetryLadder:
         return queue_ladder(queue, "delay")
 
     async def bind(channel: aiormq.Channel, last_exchange: str) -> None:
-        # An exchange of another type would use the routing key, which belongs to the retry queues. So it is refused.
+        # The message's routing key encodes its delay, so only a fanout exchange can take it. This declaration fails for
+        # an exchange of another type.
         await channel.exchange_declare(
             exchange, exchange_type="fanout", durable=True, arguments=_alternate_exchange_argument(exchange)
         )
@@ -265,6 +278,7 @@ def _not_found_phrases(plan: TopologyPlan) -> Iterator[str]:
 
 
 async def _declare_all(supervisor: ConnectionSupervisor, plan: TopologyPlan, server: Version) -> None:
+    """Declare the queue, its dead letters, its exchanges and its bindings."""
     # Start with the part that most likely exists with other arguments, so that nothing else was created before the
     # error.
     source = plan.source
@@ -293,8 +307,10 @@ async def _declare_all(supervisor: ConnectionSupervisor, plan: TopologyPlan, ser
         await declare_exchange(supervisor, binding.exchange, plan.declare, plan.where, server)
     if plan.exchange is not None or plan.bindings:
         await _bind_queue(supervisor, plan)
+    # If the queue was recreated, existing ladders have lost their binding to it.
     for ladder in _ladders_bound_to_queue(plan):
-        # Delayed messages for an exchange with the queue's name use the same ladder.
+        # If an exchange has the queue's name, the ladder ``<name>.delay`` belongs to that exchange, and must not be
+        # bound to the queue.
         if ladder.name != f"{plan.queue}.delay" or not await has_exchange(supervisor, plan.queue):
             await ladder.bind_again(supervisor)
 
@@ -327,8 +343,12 @@ async def has_exchange(supervisor: ConnectionSupervisor, name: str) -> bool:
 async def _check_queue_type(
     supervisor: ConnectionSupervisor, queue: str, queue_type: str, doing: str, error: TopologyMismatch
 ) -> None:
-    """Raise an error if the queue has another type. The server names the first different argument, which often exists
-    only for our type. This check creates nothing, because only a stream may have a maximum age."""
+    """After `error`, raise a clearer `TopologyMismatch` if the real difference is the queue's type.
+
+    The server names only the first argument that differs, which is often one that exists only for our type. So this
+    declares the queue again with just the type. ``x-max-age`` keeps that declaration from creating anything, because
+    only a stream may have it.
+    """
     if error.kind != "queue" or error.argument == _QUEUE_TYPE_ARGUMENT or queue_type == "stream":
         return
     try:
@@ -376,7 +396,7 @@ async def missing_exchanges(supervisor: ConnectionSupervisor, names: Iterable[st
     `BrokerError`."""
     unchecked = list(dict.fromkeys(names))
     missing = {}
-    while unchecked:  # a refusal closes the channel
+    while unchecked:  # A refusal closes the channel, so the remaining names need a new one.
         name = None
         try:
             async with supervisor.declarations("checking the subscribers' exchanges") as channel:
@@ -384,7 +404,7 @@ async def missing_exchanges(supervisor: ConnectionSupervisor, names: Iterable[st
                     name = unchecked.pop()
                     await channel.exchange_declare(name, passive=True)
         except (NotFound, AccessRefused) as error:
-            if name is None:
+            if name is None:  # opening the channel has failed
                 raise
             if isinstance(error, NotFound):
                 missing[name] = error
@@ -392,8 +412,10 @@ async def missing_exchanges(supervisor: ConnectionSupervisor, names: Iterable[st
 
 
 def _ladders_bound_to_queue(plan: TopologyPlan) -> Sequence[RetryLadder]:
-    """Return the existing retry queues that lead to this queue by a binding. (Delayed messages go to the exchange of a
-    plain name.)"""
+    """Return the ladders that may be bound directly to this queue.
+
+    The delayed messages of a plain name go to its exchange instead, so that ladder is not included.
+    """
     if not plan.source.lasting or not _can_have_ladders(plan.queue):
         return ()
     retry_ladders = [queue_ladder(plan.queue)] if plan.source.retry else []
@@ -401,7 +423,10 @@ def _ladders_bound_to_queue(plan: TopologyPlan) -> Sequence[RetryLadder]:
 
 
 def ladders_of(plan: TopologyPlan) -> Sequence[RetryLadder]:
-    """Return all retry queues in which messages for this queue may wait."""
+    """Return all ladders in which messages for this queue may wait.
+
+    For a plain name, the last one has the delayed messages of all groups.
+    """
     return [
         *_ladders_bound_to_queue(plan),
         *([delay_ladder_of(plan.exchange, plan.queue)] if plan.exchange is not None else []),
@@ -475,8 +500,10 @@ async def _require_dead_letter_target(supervisor: ConnectionSupervisor, name: st
 
 
 async def is_kept_name(supervisor: ConnectionSupervisor, name: str) -> bool:
-    """Return whether the dead letters of a name are stored by us. Otherwise a queue with that name belongs to another
-    program. Raises a `BrokerError`."""
+    """Return whether streamfw stores the messages of this name in a queue of the same name. Raises a `BrokerError`.
+
+    If not, a queue with that name belongs to another program.
+    """
     try:
         await _require_exchange(supervisor, f"{name}{_KEPT_SUFFIX}", f"{name!r}")
     except NotFound:
@@ -498,7 +525,11 @@ async def _declare_name_exchange(supervisor: ConnectionSupervisor, name: str, wh
 
 
 async def declare_kept_name(supervisor: ConnectionSupervisor, name: str, where: str) -> None:
-    """Declare a name whose messages are stored while it has no group."""
+    """Declare a name whose messages are stored while it has no group.
+
+    Messages go to the exchange `name`. If no queue is bound to it, they go on to the alternate exchange
+    ``<name>.kept``, and from there to the queue `name`.
+    """
     async with supervisor.declarations(f"{where}: declaring the dead letter {name!r}") as channel:
         await channel.exchange_declare(f"{name}{_KEPT_SUFFIX}", exchange_type="fanout", durable=True)
         arguments: dict[str, FieldValue] = {

@@ -29,6 +29,7 @@ class Exchange(msgspec.Struct, frozen=True, repr_omit_defaults=True):
 
     @property
     def _published_name(self) -> str:
+        """The name that messages go to if this exchange is the target of a `Publisher`."""
         return self.name
 
 

@@ -1,11 +1,16 @@
-"""Keeps retry queues and queues of dead letters from expiring.
+"""`QueueKeepAlive`: keeps a server policy from deleting retry queues and queues of dead letters as unused.
 
-A policy with ``expires`` deletes a queue without consumers, together with its messages. No argument overrides it, and
-AMQP does not show it. A quorum queue is not renewed by a declaration or a publish. Reading a message would renew it,
-but counts towards the delivery limit. So each of these queues gets a consumer without credit (`open_idle_consumers`).
+These queues hold messages but have no consumers. A policy with ``expires`` deletes such a queue, together with its
+messages. No argument overrides the policy, and AMQP does not show it. A quorum queue is not renewed by a declaration or
+a publish. Reading a message would renew it, but counts towards the delivery limit. So each of these queues gets an
+*idle consumer*, which never receives a message (`open_idle_consumers`).
 
-Retry queues that other processes have made are searched for when a subscriber opens, and then ever more rarely,
-because the server logs each name that it does not find.
+Two background tasks do the work:
+
+- `_run_consumers` gives each wanted queue an idle consumer on a separate connection, and starts again if one ends.
+- `_run_searches` looks for retry queues that other processes have made. It checks each *ladder*, a subscription's chain
+  of retry queues, when the subscriber opens. Later it does so ever more rarely, because the server logs each name that
+  it does not find.
 """
 
 from __future__ import annotations
@@ -43,7 +48,7 @@ def broken_queue_remedy(queue: str, vhost: str) -> str:
 
 
 class QueueKeepAlive:
-    """Keeps the queues of one broker connection from expiring. Connects when it gets the first one."""
+    """Keeps the queues of one broker connection from expiring. Connects when it is given the first queue."""
 
     def __init__(self, supervisor: ConnectionSupervisor, enabled: bool) -> None:
         self._supervisor = supervisor
@@ -52,16 +57,17 @@ class QueueKeepAlive:
         """The queues that have an idle consumer now."""
         self.unresponsive: set[str] = set()
         """The queues that have accepted no consumer although the server was reachable. They may be broken."""
-        # The queues to keep, in the order of the attempts. True: the last attempt was refused.
+        # The queues to keep, in the order in which they get a consumer. The value is True if the server refused the
+        # last attempt.
         self._wanted: dict[str, bool] = {}
         self._adding: str | None = None  # the queue whose consumer is being started
         self._plans: dict[str, TopologyPlan] = {}  # by queue; their retry queues are searched for again later
         self._on_demand: dict[str, str] = {}  # names of dead letters that are declared lazily -> their subscriber
-        self._unsearched: dict[str, RetryLadder] = {}  # by the ladder's name
+        self._unsearched: dict[str, RetryLadder] = {}  # the ladders to search next, by name
         self._queue_added = Signal()
         self._ladder_added = Signal()
         self._tasks = supervisor.tasks.child()
-        self._trouble = Trouble(log, "keeping retry queues and dead letters from expiring")
+        self._trouble = Trouble(log, "keeping retry queues and dead letters from expiring")  # logs an ongoing failure
         self._failures = 0  # successive ones, for the backoff
 
     def keep(self, queue: str) -> None:
@@ -100,6 +106,7 @@ class QueueKeepAlive:
     def _ensure_started(self) -> bool:
         """Start the background tasks unless they run. Return False if keeping queues is turned off."""
         if self._is_enabled:
+            # `repeat` starts no second task of the same name.
             self._tasks.repeat("keeping queues from expiring", self._run_consumers)
             self._tasks.repeat("searching for retry queues", self._run_searches)
         return self._is_enabled
@@ -109,7 +116,8 @@ class QueueKeepAlive:
             connection = self._supervisor.current
             if connection is None or not self._wanted:
                 await self._queue_added.wait_for(_CHECK_SECONDS)
-            elif not connection.server_version:  # another product would deliver the messages
+            # Not RabbitMQ. Another product would deliver messages to the idle consumers.
+            elif not connection.server_version:
                 self._is_enabled = False
             else:
                 try:
@@ -141,7 +149,13 @@ class QueueKeepAlive:
             self.consumed.clear()
 
     async def _handle_failure(self, error: BrokerError) -> None:
-        """Decide whether to give up all queues or the one that was being added, or to try again after a backoff."""
+        """Handle the error that has ended the idle consumers. There are four cases:
+
+        - A permanent error while no queue was being added: give up all queues.
+        - The queue that was being added no longer exists: give it up.
+        - That queue was refused for the second time: give it up.
+        - Otherwise try again after a backoff.
+        """
         queue = self._adding
         self._adding = None
         if queue is None and not error.transient:
@@ -154,11 +168,12 @@ class QueueKeepAlive:
                 self.unresponsive.discard(queue)
                 log.warning("queue %r was deleted or has expired, with any messages in it", queue)
                 return
-            if was_refused and not error.transient:  # the first refusal may be that of an old token
+            if was_refused and not error.transient:  # the first refusal may be due to an expired token
                 log.warning("queue %r is not kept from expiring: %s", queue, error)
                 return
-            self._wanted[queue] = not error.transient  # now it is the last, so that it delays no other
-        if error.transient and self._failures:
+            # Now it is the last in the order, so that it delays no other queue.
+            self._wanted[queue] = not error.transient
+        if error.transient and self._failures:  # report from the second failure in a row
             self._trouble.failed(error)
             if queue is not None and queue not in self.unresponsive and self._supervisor.current is not None:
                 self.unresponsive.add(queue)
@@ -168,6 +183,7 @@ class QueueKeepAlive:
         self._failures += 1
 
     async def _run_searches(self) -> StepResult:
+        """Search each new ladder at once, and all ladders again at intervals that double."""
         interval, max_interval = _SEARCH_INTERVAL_SECONDS
         while self._is_enabled:
             if self._unsearched:

@@ -1,7 +1,14 @@
-"""Warnings about an exchange and a queue with the same name.
+"""Warns if an exchange and a queue have the same name, so that messages may not go where the user expects.
 
-A publish goes to the exchange of a name, and only without one to its queue. Other clients mean the queue. AMQP does
-not show bindings, so these are warnings: the exchange may lead to the queue, as Kombu declares them.
+streamfw publishes to the exchange of a name, and to the queue of that name only if there is no such exchange. Other
+clients often mean the queue. For example, another program fills the queue ``orders``. ``@subscriber("orders")`` then
+declares an exchange ``orders`` with a queue of its own, and never sees those messages.
+
+These are warnings and not errors, because AMQP does not show bindings: the exchange may lead to the queue, as Kombu
+declares them.
+
+streamfw's own objects are recognized by their names. The exchange ``<name>.kept`` exists if the queue ``<name>`` stores
+our dead letters.
 """
 
 from __future__ import annotations
@@ -19,6 +26,7 @@ async def subscriber_warning(supervisor: ConnectionSupervisor, plan: TopologyPla
     """Return a warning if a subscriber may miss the messages to its name. Call it before the plan is declared."""
     if plan.declare == "off":
         return None
+    # A plain name is an exchange. Warn if another program has a queue of that name.
     if plan.exchange is not None:
         name = plan.exchange
         if not await _has_foreign_queue(supervisor, name):
@@ -29,11 +37,13 @@ async def subscriber_warning(supervisor: ConnectionSupervisor, plan: TopologyPla
             f"to RabbitQueue({name!r}, declare='passive'), and delete the queue {plan.queue!r}, and the exchange "
             f"{name!r} if streamfw has made it"
         )
+    # A `RabbitQueue`. Warn if an exchange of the same name takes its publishes, and is not known to lead to it.
     name = plan.queue
     if any(binding.exchange.name == name for binding in plan.bindings) or not await has_exchange(supervisor, name):
         return None
     if await has_exchange(supervisor, f"{name}.kept"):  # dead letters of ours, which reach the queue
         return None
+    # The exchange is not ours, so its owner has probably bound the queue.
     if plan.declare == "passive" and not await _was_subscribed(supervisor, name):
         return None
     return f"{plan.where}: {_shadowed_queue_text(name)}"
@@ -55,7 +65,7 @@ def _shadowed_queue_text(name: str) -> str:
 
 
 async def _was_subscribed(supervisor: ConnectionSupervisor, name: str) -> bool:
-    """Return whether streamfw has declared the default dead letters of a name."""
+    """Return whether a streamfw subscriber has used this name, as the exchange of its default dead letters shows."""
     return await has_exchange(supervisor, f"{name}.dead.kept")
 
 
@@ -67,6 +77,6 @@ async def _has_foreign_queue(supervisor: ConnectionSupervisor, name: str) -> boo
     except BrokerClosed:
         raise
     except BrokerError as error:
-        if not isinstance(error, ChannelGone) or error.closed.code != _RESOURCE_LOCKED:
+        if not isinstance(error, ChannelGone) or error.closed.code != _RESOURCE_LOCKED:  # a locked queue exists
             return False
     return not await has_exchange(supervisor, f"{name}.kept") and not await is_group_queue(supervisor, name)

@@ -1,4 +1,9 @@
-"""`RabbitQueue`: the options that only RabbitMQ has, for use in `@subscriber`."""
+"""`RabbitQueue`: a queue with the options that only RabbitMQ has, for use in `@subscriber`.
+
+The class turns its options into the queue's ``x-`` arguments (`queue_arguments`) and bindings (`bindings`). The rest of
+the module validates the options. A *mistake* is a sentence about an invalid option. The constructor raises nothing, so
+that the app can report all mistakes together when it is built.
+"""
 
 from __future__ import annotations
 
@@ -24,13 +29,14 @@ Strategy: TypeAlias = Literal["at-least-once", "at-most-once"]
 KeyFrom: TypeAlias = Literal["header", "routing_key"]
 
 MAX_QUORUM_PRIORITY: Final = 31
-MAX_EXCHANGE_NAME_LENGTH: Final = 127
+MAX_EXCHANGE_NAME_LENGTH: Final = 127  # pamqp's limit
 MAX_QUEUE_NAME_LENGTH: Final = 255
 EXCHANGE_TYPES: Final = ("direct", "fanout", "topic", "headers")
 # The characters that pamqp allows in declarations.
 _LEGAL_NAME: Final = re.compile(r"[a-zA-Z0-9-_.:@#,/+ ]*")
 
 
+# Keeps `place`, the deprecated name of `queue_of`, working.
 @renamed_method("place", "queue_of")
 class RabbitQueue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     """An existing or new queue: ``@subscriber(RabbitQueue("emails", bind="mail.*", exchange=Exchange("events")))``.
@@ -120,14 +126,21 @@ class RabbitQueue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
         return str(self.name)
 
     def route(self, name: str) -> Route | None:
-        """See `streamfw.broker.Routed`: the bound exchanges lead to this queue."""
+        """See `streamfw.broker.Routed`. Return a predicate for the messages to the exchange `name` that reach this
+        queue.
+
+        Returns None if that exchange is not bound. Tests use this to route messages in memory.
+        """
         if mistakes := self.mistakes(dead_letter=False):
             raise ValueError("; ".join(mistakes))
         return routes_of(self.bindings()).get(name)
 
     def queue_arguments(self, delivery_limit: int, ordered: bool, dead_letter: str | None) -> dict[str, FieldValue]:
-        """Return the arguments for declaring the queue. `dead_letter`: the exchange for dead letters that the server
-        creates."""
+        """Return the arguments for declaring the queue.
+
+        `delivery_limit` is the broker's default. `ordered`: the subscriber has ``ordered_by=``. `dead_letter`: the
+        exchange for dead letters that the server creates.
+        """
         arguments: dict[str, FieldValue] = {"x-queue-type": self.type}
         if dead_letter is not None:
             arguments["x-dead-letter-exchange"] = dead_letter
@@ -136,7 +149,7 @@ class RabbitQueue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
             if dead_letter is not None and (strategy := self.dead_letter_strategy or "at-least-once"):
                 arguments["x-dead-letter-strategy"] = strategy
                 if strategy == "at-least-once":
-                    arguments["x-overflow"] = "reject-publish"
+                    arguments["x-overflow"] = "reject-publish"  # or the server silently uses at-most-once
         if ordered or self.single_active:
             arguments["x-single-active-consumer"] = True
         from_options = {
@@ -156,7 +169,7 @@ class RabbitQueue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     def mistakes(self, dead_letter: bool) -> list[str]:
         """Return what is wrong with these options, as sentences. `dead_letter`: whether the subscriber has dead
         letters."""
-        queue_type: object = self.type
+        queue_type: object = self.type  # `object`, because a user may have passed anything
         if queue_type not in get_args(QueueType):
             return [f"RabbitQueue(type={queue_type!r}): one of {', '.join(get_args(QueueType))} is needed"]
         if mistakes := list(type_mistakes(self)):
@@ -185,6 +198,7 @@ class RabbitQueue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
             ("key", KeyFrom, self.key),
         )
         for option, literal, value in choices:
+            # None is allowed, except for `key`.
             if value not in get_args(literal) and not (value is None and option != "key"):
                 yield f"RabbitQueue({option}={value!r}): one of {', '.join(get_args(literal))} is needed"
 
@@ -202,6 +216,7 @@ class RabbitQueue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
         for option in ("message_ttl", "expires"):
             seconds: object = getattr(self, option)
             minimum = 0.001 if option == "expires" else 0
+            # The server's limit is 32 bits of milliseconds.
             if seconds is not None and (not isinstance(seconds, int | float) or not minimum <= seconds < 2**32 / 1000):
                 yield f"RabbitQueue({option}={seconds!r}): seconds, at most 49 days, are needed"
 
@@ -209,6 +224,7 @@ class RabbitQueue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
         if not self.durable or self.exclusive or self.auto_delete:
             yield "RabbitQueue(..): a quorum queue is durable, not exclusive and not auto_delete; or say type='classic'"
         priorities: object = self.priorities
+        # `_number_mistakes` reports larger numbers.
         if isinstance(priorities, int) and MAX_QUORUM_PRIORITY < priorities <= 255:
             yield f"RabbitQueue(priorities={priorities}): the highest of a quorum queue is {MAX_QUORUM_PRIORITY}"
         if self.overflow == "reject-publish-dlx":
@@ -217,8 +233,7 @@ class RabbitQueue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
         if limit is not None and (not isinstance(limit, int) or not MIN_DELIVERY_LIMIT <= limit < 2**31):
             yield (
                 f"RabbitQueue(delivery_limit={limit!r}): {MIN_DELIVERY_LIMIT} at least: a lost connection counts, also "
-                "for "
-                "messages that only waited in the process"
+                "for messages that only waited in the process"
             )
         if dead_letter and self.overflow == "drop-head" and self.dead_letter_strategy != "at-most-once":
             yield (
@@ -240,6 +255,7 @@ class RabbitQueue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
                 yield f"RabbitQueue(arguments=..): {argument} is said by {option}"
 
 
+# The arguments that must not be given in ``arguments=``, with the option that sets each.
 _OPTION_BY_ARGUMENT: Final = {
     "x-queue-type": "type=",
     "x-delivery-limit": "delivery_limit=",
@@ -258,7 +274,8 @@ _OPTION_BY_ARGUMENT: Final = {
 def type_mistakes(source: object, fields: Iterable[str] | None = None) -> Iterable[str]:
     """Yield a sentence for each of `fields` (None: all) whose value has the wrong type.
 
-    Without this check, the other checks could fail.
+    `source` is a `RabbitQueue`, a `Stream` or an `Exchange`. Fields that it does not have are skipped. Call this first,
+    because the other checks could raise for a value of the wrong type.
     """
     for field, (requirement, is_valid) in _TYPE_CHECKS.items():
         value: object = getattr(source, field, _ABSENT)
@@ -298,8 +315,8 @@ def _to_exchange(value: object) -> Exchange:
     if isinstance(value, Exchange):
         return value
     if isinstance(value, str):
-        return Exchange(value, declare="off")
-    if type(value).__name__.endswith("Exchange"):
+        return Exchange(value, declare="off")  # an exchange that is given by name only is not declared
+    if type(value).__name__.endswith("Exchange"):  # the class of another library, such as aio-pika
         package = type(value).__module__.partition(".")[0]
         raise ValueError(f"this {type(value).__name__} is the class of {package}: use streamfw_rabbit.Exchange")
     raise ValueError(f"{value!r} is no Exchange, nor the name of one")
@@ -327,7 +344,7 @@ def binding_mistakes(binding: Binding) -> Iterable[str]:
     exchange_type: object = exchange.type
     if not isinstance(exchange_type, str) or not (exchange_type in EXCHANGE_TYPES or exchange_type.startswith("x-")):
         hint = (
-            near(exchange_type, EXCHANGE_TYPES)
+            near(exchange_type, EXCHANGE_TYPES)  # proposes a similar name
             if isinstance(exchange_type, str)
             else f"; known are {', '.join(EXCHANGE_TYPES)}"
         )

@@ -55,18 +55,25 @@ def delay_routing_key(seconds: float) -> str:
 
 
 def matches_a_rung(key: str, seconds: float) -> bool:
-    """Return whether a rung on the way of this delay would take a word of another routing key for its digit."""
-    top = delay_routing_key(seconds).split(".").index("1")
+    """Return whether the ladder would misroute a message that has `key` as a second routing key (``CC``).
+
+    That happens if `key` has a word ``0`` or ``1`` at the position of a digit that the rungs of this delay look at.
+    """
+    top = delay_routing_key(seconds).split(".").index("1")  # the position of the delay's highest digit
     return not {"0", "1"}.isdisjoint(key.split(".")[top:])
 
 
 class RetryLadder:
-    """A ladder of retry queues. `bind` connects its end to the destination."""
+    """One ladder: it computes the names and routing keys, and declares rungs when they are needed.
+
+    The rung at *level* n holds a message for ``2**n`` seconds. `bind` binds the destination to the ladder's last
+    exchange.
+    """
 
     def __init__(self, name: str, bind: BindDestination) -> None:
         self.name = name
-        # The queue of the attempt log, and its lock. No rung is so short. The names fit the rights and the policies
-        # that were written for rungs.
+        # The queue that stores attempts (see `AttemptLog`), and its lock. They are named like rungs of 1 and 2 ms,
+        # which no ladder has. So the rights and policies that were written for rungs cover them.
         self.attempt_log_queue = f"{name}.1"
         self.attempt_log_lock = f"{name}.2"
         self._bind = bind
@@ -88,6 +95,7 @@ class RetryLadder:
         it.
         """
         key = delay_routing_key(seconds)
+        # The levels of the digits that are 1, the highest first.
         levels = [RUNG_COUNT - 1 - index for index, digit in enumerate(key.split(".")) if digit == "1"]
         top = levels[0]
         async with self._declare_lock:  # one call after another, in their order
@@ -103,7 +111,11 @@ class RetryLadder:
         return self._rung_name(top), key
 
     def queues_of(self, seconds: int) -> list[tuple[str, int]]:
-        """Return the queues that a delay passes, the lowest first. Each has the seconds from there to the end."""
+        """Return the queues that a delay passes, the lowest first, each with the seconds from entering it to the
+        ladder's end.
+
+        For 5 seconds that is ``[("<ladder>.1000", 1), ("<ladder>.4000", 5)]``.
+        """
         seconds = min(seconds, MAX_DELAY_SECONDS)
         return [
             (self._rung_name(level), seconds % 2 ** (level + 1)) for level in range(RUNG_COUNT) if seconds & 2**level
@@ -113,7 +125,9 @@ class RetryLadder:
         """Return the queues of this ladder that the server has. Raises a `BrokerError`."""
         queues = []
         for name in map(self._rung_name, range(RUNG_COUNT)):
-            beyond_top = True  # exchanges have no gaps, but queues do
+            # Every level up to the top has an exchange, but only the levels in use have a queue. So the first missing
+            # exchange ends the search.
+            beyond_top = True
             with suppress(NotFound, ValueError):  # the name may be too long to exist
                 async with supervisor.declarations(f"looking for {name!r}") as channel:
                     await channel.exchange_declare(name, passive=True)
@@ -154,6 +168,7 @@ class RetryLadder:
         for level in range(top + 1):
             if level > self._top_level:
                 await channel.exchange_declare(self._rung_name(level), exchange_type="topic", durable=True)
+                # Digit 0: skip this rung. (The lower exchange is the destination of the binding.).
                 await channel.exchange_bind(
                     self._rung_name(level - 1), self._rung_name(level), _digit_pattern(level, "0")
                 )
@@ -161,8 +176,9 @@ class RetryLadder:
                 await channel.queue_declare(
                     self._rung_name(level), durable=True, arguments=self._queue_arguments(level)
                 )
+                # Digit 1: wait in this rung.
                 await channel.queue_bind(self._rung_name(level), self._rung_name(level), _digit_pattern(level, "1"))
-        # Only now, so that a partial failure is repeated.
+        # Recorded only now, so that everything is declared again after a partial failure.
         self._top_level = max(self._top_level, top)
         self._declared_levels.update(levels)
 
@@ -191,5 +207,5 @@ class RetryLadder:
 
 
 def _digit_pattern(level: int, digit: str) -> str:
-    """Return the pattern for routing keys with this digit at `level`."""
+    """Return the topic pattern for routing keys with this digit at `level`, such as ``*.*.1.#``."""
     return "*." * (RUNG_COUNT - 1 - level) + digit + (".#" if level else "")

@@ -7,6 +7,10 @@ binding exists.
 
 A cluster without a majority responds to a write to its metadata by closing the connection (541). So the writes have a
 connection of their own, which lasts for one round.
+
+`RouteMonitor` runs a *round* about every ten seconds. In each round it finds the missing exchanges of all
+subscriptions, and asks each subscription's `RouteRestorer` whether it has to act. A subscription's *plan* lists its
+queue, exchanges and bindings.
 """
 
 from __future__ import annotations
@@ -43,8 +47,8 @@ _ROUNDS_PER_IDLE_REBIND: Final = 6  # a queue that stays idle is bound again in 
 class RouteRestorer:
     """Restores the exchanges and bindings that lead to one subscription. `RouteMonitor` calls it in each round.
 
-    `arrival_marker` returns a value that changes with each message, or None while the queue is not in use, and so may
-    not exist.
+    `arrival_marker` returns a value that changes with each message. It returns None while the source is not receiving,
+    when the queue may not exist.
     """
 
     def __init__(
@@ -53,10 +57,11 @@ class RouteRestorer:
         self.plan = plan
         self._consuming = consuming
         self._arrival_marker = arrival_marker
+        # Logs an ongoing failure, and has its `text`.
         self._trouble = Trouble(log, f"finding the exchanges of queue {plan.queue!r}")
         self._last_marker: Hashable | None = None
         self._idle_rounds = 0  # successive rounds without a message
-        self._missing: NotFound | None = None  # what was found missing; the queue was not bound since
+        self._missing: NotFound | None = None  # the error about a missing part, until that is restored
         self._tasks = consuming.tasks.child()
 
     @property
@@ -74,21 +79,23 @@ class RouteRestorer:
         self._last_marker = self._arrival_marker()
         if self._last_marker is None:
             return False
+        # A round is idle if the marker has not changed. The first round counts as idle too.
         self._idle_rounds = self._idle_rounds + 1 if previous_marker in (None, self._last_marker) else 0
         for name in exchanges_of(self.plan):
             if name in missing:
                 self._missing = missing[name]
                 self._trouble.failed(self._missing)
-                return declares_missing_part(self.plan, self._missing)
+                return declares_missing_part(self.plan, self._missing)  # restore only what we may declare
         if self.plan.declare == "passive":
             self._trouble.worked()
             return False
+        # Restore if a part was missing, in the first idle round, and from then on only in the rounds for idle queues.
         return self._missing is not None or self._idle_rounds == 1 or (self._idle_rounds > 1 and rebinds_idle)
 
     async def restore(self, separate: ConnectionSupervisor) -> None:
         """Bind the queue again, and declare what is missing.
 
-        `separate` is the connection for writes. `close` cancels it.
+        `separate` is the connection for writes. `close` cancels this work.
         """
         if self._arrival_marker() is None:
             return
@@ -120,8 +127,8 @@ class RouteRestorer:
     async def _connection_for_writes(self, separate: ConnectionSupervisor) -> ConnectionSupervisor:
         """Return the connection on which to bind the queue.
 
-        Only its own connection may bind an exclusive queue. So for such a queue, `separate` first shows that writes
-        succeed.
+        That is normally `separate`. But only the connection that owns an exclusive queue may bind it, and a failed
+        write could close that connection. So a harmless declaration on `separate` first tests whether writes succeed.
         """
         if not self.plan.source.exclusive:
             return separate
@@ -130,6 +137,10 @@ class RouteRestorer:
         return self._consuming
 
     async def _rebind_or_declare(self, writer: ConnectionSupervisor) -> None:
+        """Bind the queue again.
+
+        If a part is missing, declare the whole plan first, and then also bind its retry queues.
+        """
         if self._missing is None:
             try:
                 await rebind(writer, self.plan)
@@ -142,7 +153,7 @@ class RouteRestorer:
         with suppress(TopologyMismatch):  # somebody has declared it in another way, which may work as well
             await declare_plan(writer, self.plan, connection.server_version)
         await rebind(writer, self.plan)
-        for ladder in ladders_of(self.plan):  # delayed messages wait for the exchange
+        for ladder in ladders_of(self.plan):  # delayed messages are stuck until their chain of queues is bound again
             with suppress(TopologyMismatch):  # another program's exchange has no delayed messages
                 await ladder.bind_again(writer)
 
@@ -166,7 +177,7 @@ class RouteMonitor:
         if not has_routes or plan.declare == "off":
             return
         self._restorers.append(restorer)
-        self._tasks.repeat("checking the routes", self._run_round)
+        self._tasks.repeat("checking the routes", self._run_round)  # starts the rounds, unless they run already
 
     async def remove(self, restorer: RouteRestorer) -> None:
         """Stop checking a subscription's routes."""
@@ -179,7 +190,8 @@ class RouteMonitor:
         await self._tasks.close()
 
     async def _run_round(self) -> None:
-        await asyncio.sleep(ROUND_SECONDS * random.uniform(0.8, 1))  # so that replicas drift apart
+        # So that the app's processes do not all check at once.
+        await asyncio.sleep(ROUND_SECONDS * random.uniform(0.8, 1))
         self._rounds += 1
         watched = list(self._restorers)
         names = [name for restorer in watched for name in exchanges_of(restorer.plan)]
@@ -193,6 +205,7 @@ class RouteMonitor:
             await self._restore_all(due)
 
     async def _restore_all(self, due: list[RouteRestorer]) -> None:
+        """Run the restorers one after another, on a connection that is opened for this round."""
         separate = ConnectionSupervisor(self._options, owner=self._consuming.tasks)
         separate.start()
         try:

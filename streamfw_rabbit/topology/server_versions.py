@@ -1,4 +1,10 @@
-"""Features of the server versions. Servers ignore unknown ``x-`` arguments, so unsupported ones are refused here.
+"""The RabbitMQ versions that have introduced a feature or a queue argument, and checks against them.
+
+A server silently ignores an ``x-`` argument that it does not know. So an unknown argument is reported when the app is
+built (`argument_mistakes`), and one that is too new for the server is refused before the queue is declared
+(`require_arguments`).
+
+A version is a tuple such as ``(4, 3, 6)``. It is empty if the server is another product, or does not tell its version.
 
 Sources: the release notes (https://github.com/rabbitmq/rabbitmq-server/releases), and the pages on queues, quorum
 queues and streams at https://www.rabbitmq.com/docs.
@@ -31,12 +37,14 @@ ACTIVE_BY_PRIORITY: Final[Version] = (4, 0)
 
 KEEPS_DISPLACED: Final[Version] = (4, 3)
 """The first version in which a quorum queue keeps a displaced consumer whose channel has ended with unsettled messages
-(seen on 4.3.6). When that dead consumer becomes active, the queue stands still until it has another leader."""
+(seen on 4.3.6). A single active consumer is displaced when one with a higher priority is to take over. When that dead
+consumer becomes active, the queue stands still until it has another leader.
+"""
 
 GUARDED_LOOKUPS: Final[Version] = (4, 2, 6)
 """The first version in which a passive declaration needs a permission."""
 
-_ALWAYS: Final[Version] = ()
+_ALWAYS: Final[Version] = ()  # every supported version
 QUEUE_ARGUMENTS: Final[Mapping[str, Mapping[str, Version]]] = {
     "quorum": {
         "x-dead-letter-exchange": _ALWAYS,
@@ -115,7 +123,10 @@ def require_arguments(server: Version, queue_type: str, arguments: Iterable[str]
 
 
 def argument_mistakes(queue_type: str, arguments: Iterable[str]) -> Iterable[str]:
-    """Yield what is wrong with the arguments of a queue, as ends of sentences."""
+    """Yield a text for each ``x-`` argument that this type of queue does not have.
+
+    The caller puts the option's name in front.
+    """
     supported = QUEUE_ARGUMENTS[queue_type]
     for name in arguments:
         if name in supported or not name.startswith("x-"):

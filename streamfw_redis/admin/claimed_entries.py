@@ -1,4 +1,6 @@
-"""Lists the entries that the consumers of a group have claimed, for commands that show them."""
+"""Lists the entries that the consumers of a group have claimed and not yet acknowledged, for commands that
+show them.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +11,11 @@ from streamfw_redis.client import RedisClient, Script
 from streamfw_redis.consume.scripts import GROUP_LUA
 from streamfw_redis.layout import message_of, script_keys, to_bytes
 
-_MAX_ENTRIES: Final = 200  # of one script, because the server copies their bodies and does nothing else meanwhile
-# Argument: the limit. Returns for each entry its id, its fields with an empty body, and its count of deliveries.
+_MAX_ENTRIES: Final = 200  # per call, because the server copies their bodies and does nothing else meanwhile
+# Lists the pending entries of the group's own stream (its retries), and then of the shared stream. It skips the entries
+# of the consumer ``released``, which no process has. `GROUP_LUA` defines the names in capitals.
+# Arguments: the group, an unused consumer name, and the limit.
+# Returns for each entry its id, its fields with an empty body, and its count of deliveries.
 _LIST_CLAIMED: Final = Script(
     GROUP_LUA
     + """

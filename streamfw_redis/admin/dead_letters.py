@@ -1,4 +1,8 @@
-"""Lists, requeues and purges dead letters, which are the entries of a stream."""
+"""`RedisDeadLetters`: lists, requeues and purges dead letters for an operator.
+
+Dead letters are the entries of a stream with their own name, such as ``orders.dead``. Their headers name the stream and
+the group in which they have failed.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +19,10 @@ from streamfw_redis.layout import fields_of, group_keys, message_of, to_bytes
 
 from .queues import scan_entries
 
-# Moves a dead letter to its group's own stream. Keys: both streams. Arguments: the group, the entry's id, and the
-# fields of the copy. Returns 1, 0 if the dead letter is gone, or nil if the group is.
+# Moves a dead letter to the own stream of its group.
+# Keys: the stream of the dead letters, and that own stream. Arguments: the group, the entry's id, and the fields of the
+# copy.
+# Returns 1 if it was moved, 0 if the dead letter is gone, or nil if the group does not exist.
 _REQUEUE: Final = Script(
     """
 if not group_of(KEYS[2], ARGV[1]) then return nil end
@@ -28,7 +34,11 @@ return call('XDEL', KEYS[1], ARGV[2])
 
 
 class RedisDeadLetters(DeadLetters):
-    """The `DeadLetters` in one stream. A requeue goes to the *own stream* of the group, which no other group reads."""
+    """The `DeadLetters` in the stream `name`.
+
+    A requeued message goes to the *own stream* of its group, which holds that group's retries and which no other group
+    reads.
+    """
 
     def __init__(self, client: RedisClient, name: str) -> None:
         self._client = client
@@ -36,8 +46,9 @@ class RedisDeadLetters(DeadLetters):
         self._key = to_bytes(name)
 
     async def _scan(self, ids: Sequence[str] | None, limit: float = math.inf) -> AsyncIterator[tuple[bytes, Message]]:
-        """Yield the entry id and the message of each dead letter among the first `limit` that has one of `ids`, if
-        given.
+        """Read the first `limit` dead letters, and yield the entry id and the message of each.
+
+        If `ids` is given, only those with these message ids are yielded.
         """
         wanted_ids = None if ids is None else set(ids)
         async for entry_id, fields in scan_entries(self._client, self._key, b"0-0", limit):
@@ -64,6 +75,7 @@ class RedisDeadLetters(DeadLetters):
         not_requeued = 0
         async for entry_id, dead_letter in self._scan(message_ids):
             group = dead_letter.headers.get(ORIGIN_GROUP, "")
+            # Index 1: the group's own stream.
             keys = (self._key, group_keys(dead_letter.headers.get(ORIGIN, ""), group)[1])
             dead_letter.timestamp = time.time()  # its age starts again
             fields = fields_of(dead_letter, dead_letter.body, original_headers(dead_letter.headers))
@@ -73,8 +85,8 @@ class RedisDeadLetters(DeadLetters):
         if not_requeued:
             raise NotPutBack(
                 f"{not_requeued} dead letters stay at {self._name!r}, because they came from a channel, from a group "
-                "that was "
-                "removed, or from another client; purge them, or publish them again, which reaches every group",
+                "that was removed, or from another client; purge them, or publish them again, which reaches every "
+                "group",
                 requeued,
             )
         return requeued

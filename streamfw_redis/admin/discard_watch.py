@@ -1,6 +1,11 @@
 """Lets an ordered source drop the entries that an operator has removed while they waited in its process.
 
-Its next renewal would find them too. But that comes later, and the source would then give up all of its entries.
+An ordered source keeps a retry, and the entries behind it, in its process. When an operator removes such an entry,
+`GroupRemoval` adds its id to a set in Redis. `watch_discards` polls that set, and makes the *pump*, the loop that runs
+the handlers, forget the entry.
+
+The source's next lease renewal would also find that the entry is gone. But that comes later, and the source would then
+give up all of its entries to keep their order.
 """
 
 from __future__ import annotations
@@ -19,6 +24,7 @@ DROP_WITHIN_SECONDS: Final = 2.0
 
 def discarded_key(name: str, group: str) -> bytes:
     """Return the key of the set with the ids of a group's removed entries that a process may still have."""
+    # Named like the group's own stream.
     return group_keys(name, group)[1].replace(b"streamfw:own:", b"streamfw:discarded:", 1)
 
 
@@ -31,8 +37,9 @@ def watch_discards(client: RedisClient, source: StreamSource) -> None:
     pump = source.pump
 
     async def check() -> None:
-        if pump.held[0]:
+        if pump.held[0]:  # the number of messages that wait in the pump
             discarded = await client.call("SMEMBERS", client.key(key))
+            # `lose` marks the entries as lost. Pausing and resuming the pump then drops them.
             if source.in_flight.lose(
                 [source.in_flight.rows[entry_id] for entry_id in discarded if entry_id in source.in_flight.rows]
             ):

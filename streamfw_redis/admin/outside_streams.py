@@ -1,6 +1,8 @@
-"""Warns of another client's stream that has the name of ours, but lies outside of our slot in a cluster.
+"""Warns if a Redis Cluster has another client's stream with one of our names, which this broker does not use.
 
-On a single server the two would be one stream. Here neither side would get the other's messages, without any error.
+In a cluster, our keys get a prefix with a hash tag, so our ``orders`` is the key ``streamfw:{default}:orders``. Another
+client may write to the plain key ``orders``. On a single server the two would be one stream. Here neither side would
+get the other's messages, without any error.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from streamfw_redis.layout import name_mistake, to_bytes, to_text
 from streamfw_redis.slots import hashed_part
 
 _log = logging.getLogger("streamfw.redis")
-_MAX_NAMES: Final = 100  # that are looked up, because each takes a connection
+_MAX_NAMES: Final = 100  # the most names that are looked up, because each takes a connection
 
 
 class OutsideStreams:

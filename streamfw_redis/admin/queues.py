@@ -1,7 +1,15 @@
-"""The status of streams and groups, their waiting messages, and the removal of a group.
+"""Reports the status of streams and groups, shows their waiting messages (`peek`), and removes a group (`withdraw`).
 
-`layout` lists the keys, and `consume.scripts` explains the Lua helpers and the consumer ``released``. A pending entry
-is *free* if it is released, or if its consumer has died and its lease has expired.
+A group's messages are in two streams: the name's shared stream (``STREAM`` in Lua), and the group's own stream
+(``OWN``) with its retries. Each has a sorted set of delayed entries (``LATER``). An entry of a stream is either
+*unread*, or *pending* for a consumer until it is acknowledged.
+
+A pending entry is *free* if it waits for the next claim. That is so if it belongs to the pseudo-consumer ``released``,
+or if its consumer has died and its lease has expired.
+
+The scripts take the keys of `script_keys`, and then the group and an empty consumer name as arguments. `layout` lists
+the keys, and `consume.scripts` explains the Lua helpers. In Lua, a pending entry is the list of its id, consumer, idle
+time and delivery count.
 """
 
 from __future__ import annotations
@@ -30,7 +38,10 @@ return names
 """,
     flags="no-writes",
 )
-# Only a running consumer of the group releases the entries of a killed one. They wait from the end of their lease.
+# Helpers that find free entries. Only a running consumer of the group releases the entries of a killed one. So these
+# entries count as waiting from the end of their lease, even while they still belong to the dead consumer.
+# - ``free_after(consumer)``: the idle time from which its entries are free, or nil if it is alive.
+# - ``free_entries(stream, consumer, most)``: its free pending entries.
 _FREE_LUA: Final = (
     GROUP_LUA
     + """
@@ -45,8 +56,13 @@ local function free_entries(stream, consumer, most)
 end
 """
 )
-# Counts a group's messages into ``waiting``, ``delayed`` and ``in_work``, and sets ``oldest``. The server knows no lag
-# after entries were deleted from the middle. Then up to 10,000 are counted.
+# Counts a group's messages into ``waiting``, ``delayed`` and ``in_work``, and sets ``oldest`` to the time since which
+# the oldest one is due. For each of the two streams:
+# 1. Delayed entries count as waiting if they are due, and else as delayed.
+# 2. Unread entries (the group's lag) count as waiting. The server knows no lag after entries were deleted from the
+#    middle. Then up to 10,000 are counted, and ``exact`` is false if there may be more.
+# 3. Pending entries count as in work, except the free ones, which count as waiting.
+# 4. In a stream without any group, all entries count as waiting.
 _COUNTS_LUA: Final = (
     _FREE_LUA
     + """
@@ -79,6 +95,14 @@ for _, stream in ipairs(streams) do
 end
 """
 )
+# Completes the counts for `status_of`:
+# 1. A retry of an ordered source is pending while it waits, and is counted as delayed instead. (Byte 107 is "k", which
+#    marks a message key among the due times.)
+# 2. Counts the consumers that are present. The field with the empty name has the time of the last sign of any consumer.
+# 3. Finds the entry with the most crashes, if one has at least two. Fields that begin with "e" are errors, and
+#    ``% 100`` removes the level that isolation adds to a count.
+# Returns waiting (nil if it is not exact), delayed, in work, the age of the oldest message, the number of consumers,
+# the time since the last sign, that entry's crashes, and the entry. Times are in milliseconds.
 _STATUS: Final = Script(
     _COUNTS_LUA
     + """
@@ -108,6 +132,11 @@ return {exact and waiting, delayed, in_work, now - oldest, consumers, last and n
 """,
     flags="no-writes",
 )
+# Removes a group with its keys, and returns the number of its unfinished messages. Argument: "1" if entries may be
+# deleted.
+# If other groups remain, the shared stream is only trimmed. Otherwise the name is forgotten too, and its stream is
+# deleted if that is allowed or no group has ever read it. The empty group stands for the messages of a name without
+# groups.
 _WITHDRAW: Final = Script(
     _COUNTS_LUA
     + """
@@ -129,8 +158,10 @@ call('SREM', CHANNELS, STREAM)
 return waiting + delayed + in_work
 """
 )
-# Returns the free entries of a group, for each stream the id after which it is unread, and the first delayed
-# messages and retries with their due times.
+# For `peek`. Argument: the limit. Returns three lists:
+# 1. The group's free entries, with false for one that was deleted.
+# 2. For the shared and the own stream, the id after which the entries are unread, or nil.
+# 3. The first delayed messages and retries, each as its due time and its fields.
 _POSITIONS: Final = Script(
     _FREE_LUA
     + """
@@ -159,22 +190,24 @@ async def scan_entries(
 ) -> AsyncIterator[tuple[bytes, list[bytes]]]:
     """Yield up to `limit` entries after an id. Those that are added meanwhile are left out."""
     stream = client.key(stream)
-    last = await client.call("XREVRANGE", stream, "+", "-", "COUNT", 1)
+    last = await client.call("XREVRANGE", stream, "+", "-", "COUNT", 1)  # the last entry now, at which the scan ends
     while last and limit > 0:
+        # "(": exclusive.
         page = await client.call("XRANGE", stream, b"(" + after, last[0][0], "COUNT", int(min(limit, _PAGE_SIZE)))
-        for after, fields in page:
+        for after, fields in page:  # also moves `after` on for the next page
             yield after, fields
         limit = limit - len(page) if page else 0
 
 
 async def status_of(client: RedisClient, name: str, group: str) -> QueueStatus:
     """Return the status of one group."""
-    waiting, delayed, in_work, oldest, consumers, unread, crashes, suspect = await client.run(
+    waiting, delayed, in_work, oldest, consumers, since_last_consumer, crashes, suspect = await client.run(
         _STATUS, script_keys(name, group), to_bytes(group), ""
     )
     return QueueStatus(
         name=name, group=group, waiting=waiting, delayed=delayed, in_work=in_work, oldest=oldest / 1000,
-        consumers=consumers, unread=None if unread is None else 0.0 if consumers else unread / 1000,
+        consumers=consumers,
+        unread=None if since_last_consumer is None else 0.0 if consumers else since_last_consumer / 1000,
         crashes=crashes if suspect else 0, crashed=message_of(name, *suspect).message_id if suspect else "",
     )  # fmt: skip
 
@@ -183,9 +216,10 @@ async def queues(client: RedisClient, subscriptions: Sequence[Subscription]) -> 
     """Return the status of all groups and channels that streamfw knows on the server; see `Administration.queues`."""
     statuses = []
     keys = await client.call("SMEMBERS", client.key(b"streamfw:names"))
+    # The set has every name that streamfw has used.
     for name in sorted(to_text(client.layout_key(key)) for key in keys):
         groups = await client.run(_LIST_GROUPS, (to_bytes(name),))
-        if isinstance(groups, int):
+        if isinstance(groups, int):  # a channel, with its number of subscribers
             if client.cluster is not None:  # a node counts only its own subscribers
                 groups = sum(
                     count for _, count in await client.cluster.call_all_nodes("PUBSUB", "NUMSUB", to_bytes(name))
@@ -195,12 +229,17 @@ async def queues(client: RedisClient, subscriptions: Sequence[Subscription]) -> 
             )
             statuses.append(QueueStatus(name=name, group=group, consumers=groups))
         else:
+            # A stream without groups is shown with the empty group.
             statuses += [await status_of(client, name, to_text(group)) for group in groups or [b""]]
     return statuses
 
 
 async def peek(client: RedisClient, name: str, group: str, limit: int) -> list[Message]:
-    """See `Administration.peek`. They are in the order of the next claims, so the delayed ones come last."""
+    """Return the first waiting messages of a group; see `Administration.peek`.
+
+    They are in the order of the next claims: free pending entries, unread ones of the own stream, unread ones of the
+    shared stream, and then delayed ones by their due time.
+    """
     keys = script_keys(name, group)
     released, positions, delayed = await client.run(_POSITIONS, keys, to_bytes(group), "", limit)
     next_entries = [entry for entry in released if entry][:limit]
@@ -208,6 +247,7 @@ async def peek(client: RedisClient, name: str, group: str, limit: int) -> list[M
         if after is not None:
             next_entries += [entry async for entry in scan_entries(client, stream, after, limit - len(next_entries))]
     delayed.sort(key=lambda copy: copy[0])
+    # A delayed entry has no id yet.
     next_entries += [(b"0-0", fields) for _, fields in delayed[: limit - len(next_entries)]]
     return [message_of(name, *entry) for entry in next_entries]
 

@@ -1,13 +1,21 @@
-"""Removes messages of one group. Entries are read and matched here, and a script takes them if they still wait.
+"""`GroupRemoval`: removes messages of one group, when an operator purges a queue or discards one message.
 
-Theory of operation
-    The groups of a name share its stream, so an entry is removed by acknowledging it. To reach an unread one, the
-    entries before it are read for the consumer ``released``, which keeps their order. The groups also share the delayed
-    messages. Those become delayed messages of each other group's own stream.
+The groups of a name share its stream, and each also has an *own stream* with its retries. The scripts call them stream
+*number* 1 and 2. Entries are read and matched here, and a script then removes them if they still wait. How depends on
+where a message is:
 
-    The retry of an ordered source waits in its process, and is pending. So are the entries behind it. They are removed
-    if their delay is long enough for the process to learn of that; see `discard_watch`. `consume.scripts` explains the
-    Lua helpers. A stream's *number* is 1 for the shared stream, and 2 for the group's own.
+- *Delayed*, in a stream's sorted set: it is removed from the set. The set of the shared stream serves all groups, so
+  the message is first copied to the set of each other group's own stream.
+- *Unread*: it must stay in the stream for other groups, so this group reads it without handling it. To reach one
+  particular entry, the entries before it are made pending for the pseudo-consumer ``released``. Claims take those
+  first, which keeps their order.
+- *Pending*: it is acknowledged, unless a worker has it.
+
+The retry of an ordered source waits in its process, and is pending. So are the entries behind it. They are removed if
+their delay is long enough for the process to learn of that; see `discard_watch`.
+
+`consume.scripts` explains the Lua helpers. There, ids of the own stream have a "+" in front, and a pending entry is the
+list of its id, consumer, idle time and delivery count.
 """
 
 from __future__ import annotations
@@ -38,8 +46,12 @@ from .queues import scan_entries
 _PAGE_SIZE: Final = 200  # entries of one script, during which the server does nothing else
 _MAX_SEARCHED: Final = 100_000  # unread entries among which one is searched, because those before it become pending
 
-# Further keys: the discarded ids, the dead letters, and more. Arguments: whether to trim, whether to take claimed
-# entries, the number of fields of a dead letter, those fields, and from `ITEMS` on the script's own.
+# The start of most scripts here; `_run_script` passes its keys and arguments.
+# Keys after those of the group: 10 the set of discarded ids, 11 the stream of dead letters, then the script's own.
+# Arguments after group and consumer: 3 whether to trim, 4 whether to take claimed entries, 5 the number of fields of a
+# dead letter, then those fields, and from ``ITEMS`` on the script's own.
+# ``NOTICE`` is the time in milliseconds that a process needs to learn of a removal. ``bury()`` adds the dead letter, if
+# there is one. ``tidy()`` trims both streams.
 _REMOVAL_LUA: Final = (
     GROUP_LUA
     + f"local NOTICE = {round(DROP_WITHIN_SECONDS * 1000)}"
@@ -71,8 +83,10 @@ return {groups, places}
 """,
     flags="no-writes",
 )
-# Arguments: the stream's number, a last id, a count, and whether the entries stay. Reads entries up to that id, and
-# returns them. Those that stay are released.
+# Lets the group read unread entries. Arguments: the stream's number, the last id to read, a count, and whether the
+# entries stay.
+# Entries that stay become pending for ``released``, and their ids are returned. Otherwise they are read with ``NOACK``,
+# which finishes them for this group, and the entries are returned.
 _READ_UNREAD: Final = Script(
     _REMOVAL_LUA
     + """
@@ -106,7 +120,10 @@ return found
 """,
     flags="no-writes",
 )
-# Arguments: ids of pending entries. Returns those that were removed, and the number of those that a worker has.
+# Removes pending entries. Arguments: their ids. An entry is removed if it is released, if its lease has expired, if
+# claimed entries may be taken, or if it or its key waits for longer than ``NOTICE``. If a process has it, its id goes
+# into the set of discarded ids for a minute.
+# Returns the ids that were removed, and the number of entries that stay because a worker has them.
 _ACKNOWLEDGE: Final = Script(
     _REMOVAL_LUA
     + """
@@ -138,8 +155,10 @@ tidy()
 return {gone, claimed}
 """
 )
-# Arguments: the stream's number, and delayed messages. Each goes to the further keys instead. Returns 1 for each that
-# was still there.
+# Removes delayed messages from a stream's sorted set. Arguments: the stream's number, and the members to remove. Each
+# is first added to the script's own keys, which are the sets of the other groups. (The last four keys are the shared
+# ones.)
+# Returns 1 for each member that was still there, and else 0.
 _UNSCHEDULE: Final = Script(
     _REMOVAL_LUA
     + """
@@ -165,7 +184,8 @@ for i = ITEMS, #ARGV do table.insert(gone, unread and call('XDEL', STREAM, ARGV[
 return gone
 """
 )
-# Arguments: delayed messages, as members of their sorted set. Returns the fields of each.
+# Arguments: delayed messages, as members of their sorted set. Returns the fields of each, which follow its 16 digits of
+# sequence number.
 _UNPACK_DELAYED: Final = Script(
     "local found = {}\nfor i, one in ipairs(ARGV) do found[i] = cmsgpack.unpack(one:sub(17)) end\nreturn found",
     flags="no-writes",
@@ -177,6 +197,7 @@ class _Match(msgspec.Struct):
 
     - `place`: its id in a stream, or its member of a sorted set.
     - `letter`: the fields of its dead letter, if the removal makes one.
+    - `is_retry`: it is a pending entry that waits for its retry.
     """
 
     place: bytes
@@ -186,7 +207,10 @@ class _Match(msgspec.Struct):
 
 
 class GroupRemoval:
-    """One removal; see `Discarding.remove`. `trim`: whether finished entries are deleted."""
+    """One removal of a subscription's messages. Iterate over `portions` to run it; see `Discarding.remove`.
+
+    `trim`: whether entries that all groups have finished are deleted from the stream.
+    """
 
     def __init__(self, client: RedisClient, subscription: Subscription, removal: Removal, trim: bool) -> None:
         self._client = client
@@ -198,14 +222,18 @@ class GroupRemoval:
         self._keys = script_keys(self._name, self._group)
 
     async def portions(self) -> AsyncIterator[Portion]:
-        """Remove the messages in the order in which they move on: delayed, unread, and then pending ones."""
+        """Remove the messages, and yield a `Portion` with the removed ids after each step.
+
+        The stages follow the order in which messages move on, so that none slips past: delayed, unread, and then
+        pending.
+        """
         groups, positions = await self._client.run(_GROUPS_AND_POSITIONS, self._keys, to_bytes(self._group), "")
-        if to_bytes(self._group) not in (groups or [b""]):
+        if to_bytes(self._group) not in (groups or [b""]):  # the empty group stands for a stream without groups
             return
-        other_streams = [
+        other_own_streams = [
             group_keys(self._name, to_text(group))[1] for group in groups if group != to_bytes(self._group)
         ]
-        stages = [self._remove_delayed(1, other_streams), self._remove_delayed(2, ())]
+        stages = [self._remove_delayed(1, other_own_streams), self._remove_delayed(2, ())]
         if groups:
             stages += [
                 self._remove_unread(stream_number, *position) for stream_number, position in enumerate(positions, 1)
@@ -229,7 +257,7 @@ class GroupRemoval:
     def _match(
         self, place: bytes, entry_id: bytes, fields: Sequence[bytes], extra_attempts: int = 0, last_error: str = ""
     ) -> list[_Match]:
-        """Return the message of an entry, if the removal takes it.
+        """Return a list with the entry's `_Match` if the removal takes it, and else an empty list.
 
         `extra_attempts`: its attempts beside those in its fields.
         """
@@ -245,7 +273,10 @@ class GroupRemoval:
         return [_Match(place, content.message_id, fields_of(message, content.body, headers))]
 
     def _batches(self, matches: Sequence[_Match]) -> list[Sequence[_Match]]:
-        """Divide messages for the scripts, each of which takes one dead letter."""
+        """Divide the matches into one batch per script.
+
+        A script takes only one dead letter, so with dead letters each batch has one match.
+        """
         size = _PAGE_SIZE if self._removal.letter is None else 1
         return [matches[first : first + size] for first in range(0, len(matches), size)]
 
@@ -256,13 +287,16 @@ class GroupRemoval:
         later_key = client.key(LATER_PREFIX + self._keys[stream_number - 1])
         if not (count := await client.call("ZCARD", later_key)):
             return
+        # Only streamfw's groups have an own stream.
         if other_streams and await client.call("EXISTS", *map(client.key, other_streams)) < len(other_streams):
             yield Portion(note=f"{count:,} delayed messages stay, because a group of another program shares them.")
             return
-        # A member begins with its sequence number; later ones stay.
+        # A member begins with its sequence number of 16 digits. Messages that are delayed from now on have higher
+        # numbers, and stay.
         newest = b"%016d" % int(await client.call("GET", client.key(b"streamfw:sequence")) or 10**15)
         while True:
             cursor, page = await client.call("ZSCAN", later_key, cursor, "COUNT", _PAGE_SIZE)
+            # The page alternates members and scores.
             members = [member for member in page[::2] if member[:16] <= newest]
             contents = await client.run(_UNPACK_DELAYED, (), *members) if members else ()
             pairs = zip(members, contents, strict=True)
@@ -277,7 +311,11 @@ class GroupRemoval:
                 return
 
     async def _remove_unread(self, stream_number: int, after: bytes, last: bytes) -> AsyncIterator[Portion]:
-        """Purge the unread entries of a stream, or make them pending up to the one that is to be removed."""
+        """Purge the unread entries of a stream. For a single message id, only make them pending up to its last match.
+
+        `_remove_pending` then removes that message. `after` is the group's last read id, and `last` is the stream's
+        last id.
+        """
         if self._removal.message_id is None:
             while page := await self._run_script(_READ_UNREAD, stream_number, last, _PAGE_SIZE, 0):
                 yield Portion([parse_entry(self._name, *entry).message_id for entry in page])
@@ -300,11 +338,13 @@ class GroupRemoval:
             after = b"0-0"
             while page := await self._run_script(_LIST_PENDING, stream_number, after, _PAGE_SIZE):
                 for place, fields, attempts, last_error, is_retry in page:
-                    after = place.lstrip(b"+")
+                    after = place.lstrip(b"+")  # "+" marks an id of the own stream
                     for match in self._match(place, after, fields, attempts, to_text(last_error)):
                         match.is_retry = bool(is_retry)
                         matches.append(match)
-        matches.sort(key=lambda match: match.is_retry)  # a retry frees its key, so it goes last
+        # Removing a retry ends the wait of its key, so retries go last. Otherwise the entries behind them would count
+        # as being worked on.
+        matches.sort(key=lambda match: match.is_retry)
         for batch in self._batches(matches):
             removed, claimed = await self._run_script(
                 _ACKNOWLEDGE, *[match.place for match in batch], letter=batch[0].letter

@@ -1,6 +1,13 @@
-"""The waiting retries of a group: copies that are not due yet, and the pending entries of an ordered source.
+"""Lists the waiting retries of a group, and ends their delays early, for an operator.
 
-`consume.scripts` explains both, and the Lua helpers.
+A retry waits in one of two ways:
+
+- Usually it is a *copy* of the entry in the sorted set of delayed entries (``LATER``) of the group's own stream
+  (``OWN``). A member of that set is 16 digits of a sequence number, and then the fields in MessagePack.
+- In an ordered source the entry stays *pending*, to keep its position. Its due time is in the sorted set ``DUE``, which
+  also has the due times of message keys, behind a "k".
+
+`consume.scripts` explains the Lua helpers.
 """
 
 from __future__ import annotations
@@ -13,15 +20,18 @@ from streamfw_redis.client import RedisClient, Script
 from streamfw_redis.consume.scripts import GROUP_LUA
 from streamfw_redis.layout import ATTEMPTS_FIELD, parse_entry, script_keys, to_bytes, to_text
 
-# A group also has its own copy of a delayed message that another group has discarded.
+# ``is_retry`` recognizes a retry by its field with the attempts. The set also has plain delayed messages, namely this
+# group's copies of those that another group has discarded.
 _RETRY_LUA: Final = f"""{GROUP_LUA}
 local function is_retry(fields)
   for at = 1, #fields, 2 do if fields[at] == '{ATTEMPTS_FIELD.decode()}' then return true end end
 end
 """
 
-# Argument: the limit. Returns for each retry its entry's id, its fields, its due time, its count of deliveries, its
-# error unless that is a field, and whether it holds its key.
+# Lists the pending retries, and then the copies. Argument: the limit. It reads twice that many due times, because each
+# retry may have a second one for its key.
+# Returns for each retry its entry's id, its fields, its due time, its count of deliveries, its error unless that is a
+# field, and whether it holds its key.
 _LIST_RETRIES: Final = Script(
     _RETRY_LUA
     + """
@@ -46,8 +56,8 @@ return found
 """,
     flags="no-writes",
 )
-# Makes retries due at once, and returns their number. Arguments: message ids. Scans only the first 10,000 copies,
-# because the server does nothing else meanwhile.
+# Makes copies due at once, and returns their number. Arguments: message ids, which are compared with ``fields[4]``, the
+# value of the field ``id``. Scans only the first 10,000 copies, because the server does nothing else meanwhile.
 _RETRY_NOW: Final = Script(
     _RETRY_LUA
     + """

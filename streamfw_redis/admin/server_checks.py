@@ -1,4 +1,6 @@
-"""Checks of the server: what streamfw cannot run on, and settings that lose messages."""
+"""Checks the server at the start: refuses one that streamfw cannot use, and warns of settings that can
+lose messages.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,9 @@ from streamfw_redis.layout import to_text
 
 
 async def require_usable(client: RedisClient) -> None:
-    """Raise `BrokerRefused` for an old server, and for a sentinel or a cluster that the URL does not call so."""
+    """Raise `BrokerRefused` for a server before 7.0, and for a sentinel or a cluster whose URL has the scheme of a
+    single server.
+    """
     hello = (await client.socket()).hello
     version = to_text(hello[b"version"])
     mode = to_text(hello[b"mode"])
@@ -37,6 +41,7 @@ async def _read_settings(client: RedisClient) -> dict[str, str]:
     if len(from_config) == len(names):
         return from_config
     with suppress(BrokerRefused):
+        # Lines of "name:value".
         info = dict(line.partition(":")[::2] for line in to_text(await client.call("INFO")).splitlines())
         from_info = {"maxmemory": info.get("maxmemory", ""), "maxmemory-policy": info.get("maxmemory_policy", "")}
         return from_info | {"appendonly": "no" if info.get("aof_enabled") == "0" else ""} | from_config
@@ -54,6 +59,7 @@ async def data_warnings(client: RedisClient) -> list[str]:
     elif (sync := settings.get("appendfsync", "always")) != "always":
         loss = "about a second" if sync == "everysec" else "about 30 seconds"
         warnings.append(f"appendfsync is {sync}: a crash of the machine loses {loss} of messages; 'always' loses none")
+    # Maxmemory 0: no limit, so nothing is evicted.
     if (policy := settings.get("maxmemory-policy", "")).startswith("allkeys") and settings.get("maxmemory") != "0":
         warnings.append(f"maxmemory-policy is {policy}: a full server deletes whole streams; set it to noeviction")
     return warnings

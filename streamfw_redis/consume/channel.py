@@ -1,7 +1,8 @@
-"""Pub/Sub channels.
+"""Redis Pub/Sub: the public `Channel`, and `ChannelSource`, which receives its messages.
 
-A publisher knows only a name. So the first subscriber *marks* the name as a channel on the server, and the script that
-publishes checks that mark. Messages from before that time are in a stream, and that subscriber takes them out.
+A publisher knows only a name, and by default writes to the stream of that name. So the first subscriber *marks* the
+name as a channel, by adding it to a set on the server. The script that publishes checks that mark. Messages from before
+the mark are in the stream, and a subscriber takes them out.
 
 All databases and hash tags share the channels. Messages of sharded Pub/Sub (``SPUBLISH``) are not received.
 """
@@ -26,8 +27,9 @@ from streamfw_redis.layout import EntryContent, parse_channel_message, parse_ent
 from streamfw_redis.wire import Socket, pack_command
 
 _MAX_BUFFERED: Final = 1000  # messages that are read before they are fetched; later ones wait in the server's buffer
-# Marks a channel, and takes our entries out of its stream. Other clients may have a stream of the same name. Returns
-# nil if groups read that.
+# Marks a name as a channel, and takes up to ``ARGV[1]`` of our entries out of its stream. It stops at an entry that
+# does not begin with our fields, because other clients may have a stream of the same name.
+# Returns the entries, or nil if groups read that stream.
 _MARK_CHANNEL: Final = Script(
     """
 if #groups_of(KEYS[1]) > 0 then return nil end
@@ -91,8 +93,10 @@ class ChannelSource(Source):
         socket = await self._client.connect()
         self._socket = socket
         socket.on_push = self._on_push
-        if socket.renewal is not None:  # only RESP3 allows AUTH after SUBSCRIBE
-            with suppress(ReplyError, OSError):  # the renewal reports a server without it, and SUBSCRIBE a lost one
+        # The connection will be sent new passwords, and only RESP3 allows AUTH after SUBSCRIBE.
+        if socket.renewal is not None:
+            # Ignore a failure. The renewal reports a server without RESP3, and SUBSCRIBE reports a lost connection.
+            with suppress(ReplyError, OSError):
                 await socket.execute(pack_command(("HELLO", 3)), self._ping_timeout)
         await self._client.call_on(socket, pack_command(("SUBSCRIBE", to_bytes(self._name))))
         socket.subscribed = True
@@ -110,14 +114,14 @@ class ChannelSource(Source):
                 f"Channel({self._name!r}): groups read a stream of this name; choose another name, or remove them "
                 "with `streamfw forget`"
             )
-        self._must_check_stream = len(entries) == count
+        self._must_check_stream = len(entries) == count  # there may be more
         return [parse_entry(self._name, *entry) for entry in entries]
 
     def _on_push(self, push: Any) -> None:
         """Buffer a message, and stop reading from the socket if the buffer is full. Any push is a sign of life."""
         assert self._socket is not None
         self._awaits_pong = False
-        if isinstance(push, list) and push[0] == b"message":
+        if isinstance(push, list) and push[0] == b"message":  # "message", the channel, the payload
             self._buffer.append(content := parse_channel_message(push[2]))
             self._buffered_bytes += len(content.body)
             self._arrived.set()
@@ -137,6 +141,7 @@ class ChannelSource(Source):
         """See `Source.fetch`."""
         self._check_open()
         while not self._stopped:
+            # Messages from before the mark come first, one at a time.
             if self._must_check_stream:
                 if earlier := await self._mark_channel(1):
                     return [self._to_delivery(content) for content in earlier]
@@ -151,7 +156,10 @@ class ChannelSource(Source):
         return ()
 
     def _ping(self) -> None:
-        """Find out whether the connection is alive. The mark is set again, because the server may have lost it."""
+        """Send a PING after a silence, or give the connection up if the last PING got no reply.
+
+        The next `fetch` also sets the mark again, because the server may have lost it.
+        """
         assert self._socket is not None
         if self._awaits_pong:
             self._broken = "the server does not answer"

@@ -1,30 +1,48 @@
-"""The Lua scripts of a group. Each one is atomic.
+"""The Lua scripts with which a source claims, renews and settles the entries of its consumer group. Each script is
+atomic.
 
-A claimed entry is pending for the consumer of its source, and its idle time is the age of its lease. A renewal resets
-that time. An entry that is released, or whose lease has expired, stays pending for the consumer ``released``. Claims
-take those first, so they keep their order. The delivery count of an entry is its attempt. The idle time of a released
-entry is its age; see `streamfw.brokerkit.ages`.
+**Leases.** A claimed entry is pending for the consumer of its source, and its idle time is the age of its lease. A
+renewal resets that time. Redis cannot make a pending entry unread again. So an entry that is released, or whose lease
+has expired, stays pending for the pseudo-consumer ``released``. Claims take those first, so they keep their order. The
+delivery count of an entry is its attempt. The idle time of a released entry is its age, the time since it became due;
+see `streamfw.brokerkit.ages`.
 
-A retry is a copy in the group's own stream, and the original is acknowledged. So it holds up no trimming, and no other
-group sees it. Ids of that stream have a "+" before them.
+**Retries.** A retry is a copy in the group's *own stream*, and the original is acknowledged. So it holds up no
+trimming, and no other group sees it. Ids of that stream have a "+" (byte 43) before them.
 
-An ordered source claims only while no other consumer has entries. Its claims name an epoch, which `JOIN` raises. So a
-claim that was delayed on a broken connection cannot take entries that later ones would overtake. Its retries stay
-pending, because they keep their position. A claim returns the remainder of their delays. An entry that was waiting when
-its lease expired has not run, so it loses no attempt and is no suspect.
+**Ordering.** An ordered source claims only while no other consumer has entries. Its claims name an *epoch*, a counter
+that each `JOIN` raises, and a claim with an older epoch gets nothing. So a claim that was delayed on a broken
+connection cannot take entries that later ones would overtake. Its retries stay pending, because they keep their
+position. A claim returns the remainder of their delays. An entry that was waiting when its lease expired has not run,
+so it loses no attempt and is not blamed for a crash.
 
-All scripts take the keys of `layout.script_keys`, then the group and the consumer (``me``). So the arguments that a
-script's comment lists start at ``ARGV[3]``. Times are in milliseconds. The scripts raise no error for a missing group,
-except `CLAIM`.
+**Conventions.** The scripts take the keys of `layout.script_keys`, and then as arguments the group and the consumer
+(``me``). So the arguments that a script's comment lists start at ``ARGV[3]``. Times are in milliseconds. The scripts
+raise no error for a missing group, except `CLAIM` and `LIST_DUE`. They begin with `layout.PRELUDE_LUA`, which defines
+``now``, ``add``, ``groups_of`` and more. ``XPENDING`` has two kinds of replies:
 
-`GROUP_LUA` names the keys, which `layout` describes, and adds these helpers:
+- With a range, it lists entries: ``pending[1]`` is the id, ``[2]`` the consumer, ``[3]`` the idle time and ``[4]`` the
+  delivery count.
+- Without one, ``[2]`` is the lowest pending id, and ``[4]`` lists each ``holder``: a consumer and its number of
+  entries.
+
+`GROUP_LUA` names the keys, which `layout` describes:
+
+- ``STREAM``, ``OWN``: the name's shared stream, and the group's own. ``LATER[stream]``: the delayed entries of each.
+- ``MEMBERS``: each consumer's epoch, lease and *time of presence*, until which it counts as alive.
+- ``RECOVERED``: per entry, its *recoveries* (expired leases, which are possible crashes), and under "e" and its id its
+  last error.
+- ``DUE``: the due times of pending retries, and under "k" and a message key the time until which that key waits.
+- ``RETURNED``: a stream that gets an entry at each release, to wake idle sources. ``UNTRIMMED``: stops trimming.
+
+It also adds these helpers:
 
 - ``place(id)``: the stream and the plain id, for an id that may begin with "+".
 - ``count_of``: the delivery count of an entry that is pending for this consumer.
-- ``hand``: assigns a pending entry to a consumer, with a delivery count and an idle time.
+- ``hand``: assigns a pending entry to a consumer, with a delivery count and the time from which it is idle.
 - ``give_back``: releases an entry, and takes its delivery off the count.
-- ``expire``: releases an entry whose lease has expired, and counts a recovery (a possible crash).
-- ``member``, ``alive``: read a consumer's epoch, lease and time of presence, and write those of this one.
+- ``expire``: releases an entry whose lease has expired, and counts a recovery.
+- ``member``, ``alive``: read a consumer's entry in ``MEMBERS``, and write that of this consumer.
 - ``padded``: an id in a form that can be compared as text.
 - ``recently_lost``: whether the server has lost the stream's groups, and some may not be back yet.
 - ``trim``: deletes the entries that all groups have finished.
@@ -100,8 +118,10 @@ local function expire(stream, pending, lease)
 end
 """
 
-# Creates groups at the beginning of a stream that has none, all at once. Keys: the stream and its
-# `UNTRIMMED_PREFIX`. Arguments: whether the server has lost them, and the groups.
+# Creates groups at the beginning of a stream that has none, all at once. Unlike the other scripts, it does not begin
+# with `GROUP_LUA`.
+# Keys: the stream and its ``untrimmed`` key. Arguments: "1" if the server has lost the groups, and then the groups.
+# After a loss, trimming stops for five minutes.
 FIRST_GROUPS: Final = Script(
     """
 if call('SISMEMBER', CHANNELS, KEYS[1]) == 1 or #groups_of(KEYS[1]) > 0 then return end
@@ -112,7 +132,10 @@ if ARGV[1] == '1' then call('SET', KEYS[2], 1, 'EX', 300) end
 """
 )
 
-# Creates the group in one of its streams, unless it is there. `existed`: the server has lost it.
+# Defines ``create``, which creates the group in one of its streams unless it is there. ``existed``: the server has lost
+# it.
+# The group starts at the beginning if it was lost, if it is the stream's first, or if other groups were lost recently.
+# Otherwise it starts at the end, and ``ENTRIESREAD`` lets the server compute its lag.
 _CREATE_LUA: Final = """
 local function create(stream, existed)
   if group_of(stream, group) then return end
@@ -127,7 +150,7 @@ local function create(stream, existed)
 end
 """
 
-# Registers the group without a consumer.
+# Registers the group without a consumer. Returns "channel" if the name is a Pub/Sub channel.
 CREATE_GROUP: Final = Script(
     GROUP_LUA
     + _CREATE_LUA
@@ -138,9 +161,11 @@ call('SADD', NAMES, STREAM)
 """
 )
 
-# Registers the group and the consumer, and releases the consumer's entries except those given. Arguments: epoch, lease,
-# time of presence, whether the group has existed before, whether the entries count as expired, ids. A new group starts
-# at the beginning while the server's loss of the groups is recent, because it may be one of them.
+# Registers the group and the consumer, and releases the consumer's entries except those given. Does nothing if a later
+# epoch has joined. Returns "channel" if the name is a Pub/Sub channel.
+# Arguments: 3 epoch, 4 lease, 5 how long it counts as present, 6 whether the group has existed before, 7 whether the
+# released entries count as expired, and from 8 on the ids to keep.
+# A new group starts at the beginning while the server's loss of the groups is recent, because it may be one of them.
 JOIN: Final = Script(
     GROUP_LUA
     + _CREATE_LUA
@@ -182,11 +207,17 @@ if ARGV[3] == '1' then trim(STREAM) end
 """
 )
 
-# Releases expired entries, removes dead consumers, and trims. The keys of a reply
-# inbox expire an hour after its process. Arguments: epoch, lease, time of presence, whether to trim, the server's time
-# when it was sent, and some groups, whose own streams are further keys. Returns all groups of the stream, those of the
-# given ones that are streamfw's, the number of other consumers that are present, and the time. A sweep that an outage
-# has delayed leaves the entries that have expired meanwhile, because their owners are about to renew them.
+# The group's upkeep, which each source runs at intervals:
+# 1. Records that this consumer is present.
+# 2. Releases the entries whose lease has expired. A sweep that an outage has delayed leaves the entries that have
+#    expired meanwhile, because their owners are about to renew them.
+# 3. Counts the other consumers that are present, and removes those that have been gone for an hour and have no entries.
+# 4. Removes due times that have passed, and trims the stream. The keys of a reply inbox are set to expire an hour after
+#    its process.
+# Arguments: 3 epoch, 4 lease, 5 how long it counts as present, 6 whether to trim, 7 the server's time when it was sent,
+# and from 8 on some groups, whose own streams are the keys from 10 on.
+# Returns all groups of the stream, those of the given ones that are streamfw's (they have an own stream), the number of
+# other consumers that are present, and the time. Returns nil if the group is missing.
 SWEEP: Final = Script(
     GROUP_LUA
     + """
@@ -230,11 +261,22 @@ return {all, ours, others, now}
 """
 )
 
-# Arguments: epoch, count, bytes, whether it is ordered, ids to leave alone. Returns entries with their count,
-# recoveries, delay, error and `ClaimedEntry.returned_at_ms`, new entries, and whether only small ones follow. If that
-# is all, the milliseconds until an entry is due (-1: none) come next, and then the last id of each stream and of the
-# returns, unless another consumer has entries of the ordered group. Streams are read in growing steps, to stay near the
-# budget.
+# Claims entries for this consumer.
+# Arguments: 3 epoch, 4 the most entries, 5 the most bytes, 6 whether it is ordered, and from 7 on ids to leave alone.
+# Steps:
+# 1. Return nothing for an old epoch, or if the group is ordered and another consumer has entries.
+# 2. Move the delayed entries that are due into their streams.
+# 3. Take released entries. ``fits`` counts each entry against the limits, and always accepts the first.
+# 4. Read new entries, from the own stream first. It reads in growing steps, to stay near the byte limit, and releases
+#    what does not fit.
+# Returns a list:
+# 1. The repeated entries, each with its id, fields, delivery count, recoveries, remaining delay, error and
+#    `ClaimedEntry.returned_at_ms`.
+# 2. The new entries of the shared stream.
+# 3. 1 if the claim is full and no large entry is known to follow, else 0.
+# 4. Only if the claim is not full: the milliseconds until a delayed entry is due (-1: none).
+# 5. Then, unless step 1 has ended it: the last ids of the shared stream, the own stream and ``RETURNED``, behind which
+#    the source waits.
 CLAIM: Final = Script(
     GROUP_LUA
     + """
@@ -313,8 +355,10 @@ return answer
 """
 )
 
-# Changes nothing. Arguments: whether it is ordered, how many entries of each kind. Returns the ids and counts of
-# entries that a claim would get: released and expired ones, those that are due, and new ones.
+# For the check whether a subscriber is stalled. Changes nothing. Arguments: whether it is ordered, and how many entries
+# of each kind to read.
+# Returns the ids and delivery counts of entries that a claim would get: released and expired ones, delayed ones that
+# are due, and new ones. For an ordered group it returns nothing while another consumer still works on entries.
 LIST_DUE: Final = Script(
     GROUP_LUA
     + """
@@ -340,7 +384,8 @@ return found
 """
 )
 
-# Acknowledges entries, whoever has them: their work is done. Arguments: whether to trim, ids.
+# Acknowledges entries, whichever consumer has them, because their work is done. Arguments: whether to trim, and the
+# ids. Returns how many were pending.
 ACK: Final = Script(
     GROUP_LUA
     + """
@@ -360,9 +405,12 @@ return count
 """
 )
 
-# Writes other outcomes, for the entries that are ours, and returns their ids. A further key is the stream for dead
-# letters, if there are any. Arguments: whether to trim, whether that key is given, and for each entry its id, the
-# outcome, a delay (for a release: since when it is due), and the number of fields of its copy, which follow.
+# Writes outcomes for the entries that are still ours, and returns their ids. The outcome "release" gives an entry back.
+# "drop" acknowledges it. "retry" and "dead" first add a copy to the own stream or to the dead letters, and then
+# acknowledge it.
+# Key 10 is the stream for dead letters, if there are any. Arguments: 3 whether to trim, 4 whether that key is given,
+# and then for each entry its id, the outcome, a delay (for a release: since when it is due), the number of fields of
+# its copy, and those fields.
 SETTLE: Final = Script(
     GROUP_LUA
     + """
@@ -393,9 +441,12 @@ return done
 """
 )
 
-# Renews the entries that are ours, and returns their ids. Arguments: what else to store ('count', 'recovered' or
-# nothing), and pairs of an id and that value. A count is that of a retry. Its delay follows, then 'k' and the key that
-# it holds or nothing, and then its error.
+# Renews the leases of the entries that are still ours, and returns their ids. Argument 3 says what else to store, and
+# decides which arguments follow for each entry:
+# - Empty: the id, and an unused value.
+# - "recovered": the id, and its number of recoveries.
+# - "count", for a retry that waits in the process: the id, its delivery count, its delay, "k" and the key that it holds
+#   (or nothing), and its error.
 RENEW: Final = Script(
     GROUP_LUA
     + """

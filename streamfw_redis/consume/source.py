@@ -1,13 +1,19 @@
-"""The source of a stream; see `scripts` for what happens on the server.
+"""`StreamSource`: fetches the messages of one subscription to a Redis stream, through its consumer group.
 
-An idle source waits for the `StreamWatcher`, whose ``XREAD`` claims nothing. So no lease runs while it waits. If other
-processes keep taking the entries first, it waits for the `StandbySources` instead. Everything else is found by the
-poll: entries that other processes have delayed or left behind.
+The base classes `TableSource` and `Claims` have the logic of leases that all lease-based brokers share, and call an
+entry a *row*. This module adds how Redis claims entries, and how an idle source waits. `scripts` explains what happens
+on the server.
 
-An entry that passes through Lua costs the server three times as much. So a backlog of small entries is read with plain
-``XREADGROUP``, and the script only checks for other entries ten times per second, or after a wake. Entries with bodies
-above 64 KiB pass through the script. Other clients do not mark their large entries, so for those the subscriber's
-``max_bytes`` is only an estimate.
+**Claiming.** The script `CLAIM` takes released entries, due retries and new entries. But an entry that passes through
+Lua costs the server three times as much. So a backlog of small entries is read with plain ``XREADGROUP``, and the
+script only checks for other entries ten times per second, or after a wake. Entries with bodies above 64 KiB pass
+through the script, which keeps to the byte limit. Other clients do not mark their large entries, so for those the
+subscriber's ``max_bytes`` is only an estimate.
+
+**Waiting.** An idle source waits for the `StreamWatcher`, whose blocking ``XREAD`` claims nothing. So no lease runs
+while it waits. A new entry wakes all idle processes, which *race* to claim it. A source that keeps losing waits for the
+`StandbySources` instead, which check less often. A poll finds everything else: entries that other processes have
+delayed or left behind.
 """
 
 from __future__ import annotations
@@ -44,8 +50,9 @@ _RepeatedEntry: TypeAlias = tuple[bytes, list[bytes], int, int, int, bytes, int]
 class StreamClaims(Claims[ClaimedEntry]):
     """Claims the entries of one group, by `scripts.CLAIM` or by plain reads.
 
-    - `idle_hint`: set if the last claim has found less than it could take. It has the milliseconds until an entry is
-      due (-1: none), and the last ids to watch. These are missing while another consumer reads the ordered group.
+    - `idle_hint`: None if more entries may wait. Otherwise the last claim has found less than it could take, and this
+      is a pair: the milliseconds until a delayed entry is due (-1: none), and the ids behind which to wait for new
+      entries. The ids are empty while another consumer reads the ordered group.
     - `has_gap`: an ordered source has lost entries, and no later one may be delivered before they are back.
     """
 
@@ -69,7 +76,9 @@ class StreamClaims(Claims[ClaimedEntry]):
     async def _claim_rows(self, limit: int, max_inline_bytes: int, claim: Claim) -> tuple[list[ClaimedEntry], bool]:
         """Claim up to `limit` entries. Return them, and whether more may be waiting."""
         pending = self._pending
-        skipped_ids = cast("list[bytes]", list(self.rows_to_skip()))
+        skipped_ids = cast("list[bytes]", list(self.rows_to_skip()))  # lost entries whose handlers still run here
+        # After a loss, wait until those handlers have ended. Then release all our entries, so that they come again in
+        # order.
         if self.has_gap:
             self.idle_hint = -1, ()
             if skipped_ids:
@@ -81,7 +90,8 @@ class StreamClaims(Claims[ClaimedEntry]):
             new_entries: Sequence[_NewEntry] = await pending.read(limit)
             self.idle_hint = None
             self._has_small_backlog = len(new_entries) == limit
-            self.plain_until *= self._has_small_backlog  # 0 once the backlog has ended
+            # Times False is 0, so the script runs again once the backlog has ended.
+            self.plain_until *= self._has_small_backlog
         else:
             repeated, new_entries = await self._claim_by_script(
                 min(limit, _SCRIPT_BATCH_IN_BACKLOG) if self._has_small_backlog else limit,
@@ -104,7 +114,7 @@ class StreamClaims(Claims[ClaimedEntry]):
         if now >= self._sweep_at:
             await pending.sweep()
             self._sweep_at = now + min(0.9 * self._poll_seconds, 1.0)
-        self.plain_until = now + _PLAIN_READ_SECONDS  # before the reply, because a wake may end it meanwhile
+        self.plain_until = now + _PLAIN_READ_SECONDS  # set before the await, so that a `wake` during it can reset it
         async with pending.claim_lock:
             reply = await pending.run(
                 scripts.CLAIM, pending.epoch, want, max_bytes, int(self._is_ordered), *skipped_ids
@@ -112,7 +122,7 @@ class StreamClaims(Claims[ClaimedEntry]):
         repeated, new_entries, only_small_follow, *hint = reply
         self.idle_hint = (hint[0], hint[1:]) if hint else None
         self._has_small_backlog = bool(only_small_follow) and len(new_entries) == want and not self._is_ordered
-        self.plain_until *= self._has_small_backlog
+        self.plain_until *= self._has_small_backlog  # times False is 0: no plain reads without a backlog
         return repeated, new_entries
 
     def _parse_new(self, claim: Claim, new_entries: Sequence[_NewEntry]) -> list[ClaimedEntry]:
@@ -124,10 +134,12 @@ class StreamClaims(Claims[ClaimedEntry]):
         ordered = self._is_ordered
         rows = []
         for entry_id, raw in new_entries:
+            # The fields are a flat list: "body", its value, "id", its value, and perhaps "key" and its value.
             if (len(raw) == 4 or (len(raw) == 6 and raw[4] == b"key")) and raw[0] == b"body" and raw[2] == b"id":
                 key = raw[5].decode("utf-8", "surrogateescape") if len(raw) == 6 else None
                 rows.append(ClaimedEntry(
                     name=name, body=raw[1], message_id=raw[3].decode("utf-8", "surrogateescape"), key=key,
+                    # An entry's id begins with its time. Deliveries with the same lane run one after another.
                     timestamp=int(entry_id.partition(b"-")[0]) / 1000, lane=key if ordered else None,
                     may_ask=False, id=entry_id, claim=claim, stored=raw[1],
                 ))  # fmt: skip
@@ -148,7 +160,9 @@ class StreamClaims(Claims[ClaimedEntry]):
     ) -> ClaimedEntry:
         """Return any entry as a delivery. The arguments after `claim` are those that `scripts.CLAIM` returns for it."""
         body, message_id, key, headers, timestamp, earlier_attempts, stored_error = parse_entry(
-            self._name, entry_id.lstrip(b"+"), fields
+            self._name,
+            entry_id.lstrip(b"+"),
+            fields,  # "+" marks an id of the group's own stream
         )
         return ClaimedEntry(
             name=self._name,
@@ -170,9 +184,10 @@ class StreamClaims(Claims[ClaimedEntry]):
         )
 
     async def _release_unseen(self, claim: Claim) -> int:
-        """Release all entries of this consumer that are not in flight here, because entries have no claim's token.
+        """Release the entries of a claim whose reply was lost, and wake the group.
 
-        That wakes the group.
+        Redis does not record which claim has taken an entry. So this releases all entries of this consumer that are not
+        in flight here. Their number is unknown, and is returned as 0.
         """
         await self._pending.join([*self._in_flight.rows, *self.rows_to_skip()])
         return 0
@@ -186,7 +201,10 @@ class StreamClaims(Claims[ClaimedEntry]):
 
 
 class StreamSource(TableSource[ClaimedEntry]):
-    """One subscription to a stream."""
+    """One subscription to a stream. `home` is its `RedisConnection`.
+
+    `_claimer` claims entries, and `_pending` renews and settles them.
+    """
 
     _claimer: StreamClaims
 
@@ -202,9 +220,9 @@ class StreamSource(TableSource[ClaimedEntry]):
         self._watcher = watcher
         self._standby = standby
         self._pending = PendingEntries(client, subscription, settings)
-        self._last_ids: Sequence[bytes] = ()  # the group's, at the last claim
+        self._last_ids: Sequence[bytes] = ()  # the group's last delivered ids, as the last claim has seen them
         self._lost_races = 0  # claims in a row which have found that another process was first
-        self._standby_until = 0.0  # because its handlers fail
+        self._standby_until = 0.0  # until then it leaves new entries to others, because its handlers keep failing
         super().__init__(home, subscription, self._pending, term_of(settings.lease), settings.poll)
         self._pending.out = self.in_flight
         self._claimer = StreamClaims(self._pending, self._outcomes, subscription, settings)
@@ -223,7 +241,8 @@ class StreamSource(TableSource[ClaimedEntry]):
     def _has_others(self) -> bool:
         """Whether other processes compete for entries.
 
-        Those of an ordered group stand by, and would never get an entry that a busy process fetches ahead.
+        In an ordered group they do not. The other processes stand by, so they would never get an entry that a busy
+        process leaves to them.
         """
         return self._pending.other_processes > 0 and self.subscription.ordered_by is None
 
@@ -236,6 +255,7 @@ class StreamSource(TableSource[ClaimedEntry]):
             self.pump.postpone(entry, entry.pause)
         idle_hint = self._claimer.idle_hint
         self._record_race(idle_hint[1] if idle_hint else (), claimed.found_rows)
+        # More may be waiting, or entries were found that cannot be delivered yet.
         if idle_hint is None or self._claimer.in_crash_recovery or (claimed.found_rows and not claimed.deliveries):
             self._timing.want_claim()
             return
@@ -244,6 +264,7 @@ class StreamSource(TableSource[ClaimedEntry]):
         if due_in_ms >= 0:
             self.wake(due_in_ms / 1000)
         if last_ids and not self._stopped:
+            # The shared stream, the group's own, and the one that announces releases.
             stream, own, *_, returned = self._pending.keys
             positions = positions_of((stream, own, returned), last_ids)
             should_race = self._lost_races < LOSSES_UNTIL_STANDBY and time.monotonic() >= self._standby_until
@@ -260,6 +281,7 @@ class StreamSource(TableSource[ClaimedEntry]):
         """
         has_moved = bool(self._last_ids) and last_ids != self._last_ids
         if has_moved and not has_claimed and self.subscription.ordered_by is None:
+            # The count wraps to 0 after `MAX_STANDBY_POLLS` further claims, which ends the standby.
             self._lost_races = (self._lost_races + 1) % (LOSSES_UNTIL_STANDBY + MAX_STANDBY_POLLS)
         else:
             self._lost_races = 0
@@ -281,7 +303,7 @@ class StreamSource(TableSource[ClaimedEntry]):
     def drop_lost(self, deliveries: Sequence[ClaimedEntry]) -> None:
         """Handle lost entries.
 
-        An ordered source loses all its entries with one, because the others would overtake it.
+        If an ordered source loses one entry, it gives up all of them, because the others would overtake that entry.
         """
         if deliveries and self.subscription.ordered_by is not None:
             deliveries = [*deliveries, *self.in_flight.lose(list(self.in_flight.rows.values()))]
@@ -300,6 +322,7 @@ class StreamSource(TableSource[ClaimedEntry]):
     def health(self) -> Health:
         """See `Source.health`."""
         health = super().health()
+        # The last claim has returned no ids to wait behind, so another consumer has the ordered group's entries.
         if (
             health.ok
             and self._claimer.idle_hint is not None
@@ -309,7 +332,10 @@ class StreamSource(TableSource[ClaimedEntry]):
         return health
 
     async def due_messages(self) -> Collection[Hashable]:
-        """See `Source.due_messages`."""
+        """See `Source.due_messages`.
+
+        Return markers of entries that a claim should get now, by which the app detects a stall.
+        """
         skipped_ids = self._rows_to_skip()
         if self._must_wait or (self._claimer.has_gap and skipped_ids):
             return ()

@@ -1,17 +1,17 @@
-"""Sources that leave new entries to another process, so that an entry does not wake every replica. Other idle sources
-wait in the blocking read of `StreamWatcher`.
+"""`StandbySources`: lets idle sources leave new entries to another process, so that an entry does not wake every
+replica.
 
-Theory of operation
-    All idle sources of a group race for an entry. One that has lost `LOSSES_UNTIL_STANDBY` races in a row stands by: it
-    leaves the blocking read, and one plain ``XREAD`` for all such sources checks for their entries every
-    `CHECK_INTERVAL` seconds.
+Normally all idle sources of a group wait in a blocking read (`StreamWatcher`), and race to claim each new entry. With
+ten replicas and little traffic, nine of ten claims would be in vain. So a source that has lost `LOSSES_UNTIL_STANDBY`
+races in a row *stands by*: it leaves the blocking read. One plain ``XREAD`` for all such sources then checks for their
+entries every `CHECK_INTERVAL` seconds.
 
-    Finished entries are trimmed, so the check finds only entries that wait or are being handled. Then the winner is
-    busy, slow or gone, and the source races again. It also does after `MAX_STANDBY_POLLS` polls, so that every replica
-    gets work. If no entry comes for a poll, no source stands by. The last winner stands by only while its handlers
-    fail.
+Finished entries are trimmed, so the check finds only entries that wait or are being handled. Then the usual winner is
+busy, slow or gone, and the source races again. It also races again after `MAX_STANDBY_POLLS` of its regular polls, so
+that every replica gets work, and after a poll that finds no new entry since the last one.
 
-    A source also stands by if the blocking read cannot cover one more source.
+The last winner stands by only while its handlers fail. A source also stands by if the blocking read cannot cover one
+more source.
 """
 
 from __future__ import annotations
@@ -43,6 +43,7 @@ class StandbySources:
     def add(self, wake: _Wake, positions: StreamPositions) -> None:
         """Wake a source once, when a check finds an entry behind one of its positions."""
         self._positions[wake] = positions
+        # Starts the checks, unless they run already.
         self._tasks.repeat("standing by", self._wake_sources, CHECK_INTERVAL, first=CHECK_INTERVAL)
 
     def forget(self, wake: _Wake) -> None:
@@ -50,6 +51,7 @@ class StandbySources:
         self._positions.pop(wake, None)
 
     async def _wake_sources(self) -> StepResult:
+        """Run one check. The checks end when no source stands by."""
         for wake in await self._sources_with_entries():
             self.forget(wake)
             wake()
@@ -60,10 +62,10 @@ class StandbySources:
         lowest = lowest_positions(self._positions.values())
         first_ids: StreamPositions = {}
         try:
-            for streams in split_into_parts(list(lowest), MAX_ARGUMENTS // 2):
+            for streams in split_into_parts(list(lowest), MAX_ARGUMENTS // 2):  # each stream takes two arguments
                 ids = [b"%d-%d" % lowest[stream] for stream in streams]
                 first_ids |= first_entry_ids(await self._client.call("XREAD", "COUNT", 1, "STREAMS", *streams, *ids))
-        except BrokerError:  # their claims report it
+        except BrokerError:  # the claims of the woken sources report the error
             return list(self._positions)
         return [
             wake

@@ -1,12 +1,15 @@
-"""One blocking ``XREAD`` that wakes all idle sources of a connection.
+"""`StreamWatcher`: one blocking ``XREAD`` that wakes all idle sources of a connection, so that they need no connection
+each.
 
-Theory of operation
-    A source that finds no more entries registers the last id of each of its streams. The read returns the first entry
-    behind one of them, and the watcher wakes that source. It goes on watching behind that entry, so a source that is
-    idle again after one message costs nothing more. If a second entry comes first, the source is busy and is left out.
+A source that finds no more entries registers its *positions*: the last id that it has seen in each of its streams. The
+read returns the first entry behind one of them, and the watcher wakes that source. The read claims nothing.
 
-    A blocked read cannot be changed. If it does not cover the streams of a source, an entry in the watcher's own
-    stream, the *bell*, ends it. ``CLIENT UNBLOCK`` would need the rights of an administrator.
+The watcher goes on watching behind that entry, so a source that is idle again after one message needs no new read. If a
+second entry comes before the source has registered again, the source is busy, and is no longer watched.
+
+A blocked read cannot be changed. So the read also includes a stream of the watcher's own, the *bell*. If the read does
+not cover a source's positions, the watcher *rings* the bell: it adds an entry there, which ends the read.
+``CLIENT UNBLOCK`` would need the rights of an administrator.
 """
 
 from __future__ import annotations
@@ -24,12 +27,14 @@ from streamfw_redis.argument_limit import MAX_ARGUMENTS
 from streamfw_redis.client import RedisClient, Script
 from streamfw_redis.wire import Socket, pack_command
 
-_EntryId: TypeAlias = tuple[int, ...]
+_EntryId: TypeAlias = tuple[int, ...]  # milliseconds and sequence number
 StreamPositions: TypeAlias = dict[bytes, _EntryId]
 _Wake: TypeAlias = Callable[[float], None]
 _MAX_SOURCES: Final = MAX_ARGUMENTS // 6  # each names three streams and their ids
 _BLOCK_SECONDS: Final = 20  # seconds of one XREAD
-_BELL_TTL: Final = 0.5  # seconds until the bell expires; a source that a late read has missed rings again at its poll
+# Seconds until the bell's key expires. If a read starts so late that it misses the bell, the source rings again at its
+# next poll.
+_BELL_TTL: Final = 0.5
 _RING_BELL: Final = Script("call('XADD', KEYS[1], 'MAXLEN', 1, '*', '', ''); call('PEXPIRE', KEYS[1], ARGV[1])")
 
 
@@ -38,7 +43,7 @@ def _parse_id(text: bytes) -> _EntryId:
 
 
 def positions_of(streams: Sequence[bytes], ids: Sequence[bytes]) -> StreamPositions:
-    """Return the ids by their stream, in a form that sorts."""
+    """Return the id of each stream, as a tuple of numbers that can be compared."""
     return dict(zip(streams, map(_parse_id, ids), strict=True))
 
 
@@ -86,6 +91,7 @@ class StreamWatcher:
         self._tasks.repeat("waiting for entries", self._run)
         reading = self._read_positions
         now = time.monotonic()
+        # No read is under way, or it is about to end. The next one has these positions.
         if not reading or (self._is_ringing and now < self._rung_at + _BELL_TTL):
             return
         if any(stream not in reading or reading[stream] > position for stream, position in positions.items()):
@@ -106,15 +112,16 @@ class StreamWatcher:
         try:
             await self._client.run(_RING_BELL, (self._bell_name,), int(_BELL_TTL * 1000))
         except BrokerError:
-            self._disconnect()
+            self._disconnect()  # closing the connection also ends the read
 
     async def _run(self) -> StepResult:
+        """Repeat the blocking read while any source is watched."""
         try:
             while self._positions:
                 if self._socket is None or self._socket.broken:
                     self._socket = await self._client.connect()
                     self._bell_position = (0, 0)
-                    self._socket.unblock = self._end_read
+                    self._socket.unblock = self._end_read  # so that a new password need not wait for the read
                 reading = {self._bell: self._bell_position, **lowest_positions(self._positions.values())}
                 self._read_positions = reading
                 self._is_ringing = False
@@ -125,7 +132,9 @@ class StreamWatcher:
                 self._bell_position = first_ids.pop(self._bell, self._bell_position)
                 if first_ids:
                     self._wake_sources(first_ids)
-        except BrokerError:  # the next claims report it, and a source whose stream is the cause does not return
+        # Wake all sources in a second. Their claims report the error, and a source whose stream has caused it does not
+        # register again.
+        except BrokerError:
             self._disconnect()
             for wake in list(self._positions):
                 self.forget(wake)

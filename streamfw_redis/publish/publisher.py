@@ -1,4 +1,11 @@
-"""Publishes the messages of all concurrent callers with one script."""
+"""`StreamPublisher`: publishes to Redis streams and Pub/Sub channels with one Lua script.
+
+The messages of all concurrent callers are combined, so that they share a round trip. The script decides for each name
+whether it is a stream or a channel, and reports the messages that it could not publish.
+
+A server at ``maxmemory`` refuses the script. But a handler that cannot publish cannot finish its message, and only
+finished messages free memory. So the publishes of handlers may exceed ``maxmemory`` by a limited *headroom*.
+"""
 
 from __future__ import annotations
 
@@ -31,9 +38,14 @@ _MAX_MESSAGES = MAX_ARGUMENTS // 9  # messages of one script, each with seven ar
 _MAX_BYTES = 8 * 1024 * 1024  # of one script, because the server does nothing else meanwhile
 _HEADROOM = 16 * 1024 * 1024  # bytes that handlers may add to a full server, or a tenth of its memory if that is more
 
-# Two keys per name: its stream and its delayed entries. Seven arguments per message. A message's key has a byte before
-# it, because it may be empty. Returns the indexes of the failed messages, each with the server's error, or with '' if
-# nobody reads its name. A node of a cluster does not know whether a channel has subscribers on other nodes.
+# Keys: two per name, its stream and its set of delayed entries. (The last four keys are the shared ones.)
+# Arguments: seven per message, from `_script_arguments`.
+# - To a channel, it publishes the message in our envelope (see `layout.ENVELOPE_MAGIC`). A delay is refused with
+#   "NODELAY".
+# - To a stream, it adds an entry, at once or as a delayed one.
+# A message that must not be ``kept`` for later fails if nobody reads its name. That is not checked for a channel in a
+# cluster, where a node does not know the subscribers on other nodes.
+# Returns the failed messages, each as its index and the server's error, or '' if nobody reads its name.
 _LUA: Final = r"""
 local failures, channel, read, listed, streams = {}, {}, {}, {}, {}
 for i = 1, #KEYS - 4, 2 do streams[name_of(KEYS[i])], LATER[KEYS[i]] = KEYS[i], KEYS[i + 1] end
@@ -84,7 +96,7 @@ class StreamPublisher:
     def __init__(self, client: RedisClient, max_body: int) -> None:
         self._client = client
         self._max_body = max_body
-        self.publish = Combined(partial(self._publish, _PUBLISH))
+        self.publish = Combined(partial(self._publish, _PUBLISH))  # `Combined` joins the calls of concurrent callers
         self._publish_to_drain = Combined(self._publish_within_headroom)
         # Bytes of memory up to which handlers may publish, while the server is full.
         self._memory_ceiling: int | None = None
@@ -113,12 +125,14 @@ class StreamPublisher:
         except BrokerError:  # INFO may be forbidden; then the server's own limit holds
             return await self._publish(_PUBLISH, messages)
         used = int(info.partition("used_memory:")[2].split()[0])
+        # Set once each time that the server becomes full.
         self._memory_ceiling = self._memory_ceiling or used + max(_HEADROOM, used // 10)
         return await self._publish(_PUBLISH_TO_DRAIN if used < self._memory_ceiling else _PUBLISH, messages)
 
     async def _publish(self, script: Script, messages: Sequence[Outgoing]) -> list[PublishError | None]:
+        """Send the messages in order, in batches of limited size, and return an error or None for each."""
         results: list[PublishError | None] = [None] * len(messages)
-        batch: dict[int, _Arguments] = {}
+        batch: dict[int, _Arguments] = {}  # by the message's position; `_send` empties it
         size = 0
         for position, message in enumerate(messages):
             try:
@@ -136,6 +150,7 @@ class StreamPublisher:
                 except BrokerError as error:  # later ones are not sent, so that none overtakes
                     error_type = Blocked if isinstance(error, NotWriting) else Unavailable
                     for index in (*batch, *range(position + 1, len(messages))):
+                        # The connection broke after this batch was sent.
                         is_in_doubt = isinstance(error, Cut) and index <= position
                         results[index] = _publish_error(
                             OutcomeUnknown if is_in_doubt else error_type, error, messages[index]
@@ -153,14 +168,14 @@ class StreamPublisher:
     ) -> None:
         """Send the messages of `batch`, remove them from it, and store their errors in `results`.
 
-        The server refuses a script as a whole for one value or key, so the other messages are then sent again without
-        it.
+        The server refuses a script as a whole if one value is too large or one key is forbidden. The messages at fault
+        then get an error, and the others are sent again. To find a forbidden key, the names are sent one at a time.
         """
         one_name_at_a_time = False
         while batch:
             part = batch
             if one_name_at_a_time:
-                name = next(iter(batch.values()))[0]
+                name = next(iter(batch.values()))[0]  # a message's first argument is its name
                 part = {index: arguments for index, arguments in batch.items() if arguments[0] == name}
             names = {arguments[0] for arguments in part.values()}
             indexes = list(part)
@@ -169,9 +184,9 @@ class StreamPublisher:
                 for index, reason in await self._client.run(script, keys, *chain.from_iterable(part.values())):
                     results[indexes[index]] = self._refusal(to_text(reason), messages[indexes[index]])
                 if script is _PUBLISH:
-                    self._memory_ceiling = None
+                    self._memory_ceiling = None  # the server is no longer full
             except Oversized as error:
-                # A name is also a part of a key, which is longer.
+                # Fail only the messages that have a value of that size. The longest key of a name counts as one too.
                 indexes = [
                     index
                     for index, arguments in part.items()
@@ -183,18 +198,24 @@ class StreamPublisher:
                 if len(names) > 1:
                     one_name_at_a_time = True
                     continue
-                await self._client.run(script, ())  # raises unless the name is the reason
+                # Run it without keys. If that is forbidden too, the name is not the reason, and this raises.
+                await self._client.run(script, ())
                 for index in indexes:
                     results[index] = _publish_error(Rejected, error, messages[index])
             for index in indexes:
                 del batch[index]
 
     def _script_arguments(self, message: Outgoing) -> _Arguments:
+        """Return the script's seven arguments for a message.
+
+        Raises `TooLarge`, and `ValueError` for an invalid name or text.
+        """
+        # `stored`: a retry or dead letter, whose body was accepted before.
         if len(message.body) > self._max_body and not message.stored:
             reason = f"its body has {len(message.body)} bytes, and the limit is max_body={self._max_body}"
             raise TooLarge(reason, name=message.name, message_id=message.message_id)
         message_id = to_bytes(message.message_id)
-        key = b"" if message.key is None else b"k" + to_bytes(message.key)
+        key = b"" if message.key is None else b"k" + to_bytes(message.key)  # the "k" tells an empty key from none
         headers = pack_headers(message.headers)
         delay_ms = b"%d" % math.ceil(message.delay * 1000) if message.delay > 0 else b"0"
         return (

@@ -1,6 +1,13 @@
-"""Rules for queues in tables: leases, renewal and suspects. A back end supplies the statements, as a `TableStatements`.
+"""The logic that all queues in database tables share. A back end supplies only the SQL, as a `TableStatements`.
 
-The rules are the fetch loop (`TableSource`), the claims and the rows that may have crashed a process (`Claims`),
-settlement (`OutcomeWriter`), renewal, the release of waiting retries to the table (`RequeueBuffer`), and the election
-of the replica that reacts to wake-ups (`Candidate`).
+A process *claims* rows so that no other process takes them. A *lease* is a claim that expires unless the process renews
+it, so the rows of a dead process become free again. To *settle* a row is to write its outcome.
+
+Start reading at `source.py`. The main parts are:
+- `TableSource`: the fetch loop.
+- `Claims`: one claim, including the rows that may have crashed a process.
+- `OutcomeWriter`: settlement.
+- `Renewer`: the renewal of leases.
+- `RequeueBuffer`: moves retries that wait in the process back into the table.
+- `Candidate`: the election of the replica that reacts to notifications of new messages.
 """

@@ -1,4 +1,8 @@
-"""Stores the attempts of messages that are retried in the process, so the count survives a crash."""
+"""Stores the attempts of messages that are retried in the process, so the count survives a crash.
+
+Usually a retry goes back into the table, and the next claim counts its attempt. In an ordered subscription, the retry
+waits in the process and its row stays claimed. Then `TableSource.note_attempt` stores the count through this module.
+"""
 
 from __future__ import annotations
 
@@ -12,18 +16,18 @@ from .rows import LeaseTable, Row, RowId
 
 
 class AttemptWriter(Generic[Row]):
-    """Writes attempt counts in the background. Those recorded while a statement runs go into the next one."""
+    """Writes attempt counts in the background. Counts that are recorded while a statement runs go into the next one."""
 
     def __init__(self, table: LeaseTable[Row], tasks: Supervisor) -> None:
         self._tasks = tasks.child()
         self._table = table
-        self._trouble = Trouble(table.log, "storing the attempts of retried messages")
+        self._trouble = Trouble(table.log, "storing the attempts of retried messages")  # logs an outage and its end
         self._unstored: dict[RowId, Row] = {}
 
     def record(self, delivery: Row) -> None:
         """Store `delivery.attempt` soon."""
         self._unstored[delivery.id] = delivery
-        self._tasks.repeat("storing attempts", self._store_pending)
+        self._tasks.repeat("storing attempts", self._store_pending)  # does nothing if that task already runs
 
     async def _store_pending(self) -> StepResult:
         """Store the recorded attempts until none is left. Those of a failed statement are not tried again."""

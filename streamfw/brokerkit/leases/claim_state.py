@@ -1,4 +1,6 @@
-"""The state from which a source decides when to claim: whether a claim is wanted, and what the last ones found."""
+"""The state from which a `TableSource` decides when to claim rows: whether a claim is wanted, and what the last ones
+found.
+"""
 
 from __future__ import annotations
 
@@ -6,11 +8,13 @@ from typing import Literal
 
 
 class ClaimState:
-    """The claim state of one source. It changes only through its methods, and does no I/O. `claimed_at`: the monotonic
-    time at which the last claim began.
+    """The claim state of one source. It changes only through its methods, and does no I/O.
 
-    `load` is ``backlog`` after a full claim, and ``empty`` after one without rows. A claim that gets fewer rows than it
-    has asked for turns ``backlog`` into ``draining``, and ``empty`` into ``steady``.
+    `claimed_at` is the monotonic time at which the last claim began. `load` describes the queue:
+    - ``backlog``: the last claim has left rows behind.
+    - ``draining``: a claim has taken the last rows of a backlog, and none has found the queue empty yet.
+    - ``empty``: the last claim has found no rows.
+    - ``steady``: the queue was empty, and since then each claim has taken all rows that had arrived.
     """
 
     def __init__(self) -> None:
@@ -33,7 +37,10 @@ class ClaimState:
         self.wants_claim = True
 
     def record_claim_start(self, now: float) -> None:
-        """Record that a claim starts. A wake-up from here on may be too late for it, and causes another one."""
+        """Record that a claim starts.
+
+        A `want_claim` from here on may be about rows that this claim misses, so it causes another claim.
+        """
         self.wants_claim = False
         self.claimed_at = now
 

@@ -1,8 +1,15 @@
-"""Claims rows within a budget of bytes, and separates the few that need special care.
+"""Claims the rows of a queue table within a budget of bytes, and separates the few that need special care.
 
-`TableSource` calls `Claims.claim` for each fetch. Special care goes to bodies that are too large to come with the
-claim, rows that wait for a lock (*waiters*), rows that may have crashed a process (*suspects*), and claims whose reply
-was lost.
+`TableSource` calls `Claims.claim` for each fetch. A *claim* is one statement that takes rows for this process, usually
+with a *lease*: an expiry time that the process renews. Claimed rows are *in flight* until they are settled. To
+*release* a row is to give it back without counting an attempt.
+
+Most rows go straight to the subscriber's *pump*, the loop that runs its handlers. The exceptions are:
+- A body that is too large to come with the claim. It is read separately, or the row is dead-lettered.
+- A *waiter*: a row whose key names a lock that is taken. It stays in the table; see `lock_waiters`.
+- A *suspect*: a row that may have crashed a process, so it must run alone. `row.recovered` counts its crashes; see
+  `brokerkit.suspects`.
+- A claim *in doubt*: its reply was lost, so it may have leased rows that this process has never seen; see `in_doubt`.
 """
 
 from __future__ import annotations
@@ -32,7 +39,7 @@ _INITIAL_BODY_BYTES = 64 * 1024  # the assumed size of a body until one has been
 class Claimed(msgspec.Struct, Generic[Row]):
     """The result of a claim: either `deliveries`, or `suspects` that have to run alone.
 
-    - `recovered`: the highest count of recoveries among the suspects.
+    - `recovered`: the highest `recovered` (the count of crashes) among the suspects.
     - `found_rows`: there were rows, even if none is returned, or there may be more.
     - `is_last`: these were all the rows that the claim could find.
     """
@@ -64,6 +71,7 @@ class Claims(ABC, Generic[Row]):
         self._max_attempts = subscription.attempts
         self._lease = lease  # seconds
         self.max_body = max_body  # bytes
+        # `dict` returns an empty mapping until the source replaces it.
         self.rows_to_skip: Callable[[], Mapping[RowId, str | None]] = dict
         """Returns the ids of rows that a claim must skip, each with its key if that has to wait too."""
         self.on_released: Callable[[], None] = lambda: None
@@ -75,11 +83,13 @@ class Claims(ABC, Generic[Row]):
         """Set by a source that leaves the waiters of locks in its table."""
         self.abandoned: list[Row] = []
         """Rows that no handler has seen, and that the source has to release before its next claim."""
-        # Four times the average body, so that few bodies exceed their share of the budget.
+        # The bytes that the budget assumes per row. It is four times the average body, so that few bodies exceed their
+        # share.
         self._body_estimate = float(_INITIAL_BODY_BYTES)
         # How many rows the workers can handle at once.
         self._worker_capacity = subscription.workers * (subscription.batch or 1)
-        # Some rows may have killed their process. Then only rows are claimed that can be started at once.
+        # True after a claim has found rows that were in a crash. Claims then take only rows that can start at once, so
+        # that another crash counts only against rows whose handlers ran.
         self.in_crash_recovery = False
 
     @property
@@ -90,6 +100,7 @@ class Claims(ABC, Generic[Row]):
     @property
     def _idle_capacity(self) -> int:
         """How many more rows the workers could start now. Rows that wait for a retry, or behind one, need no worker."""
+        # `held[0]`: the number of those waiting rows.
         return self._worker_capacity - len(self._in_flight.rows) + self._subscription.pump.held[0]
 
     @property
@@ -116,6 +127,7 @@ class Claims(ABC, Generic[Row]):
 
     async def claim(self, limit: int, max_bytes: int) -> Claimed[Row]:
         """Claim once. All returned rows are registered as in flight. Other claimed rows are released."""
+        # Some claims are in doubt. Release their rows first, so that this claim does not overtake them.
         if self.in_doubt.search_at:
             async with self.in_doubt.lock:
                 await self.in_doubt.search()
@@ -123,7 +135,7 @@ class Claims(ABC, Generic[Row]):
         else:
             claimed = await self._claim_and_sort(limit, max_bytes)
         rows = [*claimed.deliveries, *claimed.suspects]
-        if rows and time.monotonic() >= rows[0].claim.until:
+        if rows and time.monotonic() >= rows[0].claim.until:  # the lease has expired already
             text = "%r: a claim took longer than its lease of %g s: its %d messages are given back, none was begun"
             self._table.log.warning(text, self._name, self._lease, len(rows))
             await self.release_or_abandon(rows)
@@ -131,7 +143,10 @@ class Claims(ABC, Generic[Row]):
         return claimed
 
     async def _claim_and_sort(self, limit: int, max_bytes: int) -> Claimed[Row]:
-        """Run one claim, read the missing bodies, and sort out waiters and suspects. An error abandons the rows."""
+        """Run one claim, read the missing bodies, and sort out waiters and suspects.
+
+        After an error, the claimed rows go to `abandoned`, from where the source releases them later.
+        """
         row_limit, max_inline_bytes = self.budget(limit, max_bytes)
         claim = Claim(new_token(), time.monotonic() + self._lease)
         waiters = self.waiters if self.expects_waiters else None
@@ -141,11 +156,12 @@ class Claims(ABC, Generic[Row]):
             else:
                 taken, may_have_more = await waiters.claim_rows(row_limit, max_inline_bytes, claim, self.rows_to_skip())
         except BrokerError as error:
-            if self._table.classify_error(error) == "cut":
+            if self._table.classify_error(error) == "cut":  # "cut": the statement may have taken effect
                 self.in_doubt.record(claim)
             raise
+        # The reply took more than half the lease, which hints at an outage. The result may be out of date.
         if claim.until - time.monotonic() < self._lease / 2:
-            self.on_slow_claim(claim.until - self._lease)
+            self.on_slow_claim(claim.until - self._lease)  # the time at which the claim was sent
             may_have_more = True
         if not taken:
             self.in_crash_recovery = False
@@ -153,7 +169,7 @@ class Claims(ABC, Generic[Row]):
         self._in_flight.add(taken)
         try:
             batch = await self._filter_deliverable(taken)
-            if waiters is None:
+            if waiters is None:  # a usual claim has not checked the locks yet
                 batch = await self._without_waiters(batch)
             if not batch:
                 return Claimed([])
@@ -180,6 +196,7 @@ class Claims(ABC, Generic[Row]):
     def abandon(self, rows: list[Row]) -> None:
         """Stop renewing rows that no handler has seen, and add them to `abandoned`."""
         already_abandoned = set(map(id, self.abandoned))
+        # Leave out rows that were settled or released meanwhile. They are neither in flight nor lost.
         rows = [row for row in rows if row.lost or self._in_flight.rows.get(row.id) is row]
         self.abandoned += [row for row in rows if id(row) not in already_abandoned]
         self._in_flight.lose(rows)
@@ -202,7 +219,7 @@ class Claims(ABC, Generic[Row]):
 
     async def _release_unseen(self, claim: Claim) -> int:
         """Release the rows of a claim whose reply was lost, and return their number."""
-        if not isinstance(self._table, FindsUnseen):  # its claims have ended with their connection
+        if not isinstance(self._table, FindsUnseen):  # its claims are locks, which have ended with their connection
             return 0
         claimed = await cast("FindsUnseen[Row]", self._table).find_unseen(claim)
         if rows := [row for row in claimed if row.id not in self._in_flight.rows]:
@@ -211,6 +228,7 @@ class Claims(ABC, Generic[Row]):
 
     def budget(self, limit: int, max_bytes: int) -> tuple[int, int]:
         """Return how many rows to claim, and the largest body to read with them, in bytes."""
+        # Each row gets an equal share of `max_bytes`. A larger body is left out of the claim and read afterwards.
         row_limit = min(limit, max(1, int(max_bytes // self._body_estimate)))
         if self.in_crash_recovery:
             row_limit = max(1, min(row_limit, self._idle_capacity))
@@ -219,6 +237,7 @@ class Claims(ABC, Generic[Row]):
     def update_body_estimate(self, batch: list[Row]) -> None:
         """Update the moving average of the size of a body. It converges to four times the true average."""
         average = sum([len(row.body) for row in batch]) / len(batch)
+        # The fixed point of e = 0.75 e + average is 4 * average.
         self._body_estimate = max(256.0, 0.75 * self._body_estimate + average)
 
     async def _read_large_bodies(self, batch: list[Row], max_bytes: int) -> list[Row]:
@@ -244,7 +263,8 @@ class Claims(ABC, Generic[Row]):
     def _count_fitting(self, batch: list[Row], sizes: Mapping[RowId, int], max_bytes: int) -> int:
         """Return how many rows fit into `max_bytes`, and update the estimate of a body's size.
 
-        The first row always fits, and a small one must not overtake a large one.
+        The first row always counts as fitting. The count stops at the first row that does not fit, because a small row
+        must not overtake a large one.
         """
         total = 0
         for index, row in enumerate(batch):
@@ -261,7 +281,7 @@ class Claims(ABC, Generic[Row]):
         bodies = await self._table.read_bodies(missing) if missing else {}
         for row in missing:
             row.body = bodies.get(row.id)
-        # Lost between two statements, before any handler has seen them.
+        # A row without a body was lost between the two statements, before any handler has seen it.
         if lost := self._in_flight.lose([row for row in missing if row.body is None]):
             self.abandon(lost)
         return [row for row in batch if row.body is not None]
@@ -269,8 +289,9 @@ class Claims(ABC, Generic[Row]):
     async def _sort_out_suspects(self, batch: list[Row]) -> Claimed[Row]:
         """Sort a batch in which some rows were recovered from a crash.
 
-        Rows that have crashed a process alone become dead letters. Rows before the first suspect are delivered, as many
-        as can start at once. If suspects come first, they have to run alone. All others are released.
+        Rows that have used up their attempts and crashed a process while they ran alone become dead letters. Rows
+        before the first suspect are delivered, as many as can start at once. If suspects come first, they have to run
+        alone. All others are released.
         """
         self.in_crash_recovery = True
         capacity = self._idle_capacity + len(batch)  # The batch is in flight already, but has taken no worker yet.
@@ -281,6 +302,8 @@ class Claims(ABC, Generic[Row]):
             batch = [row for row in batch if row.id not in condemned_ids]
         count, are_suspects = count_deliverable(batch, self._worker_capacity, capacity)
         if count and not are_suspects:
+            # A plain subscriber has all its workers. The subscriptions of a template share theirs, and must reserve
+            # one.
             workers = self._subscription.pump.reserve_workers(self.on_released)
             count = min(count, workers * (self._subscription.batch or 1))
         if batch[count:]:
@@ -294,6 +317,7 @@ class Claims(ABC, Generic[Row]):
         outcome = DeadLetter(reason)
         outcome.error_type = error_type
         target = self._subscription.dead_letter
+        # `pump.ending` stores the record of a job first, if the message is one. `pump.ended` updates the counters.
         outcomes = [await self._subscription.pump.ending(row, outcome) for row in deliveries]
         await self._outcomes.dead_letter(deliveries, outcomes)
         self._subscription.pump.ended(outcome if target is not None else Drop(), len(deliveries))

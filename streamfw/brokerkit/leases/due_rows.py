@@ -1,4 +1,11 @@
-"""Finds the rows that a source should have claimed; see `Source.due_messages`. A back end supplies two reads."""
+"""Finds the rows that a source should have claimed by now, so that the app can detect a stalled subscriber.
+
+A subscriber with an idle worker has stalled if such rows stay unclaimed; see `Source.due_messages`. A back end supplies
+two reads, as a `DueRowReader`.
+
+In an ordered subscription, a *lane* is the rows of one key, which run one after another. Only the first row of a lane
+can be claimed.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +20,8 @@ MAX_DUE_ROWS: Final = 1000  # per scan
 class DueRow(NamedTuple):
     """A row that is due and has no lease.
 
-    `lane` is its key, if it waits for the earlier rows of that key. `attempts` distinguishes its deliveries.
+    `lane` is its key, if it waits for the earlier rows of that key. `attempts` changes with each claim, so a row that
+    was handled and is due again does not look like one that never moved.
     """
 
     id: RowId
@@ -26,10 +34,10 @@ class DueRowReader(Protocol):
     """Reads that share no state with the claims of their source, and change nothing. They raise `BrokerError`."""
 
     async def due_rows(self, skipped_keys: Collection[str]) -> Sequence[DueRow]:
-        """Return up to `MAX_DUE_ROWS` rows that are due and have no lease, those of a lane in their order.
+        """Return up to `MAX_DUE_ROWS` rows that are due and have no lease, with the rows of each lane in their order.
 
-        Leave out the keys that are held, that belong to another process, or that are in `skipped_keys`, and all rows of
-        a paused group.
+        Leave out the keys that are blocked by a claimed or delayed row, that belong to another process, or that are in
+        `skipped_keys`, and all rows of a paused group.
         """
 
     async def filter_unlocked(self, ids: Sequence[RowId]) -> Collection[RowId]:

@@ -1,6 +1,8 @@
-"""One process's part in a leader election, which makes a message cost the same however many replicas wait for it.
+"""One process's part in a leader election, which keeps idle replicas from all querying the database for each new
+message.
 
-A *wake-up* is a notification that a queue has new messages. If every replica reacted to it, each would send a claim.
+A *wake-up* is a notification that a queue has new messages. If every replica reacted to it, each would send a claim,
+the statement that takes rows, and all but one would find nothing.
 
 The back end elects a *leader* among the processes with the same subscriptions. While there is one, the others *stand
 by*: they ignore wake-ups, and only their polls find what the leader has left. Without one, all react.
@@ -10,7 +12,11 @@ A process samples its own load while it has messages. For `COOLDOWN_SECONDS` sec
 - its handlers fail. It stands by, so that the others get the messages.
 - it is *overloaded*: a subscriber has no idle worker, or handlers compute. It reacts to wake-ups beside the leader.
 
-So handlers that overload every process leave no leader. The election is only a hint, and two leaders just cost more.
+So handlers that overload every process leave no leader. The election is only a hint: two leaders do no harm, apart from
+extra claims.
+
+The back end runs the election itself and reports the result to `Candidate.record_election`. This module decides whether
+the process may lead. A *source* is the object that claims the messages of one subscriber.
 """
 
 from __future__ import annotations
@@ -28,9 +34,10 @@ COOLDOWN_SECONDS = 5.0
 JOIN_DELAY_SECONDS = 1.0  # after the last change of the subscriptions
 # The time between two samples of the subscribers that have messages.
 SAMPLE_SECONDS = 0.015
-_OVERLOADED_SAMPLE_SECONDS = 0.1
-# So many samples that find a source busy with the same messages mean an overload. It takes more of them while the
-# process only waits for the server, because the claims of further processes would slow that down even more.
+_OVERLOADED_SAMPLE_SECONDS = 0.1  # the longer interval while the process is overloaded anyway
+# A source is overloaded after `_OVERLOAD_SAMPLES` consecutive samples that find it busy with the same messages. While
+# it only waits for the server, it takes `_SLOW_SERVER_SAMPLES`, because the claims of further processes would slow the
+# server down even more.
 _OVERLOAD_SAMPLES = 3
 _SLOW_SERVER_SAMPLES = 21
 # A process is overloaded if it uses most of a core, or its timers are late, for this long in a row.
@@ -47,7 +54,11 @@ class ElectedSource(Protocol):
         """Scan the table for messages."""
 
     def busy_since(self) -> float | None:
-        """Return None if it could start a message now. Otherwise the time of its last claim, or -1 for a backlog."""
+        """Return None if the source could start a message now.
+
+        Otherwise return a value that stays equal while it is busy with the same messages: the time of its last claim,
+        or -1 while it works through a backlog.
+        """
 
     def has_capacity(self) -> bool:
         """Return whether a claimed message would start at once."""
@@ -80,7 +91,10 @@ class Candidate:
 
     @property
     def name(self) -> int:
-        """62 bits that are the same in all processes with these subscriptions. Earlier releases compute them alike."""
+        """The id of this election: 62 bits that are the same in all processes with these subscriptions.
+
+        The formula must not change, because processes of earlier releases take part in the same election.
+        """
         return int.from_bytes(hashlib.sha256(f"turns {sorted(self.sources.values())}".encode()).digest()[:8]) >> 2
 
     @property
@@ -112,8 +126,10 @@ class Candidate:
         had_others = self.has_others
         self.has_others = has_others
         self.is_standby = another_leads and time.monotonic() >= max(self._overloaded_until, self.joins_at)
+        # On leaving standby, look for the messages whose wake-ups were ignored.
         for source in were_standby if not self.is_standby else ():
             source.wake(rescan=True)  # It has ignored wake-ups, so its rows may be anywhere in the queue.
+        # Sampling begins when the first other process appears.
         for source in self.sources if not had_others else ():
             self.start_sampling(source)
 
@@ -128,7 +144,11 @@ class Candidate:
                 self._timer = asyncio.get_running_loop().call_later(interval, self._sample, now, interval, cpu_at_start)
 
     def _sample(self, started_at: float, interval: float, cpu_at_start: float) -> None:
-        """Check whether the process or one of its sources is overloaded. The times are those of the timer's start."""
+        """Check whether the process or one of its sources is overloaded.
+
+        `started_at` and `cpu_at_start` are the monotonic time and the CPU time at which the timer was set for
+        `interval` seconds.
+        """
         sampled = self._sampled
         self._sampled = {}
         self._timer = None
@@ -141,14 +161,15 @@ class Candidate:
         for source, (was_busy_since, score) in sampled.items():
             if source in self.sources:
                 self._sample_source(source, was_busy_since, score)
-        if self._timer is None:
+        if self._timer is None:  # no source needs another sample
             self._computing_seconds = 0.0
 
     def _sample_source(self, source: ElectedSource, was_busy_since: float | None, score: int) -> None:
         """Step down if the source keeps failing or stays busy, and sample it again while it has messages.
 
-        `score` grows while the source is busy with the same messages: by 1 if it only waits for the server, and faster
-        if its workers are taken. At `_SLOW_SERVER_SAMPLES` the process is overloaded.
+        `score` grows while the source is busy with the same messages: by 1 if it only waits for the server, and by 7 if
+        its workers are taken, so that `_OVERLOAD_SAMPLES` samples are enough. At `_SLOW_SERVER_SAMPLES` the process is
+        overloaded.
         """
         if source.keeps_failing():
             self._step_down(overloaded=False)
@@ -158,6 +179,8 @@ class Candidate:
             )
             self._sampled[source] = busy_since, score
             if score >= _SLOW_SERVER_SAMPLES:
+                # At the start of an overload, release the fetched messages that wait for a worker, so that other
+                # processes can take them. With a backlog (-1), the others have work anyway.
                 if busy_since >= 0 and time.monotonic() >= self._overloaded_until:
                     source.subscription.pump.give_back_unbegun()
                 self._step_down(overloaded=True)
@@ -167,6 +190,7 @@ class Candidate:
     def _step_down(self, overloaded: bool) -> None:
         """Give up leading for `COOLDOWN_SECONDS` seconds. An overloaded process also leaves standby."""
         now = time.monotonic()
+        # The back end must act if the process was eligible until now, or if it leaves standby.
         if now >= self.eligible_at or (overloaded and self.is_standby):
             self.changed.set()
         self.eligible_at = now + COOLDOWN_SECONDS

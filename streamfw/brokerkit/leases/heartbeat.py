@@ -1,7 +1,8 @@
-"""Starts the tasks that renew a lease: of rows, shards, permits, the claims of an inbox, or a member of a group.
+"""Starts the background tasks that renew a lease: a claim in a server that expires unless its process renews it.
 
-Nothing else may delay a renewal. So each lease has a task of its own, which queries only the server that stores this
-lease. On a database, the task also uses the session for renewals, because other sessions may be taken by statements
+Leases protect rows, shards, the permits of limits, the claims of an inbox, and the membership of a group. Nothing else
+may delay a renewal. So each lease has a task of its own, which queries only the server that stores this lease. On a
+database, the task also uses a session that is reserved for renewals, because other sessions may be taken by statements
 whose timeouts are longer than a *term*, the duration of a lease. `term.py` has the intervals, and `renewal_timeouts.py`
 the limits for an unresponsive server.
 """
@@ -27,7 +28,11 @@ def keep_renewing(
     wake: asyncio.Event | None = None,
     first: float = 0.0,
 ) -> None:
-    """Renew a lease ten times per term, and soon after any error. See `Supervisor.repeat`."""
+    """Call `renew` ten times per `term`, and soon after any error, in a task of `tasks`.
+
+    `what` names the lease in the log. `trouble` reports failures, `wake` causes an early renewal, and `first` delays
+    the first one. See `Supervisor.repeat`.
+    """
     interval = RENEW_AFTER * term
     tasks.repeat(
         f"renewing {what}", renew, interval, first=first, retry=renewal_retry_delay(term), trouble=trouble, wake=wake
@@ -35,7 +40,11 @@ def keep_renewing(
 
 
 def keep_leaving(tasks: Supervisor, leave: Callable[[], Awaitable[None]], term: float) -> None:
-    """Try to end the membership of a closed source until it has expired, because the other members wait for that."""
+    """Retry `leave` in the background, to end the group membership of a source that was closed.
+
+    The other members wait for the membership to end. The retries stop after `term` seconds, when it has expired by
+    itself.
+    """
     expires_at = time.monotonic() + term
 
     async def try_to_leave() -> StepResult:

@@ -1,4 +1,4 @@
-"""Releases the rows of claims that are *in doubt*: their reply was lost.
+"""Releases the rows of claims that are *in doubt*: the statement that leases rows was sent, but its reply was lost.
 
 The server may have carried out such a claim. Its rows then have a lease and have used an attempt, although no handler
 has seen them. So the source searches for them and releases them, before its next claim: with an ordering, later rows
@@ -7,6 +7,9 @@ would otherwise overtake them or wait for their lease.
 A search that finds nothing proves nothing, because the claim may still be on its way or wait for its commit. So
 searches are repeated after growing delays, and for the last time shortly before the lease ends. They have their own
 task, because a source that has failed may back off for longer than that.
+
+`Claims` owns one `InDoubtClaims`. A claim is identified by the random token that it writes into its rows. The *term* is
+the duration of a lease in seconds.
 """
 
 from __future__ import annotations
@@ -23,11 +26,15 @@ from streamfw.errors import BrokerClosed, BrokerError
 from .rows import Claim, Row
 from .term import RENEW_AFTER, renewal_retry_delay
 
-_MAX_CLAIMS: Final = 16  # older ones are forgotten; each was searched for before the next one was sent
+# Older claims are forgotten; each was searched for at least once before the next claim was sent.
+_MAX_CLAIMS: Final = 16
 
 
 def is_about_to_expire(claim: Claim, term: float) -> bool:
-    """Return whether it is time for the last search. Any owner that reaches the server has renewed its rows by then."""
+    """Return whether the claim's lease is in its last tenth, so that it is time for the last search.
+
+    Any owner that reaches the server has renewed its rows by then.
+    """
     return time.monotonic() >= claim.until - RENEW_AFTER * term
 
 
@@ -40,7 +47,8 @@ class FindsUnseen(Protocol[Row]):
 
 
 class InDoubtClaims:
-    """The claims of one source that had no reply. `release` releases the rows of one, and returns whether it had any.
+    """The claims of one source that had no reply. `release` searches for the rows of one claim, releases them, and
+    returns whether there were any.
 
     A claim and a search must not overlap, so each holds `lock`.
     """
@@ -50,11 +58,13 @@ class InDoubtClaims:
         self._term = term
         self._log = log
         self.search_at: dict[Claim, float] = {}
-        """When to search for the rows of each claim, by the monotonic clock."""
+        """When to search for the rows of each claim, by the monotonic clock. 0 means that the first search is still to
+        come.
+        """
         self._next_delays: dict[Claim, float] = {}
         self.lock = asyncio.Lock()
         self.tasks = Supervisor()
-        """A source replaces it with its own."""
+        """The owner of the search task. A source replaces it with its own, so that the task ends with the source."""
 
     def record(self, claim: Claim) -> None:
         """Record that the reply to a claim was lost, and start searching for its rows in the background."""
@@ -77,6 +87,8 @@ class InDoubtClaims:
         After a transient `BrokerError`, they stay due.
         """
         for claim in [claim for claim, due_at in self.search_at.items() if due_at <= time.monotonic()]:
+            # A claim is finished with after a search that finds its rows, or that runs just before its lease ends. The
+            # first search (0) is never the last one for lack of time.
             is_last = bool(self.search_at.get(claim)) and is_about_to_expire(claim, self._term)
             try:
                 is_last = await self._release(claim) or is_last
@@ -91,6 +103,10 @@ class InDoubtClaims:
                 self._schedule_search(claim)
 
     def _schedule_search(self, claim: Claim) -> None:
+        """Plan the next search, each time after four times the delay.
+
+        One search falls just before the end of the lease.
+        """
         due_at = time.monotonic() + self._next_delays[claim]
         self._next_delays[claim] *= 4
         if not is_about_to_expire(claim, self._term):

@@ -1,7 +1,17 @@
-"""Runs rows that may have killed their process (*suspects*) apart from all others, and stores the evidence.
+"""Runs the rows of a queue table that may have killed their process (*suspects*) apart from all others.
 
-`streamfw.brokerkit.suspects` has the rules. A claim counts an attempt for every row, and `recovered` counts how often a
-row's lease has ended without a settlement.
+`streamfw.brokerkit.suspects` has the rules, and its `Isolator` stops the other handlers. This module connects it to a
+`TableSource`, and stores the evidence in the row's `recovered`. That number counts how often the row's lease has ended
+without a settlement. `mark` adds a level to it: `ALONE` when the row starts alone, and `SURVIVED` when it has outlived
+that time. A claim counts an attempt for every row.
+
+The steps of an isolation:
+1. A claim puts the suspects into `RowIsolation.waiting`.
+2. `deliver` waits until the other handlers have stopped, and moves the suspects to `current`.
+3. The source claims nothing until `wait_until_over` returns.
+
+A *pump* is the loop that runs one subscriber's handlers, and `pump.solo` is the app-wide lock by which one pump stops
+all others. A *lane* is the rows of one key, which run in order. A row is *lost* if its claim has ended too early.
 """
 
 from __future__ import annotations
@@ -34,7 +44,9 @@ def count_deliverable(batch: Sequence[LeasedDelivery], capacity: int, idle_capac
     """
     suspicious = [is_suspect(row.recovered) for row in batch]
     if not suspicious or not suspicious[0]:
+        # The ordinary rows up to the first suspect. The appended True ends the search if there is no suspect.
         return min([*suspicious, True].index(True), max(1, idle_capacity)), False
+    # The leading suspects. The most suspicious row of the group decides how large the group may be.
     count = 0
     group_limit = capacity
     while count < len(batch) and suspicious[count]:
@@ -98,8 +110,12 @@ class RowIsolation(Generic[Row]):
         if await self.isolator.begin(suspects, self.recovered, interrupted):
             self.current = suspects
         elif self._is_paused_for_other:
-            self.current = ()  # they are released, or the other suspect's crash would count for them
+            # Another source's suspect got to run first. The caller releases our suspects, or a crash of that suspect
+            # would count against them too.
+            self.current = ()
             return ()
+        # `begin` has refused. The suspects are delivered all the same only if they would just queue behind a retry of
+        # their key.
         elif self._stopped or any(row.lost for row in suspects) or not self._wait_behind_retry(suspects):
             return ()
         self.waiting = []
@@ -130,7 +146,7 @@ class RowIsolation(Generic[Row]):
 
     def _has_other_active_rows(self, rows: Sequence[Row]) -> bool:
         """Return whether other rows of this source are in flight and do not wait for a retry or a limit."""
-        held_count, _ = self._subscription.pump.held
+        held_count, _ = self._subscription.pump.held  # rows that wait for a retry or a limit
         return len(self._other_rows(rows)) > held_count
 
     async def rests(self, seconds: float, but: Sequence[Row] = ()) -> bool:
@@ -140,7 +156,8 @@ class RowIsolation(Generic[Row]):
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + seconds
-        # A service's own table cannot undo a mark, so its suspect stays alone even while it waits for a limit.
+        # Without `but`, the suspects are running. A row in a user's own table has no column in which `SURVIVED` could
+        # replace the level `ALONE`. So such a suspect stays alone even while it waits for a limit.
         stays_alone = not but and self.recovered >= SURVIVED
         while not self.end_if_settled() and (stays_alone or self._has_other_active_rows(but)):
             if loop.time() >= deadline:
@@ -148,14 +165,14 @@ class RowIsolation(Generic[Row]):
             if but:
                 await self._wait(min(deadline, loop.time() + POLL_SECONDS))
             else:
-                await asyncio.sleep(POLL_SECONDS)  # `wait_until_over` is the one caller of `wait` meanwhile
+                await asyncio.sleep(POLL_SECONDS)  # `_wait` allows one waiter, and `wait_until_over` uses it meanwhile
         return True
 
     async def note_begin(self, suspects: Sequence[Row], alone: bool) -> bool:
         """Mark a single suspect as alone in the table. Return False if the suspects must not start.
 
-        If a lease has ended during the write, its row will not start. Then the mark is undone, because it would condemn
-        the row. See `Evidence.note_begin`.
+        If a lease has ended during the write, its row will not start. Then the level `ALONE` is removed again, because
+        the expired lease would look like a crash, and make the row a dead letter. See `Evidence.note_begin`.
         """
         if any(row.lost for row in suspects):
             return False
@@ -165,7 +182,7 @@ class RowIsolation(Generic[Row]):
         await self._table.store_recovered(suspect, mark(self.recovered, ALONE))
         if not suspect.lost and not (suspect.claim.leased and suspect.claim.until <= time.monotonic()):
             return True
-        await self._table.store_recovered(suspect, self.recovered % ALONE)
+        await self._table.store_recovered(suspect, self.recovered % ALONE)  # only the count of crashes, without a level
         return False
 
     async def note_end(self, suspects: Sequence[Row], survived: bool) -> None:
@@ -193,6 +210,7 @@ class RowIsolation(Generic[Row]):
         if not self.current:
             return False
         rows = [row for row in self.current if row.id in self._in_flight.rows]
+        # `pause_left` is nonzero while a row waits for its retry.
         if not all(map(self._subscription.pump.pause_left, rows)):
             return False
         self.isolator.end()

@@ -5,12 +5,13 @@ If the handler then succeeds, the row belongs to nobody or to another process, a
 were ignored, two processes with slow handlers would repeat each other's work without end.
 
 So a success removes its row, whoever holds it, as long as it still exists. Only a row that another transaction has
-locked is left alone, and checked again before the next claim. So is a row whose new lease holds its key, or a third
-process could start that key beside the new owner. Other outcomes (a retry, a dead letter) have no effect after the row
-was lost.
+locked is left alone, and checked again before the next claim. In an ordered queue, a row is also left alone if its new
+lease is what keeps other processes from its key. Otherwise a third process could start that key beside the new owner.
+Other outcomes (a retry, a dead letter) have no effect after the row was lost.
 
-Rows are identified by their id, message id and timestamp. A database that was restored from a dump uses ids again, and
-a unique message that was requested again has a later timestamp.
+Rows are identified by their id, message id and timestamp. The last two form the row's `Version`. The id alone is not
+enough: a database that was restored from a dump uses ids again, and a unique message that was published again has a
+later timestamp.
 """
 
 from __future__ import annotations
@@ -21,12 +22,15 @@ from typing import Generic
 
 from .rows import LeaseTable, Row, RowId, Version
 
-MAX_REMEMBERED_ROWS = 10_000  # the oldest rows beyond it are handled again
+MAX_REMEMBERED_ROWS = 10_000  # beyond this many, the oldest rows are forgotten, and may be handled again
 _RETRY_SECONDS = 0.2  # between two tries to remove locked rows
 
 
 class LateSuccesses(Generic[Row]):
-    """Handled and lost rows of one source that may still exist."""
+    """The rows of one source that were handled successfully after they were lost, and that may still exist.
+
+    `OutcomeWriter` adds them. The source's claims skip them until they are removed.
+    """
 
     def __init__(self, table: LeaseTable[Row]) -> None:
         self._table = table

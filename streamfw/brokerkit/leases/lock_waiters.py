@@ -1,15 +1,22 @@
-"""Leaves the rows whose lock is taken (*waiters*) in their table. The key of a row names its lock; see `Locks`.
+"""Claims rows for a subscriber with locks, and leaves the rows whose lock is taken (*waiters*) in their table.
 
-A claim reads the ids and keys at the front of the queue. It chooses the rows without a key, and the first row of each
-key that has no leased row and whose permit it gets. Then it leases these rows by their ids. Only the permits keep two
-handlers apart, so locks also hold beside processes of 0.6.0, which claim every row.
+With locks, the key of a row names a lock, and only one handler per key may run across all processes. A process holds a
+lock as a *permit*, which it requests with `Locks.reserve`. If a thousand rows had the key "a", claiming them would fill
+the process with rows that cannot start, while rows with other keys wait.
+
+So a claim has three steps:
+1. It reads the ids and keys at the front of the queue.
+2. It chooses the rows without a key, and the first row of each key that has no leased row and whose permit it gets.
+3. It leases these rows by their ids.
+
+Only the permits keep two handlers apart, so locks also hold beside processes of release 0.6.0, which claim every row.
 
 The table has no index by key. So the server searches for the end of a long *run* of consecutive waiters, and later
 claims jump there. A row can appear within a run, by a late commit or at the end of its delay. So a run is read again
 after twenty times as long as reading it has taken.
 
 A queue without keys is claimed as usual, without these reads. The usual claim that meets the first keys releases the
-waiters at once.
+waiters at once (`find_waiters`).
 """
 
 from __future__ import annotations
@@ -54,8 +61,11 @@ class WaiterStatements(Protocol[Row]):
         """Return the next due rows in the order of claims. None stands for the front of the queue."""
 
     async def find_end_of_run(self, after: QueuePosition, keys: Collection[str]) -> int | None:
-        """Return an id up to which the next due rows of this priority have one of `keys`. It is just before the first
-        other row, or else the id of a last row. None if there are no rows."""
+        """Return the id up to which the due rows after `after`, of the same priority, all have one of `keys`.
+
+        That id is just before the first row with another key, or else it is the id of the last row. Return None if
+        there are no rows.
+        """
 
     async def claim_ids(self, ids: Sequence[int], max_inline_bytes: int, claim: Claim) -> list[Row]:
         """Lease those of these rows that are still available, and return them in their order."""
@@ -77,10 +87,10 @@ class _QueueScan:
     """The progress of one claim through the queue. It skips `skipped_ids`, and `busy_keys` count as taken."""
 
     def __init__(self, busy_keys: Collection[str], skipped_ids: Collection[RowId]) -> None:
-        self.rows_per_key = Counter(busy_keys)  # a row whose key is in here already is a waiter
+        self.rows_per_key = Counter(busy_keys)  # a row whose key is already counted here is a waiter
         self.seen_keys = set(busy_keys)  # also those of skipped rows
         self.candidates = deque[QueueEntry]()  # rows that may be claimed if their lock is granted
-        self.awaited_keys: set[str] = set()
+        self.awaited_keys: set[str] = set()  # the keys that have waiters
         self.place: QueuePosition | None = None  # the position of the last row that was read
         self.reached_end = False
         self._skipped_ids = skipped_ids
@@ -111,10 +121,11 @@ class LockWaiters(Generic[Row]):
         self._table = table
         self._in_flight = in_flight
         self._runs: list[_WaiterRun] = []
-        self._expected_until = math.inf  # the first claim finds out
+        # Until when claims expect keys. Infinite at first, so that the first claim finds out whether the queue has any.
+        self._expected_until = math.inf
         self._was_full = False  # the last claim got as many rows as it wanted
         self._locks = locks
-        locks.are_claimed = True
+        locks.are_claimed = True  # tells the limiter that claims reserve the locks
 
     @property
     def are_expected(self) -> bool:
@@ -126,8 +137,10 @@ class LockWaiters(Generic[Row]):
     ) -> tuple[list[Row], bool]:
         """Claim up to `limit` rows that are neither waiters nor skipped. Also return whether there may be more."""
         scan = _QueueScan({row.key for row in self._in_flight.rows.values() if row.key is not None}, skipped_ids)
+        # During a backlog, a less urgent priority sometimes gets a turn. The scan then starts at that priority.
         priority = self._table.other_priority() if self._was_full else None
-        if priority is not None:  # even then, a lock goes to its more urgent waiter
+        # A lock still goes to its more urgent waiter, so the keys of more urgent rows count as taken.
+        if priority is not None:
             front = await self._table.read_entries(None, _PAGE_ROWS)
             scan.rows_per_key.update(
                 {entry.key for entry in front if entry.key is not None and entry.priority < priority}
@@ -135,21 +148,22 @@ class LockWaiters(Generic[Row]):
             scan.place = QueuePosition(priority, 0)
 
         rows: list[Row] = []
-        while not rows and (ids := await self._choose_ids(scan, limit)):  # other sessions may have taken or locked them
+        while not rows and (ids := await self._choose_ids(scan, limit)):  # again if other sessions took all chosen rows
             rows = await self._table.claim_ids(ids, max_inline_bytes, claim)
 
         self._was_full = len(rows) == limit
         self._locks.awaited = scan.awaited_keys
         if priority is None:
-            self._locks.record_front(scan.seen_keys)
+            self._locks.record_front(scan.seen_keys)  # only these locks are needed soon
         if scan.rows_per_key:
             self._expected_until = time.monotonic() + _EXPECT_KEYS_SECONDS
-        elif self._expected_until == math.inf:
+        elif self._expected_until == math.inf:  # the first claim has seen no key
             self._expected_until = -math.inf
         return rows, priority is not None or bool(scan.candidates) or not scan.reached_end
 
     async def find_waiters(self, rows: Sequence[Row]) -> list[Row]:
         """Return the waiters among the rows of a usual claim."""
+        # Reversed, so that the first row of a key wins.
         first_by_key = {row.key: row for row in reversed(rows) if row.key is not None}
         if not first_by_key:
             return []
@@ -175,7 +189,8 @@ class LockWaiters(Generic[Row]):
     async def _position_after_run(self, scan: _QueueScan) -> QueuePosition | None:
         """Return the position of the next read, which skips a run of waiters.
 
-        Keys with a single row stay out of a run, because they soon vanish.
+        A key with a single row is not included in a run, because it soon leaves the queue, and the run would be useless
+        then.
         """
         start = scan.place
         keys = frozenset(key for key, count in scan.rows_per_key.items() if count > 1)
@@ -184,6 +199,7 @@ class LockWaiters(Generic[Row]):
 
         started_at = time.monotonic()
         self._runs = [run for run in self._runs if run.until > started_at]
+        # Reuse a known run that covers this position, if all of its keys are still taken.
         if known_ends := [run.end for run in self._runs if run.start <= start < run.end and run.keys <= keys]:
             return max(known_ends)
 

@@ -1,11 +1,16 @@
-"""The rows that a source has lost, until nothing is left to do for them.
+"""Tracks the rows that a `TableSource` has lost, until nothing is left to do for them.
 
-A row is *lost* when its claim has ended too early, so that another process may take it. There are three cases:
+A row is *lost* when its claim has ended too early, for example because its lease expired, so that another process may
+take it. There are three cases:
 
 - A row whose handler is still *running* may yet succeed (see `late_successes`), so claims skip it.
-- An *unstarted* row is released, which returns its attempt.
-- An *interrupted* row was running when another row of its lane (its key) was lost, and is still leased. It is released
-  when its handler has finished, or its key would wait for the end of that lease.
+- An *unstarted* row is released, which takes back the attempt that its claim has counted.
+- An *interrupted* row was running when another row of its lane (the rows of one key, which run in order) was lost. Its
+  own lease is still valid. It is released when its handler has finished, or its key would wait for the end of that
+  lease.
+
+The *pump* is the subscriber's loop, which knows whose handlers still run. Deliveries are compared by object identity,
+because the same row may have been claimed again.
 """
 
 from __future__ import annotations
@@ -49,7 +54,8 @@ class LostRows(Generic[Row]):
     def discard_interrupted(self, deliveries: Iterable[Delivery]) -> None:
         """Forget interrupted rows that are settled or released in another way.
 
-        They must not be released again: with a coarse time as the fence, that could hit the row's next lease.
+        They must not be released again: a table without a token column identifies a lease by its expiry time. If that
+        time is coarse, a second release could match the row's next lease.
         """
         finished = set(map(id, deliveries))
         self.interrupted = [row for row in self.interrupted if id(row) not in finished]
@@ -66,7 +72,9 @@ class LostRows(Generic[Row]):
         return {row.id: row.key for row in self.maybe_running}
 
     async def release_finished(self, claimer: Claims[Row], pump: PumpControl) -> None:
-        """Release the rows whose handlers do not run, with those that the claimer has abandoned."""
+        """Release the rows whose handlers do not run, and the rows that a failed claim has left
+        in `claimer.abandoned`.
+        """
         running = self._running_deliveries(pump)
         self.unstarted += [row for row in self.interrupted if id(row) not in running]
         self.interrupted = [row for row in self.interrupted if id(row) in running]
@@ -74,4 +82,4 @@ class LostRows(Generic[Row]):
         claimer.abandoned = []
         while rows := self.unstarted[:_MAX_ROWS_PER_STATEMENT]:
             await claimer.release(rows)
-            del self.unstarted[: len(rows)]
+            del self.unstarted[: len(rows)]  # only now, so that the rows stay listed after an error

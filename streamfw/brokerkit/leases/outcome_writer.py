@@ -1,8 +1,17 @@
-"""Writes the outcomes of deliveries: acknowledgements in one statement, and all others in another one.
+"""Writes the outcomes of deliveries to a queue table: acknowledgements in one statement, and all others in another one.
 
-`TableSource.settle` calls it. One bad row must not block the others, so each statement passes through three layers, the
-outermost first. They separate rows whose statement takes too long, rows that another session has locked, and rows that
-a constraint or a trigger refuses. Such a row gets `SettleBlocked`, and the pump settles it again later.
+`TableSource.settle` calls `OutcomeWriter.settle`. One bad row must not block the other rows of its statement. So a
+statement passes through three layers, the outermost first:
+1. `_settle_in_groups` and `_settle_or_split` separate the rows whose statement takes too long.
+2. `_settle_unlocked` separates the rows that another session has locked.
+3. `_settle_or_bisect` separates the rows that a constraint or a trigger refuses.
+
+Such a row gets `SettleBlocked`, and the *pump*, the subscriber's loop, settles it again later. The innermost step is
+`_settle_acks` or `_settle_others`.
+
+A statement changes a row only if it still has the *token* that this process's claim wrote. Otherwise the row was
+*lost*: its lease ended, and another process may have it. An acknowledgement of a lost row is a *late success*, which
+still removes the row.
 """
 
 from __future__ import annotations
@@ -26,7 +35,7 @@ _SettleFunction: TypeAlias = Callable[[Sequence[Settlement]], Awaitable[Sequence
 class OutcomeWriter(Generic[Row]):
     """Writes the outcomes for one source.
 
-    `on_free` gets priority and id of each row that is available again at once.
+    `on_free` is called with the priority and the id of each row that is available again at once.
     """
 
     def __init__(
@@ -50,18 +59,20 @@ class OutcomeWriter(Generic[Row]):
         """Whether a success counts after its row was lost. False if handlers write in the row's transaction."""
         self.splits_slow_groups = False
         """Whether one row can delay a statement by more than its own lock, as through a trigger."""
-        # The rows of slow statements, each with the monotonic time of its next try and the number of its group.
+        # The rows of slow statements, each with the monotonic time of its next try and the number of its group. The
+        # rows of one group are tried together.
         self._deferred: dict[RowId, tuple[float, int]] = {}
         self._group_numbers = itertools.count()
         self._locked: set[RowId] = set()  # rows that another session had locked at their settlement
         # Refused rows, each with its reason. The delivery is kept too, because its row may be claimed again.
         self._refused: dict[RowId, tuple[Row, str]] = {}
-        # Rows whose settlement was interrupted. If they are gone at the next attempt, the first one has worked.
+        # Rows whose statement failed in a way that may have taken effect. If such a row is gone at the next try, the
+        # first try has worked, and the row was not lost.
         self._in_doubt: set[RowId] = set()
 
     @property
     def trouble(self) -> str | None:
-        """The reason why the table refuses the settlement of a row in flight, or None."""
+        """The reason why the table refuses the settlement of a row in flight, or None. Health reports it."""
         return next(
             (reason for row, reason in list(self._refused.values()) if self._in_flight.rows.get(row.id) is row), None
         )
@@ -96,6 +107,7 @@ class OutcomeWriter(Generic[Row]):
             return await self._settle_or_split(settlements, settle)
         groups: dict[tuple[float, int], list[Settlement]] = {}
         for settlement, row in zip(settlements, self._rows_of(settlements), strict=True):
+            # (0.0, 0): never slow, sorts first.
             groups.setdefault(self._deferred.get(row.id, (0.0, 0)), []).append(settlement)
         errors: list[SettleError] = []
         started_at = time.monotonic()
@@ -108,7 +120,7 @@ class OutcomeWriter(Generic[Row]):
             for row in rows:
                 self._deferred.pop(row.id, None)
             errors += await self._settle_or_split(group, settle)
-            was_slow = rows[0].id in self._deferred
+            was_slow = rows[0].id in self._deferred  # `_settle_or_split` has deferred the group again
         return errors
 
     async def _settle_or_split(
@@ -125,7 +137,9 @@ class OutcomeWriter(Generic[Row]):
         rows = self._rows_of(settlements)
         now = time.monotonic()
         half = len(rows) // 2
-        retry_at = now if half else now + 2 * (now - started_at)  # a single row leaves most of the time to the others
+        # Halves are tried again at once. A single slow row waits twice as long as it took, which leaves most of the
+        # time to the others.
+        retry_at = now if half else now + 2 * (now - started_at)
         for group in (rows[:half], rows[half:]):
             self._deferred |= dict.fromkeys([row.id for row in group], (retry_at, next(self._group_numbers)))
         if not half:
@@ -142,12 +156,14 @@ class OutcomeWriter(Generic[Row]):
         self, settlements: Sequence[Settlement], settle: _SettleFunction
     ) -> Sequence[SettleError]:
         """Settle the rows that no other session has locked. The others get `SettleBlocked`, so they delay nothing."""
+        # Try the statement directly, unless one of the rows was locked last time.
         if not self._locked or self._locked.isdisjoint([row.id for row in self._rows_of(settlements)]):
             try:
                 return await self._settle_or_bisect(settlements, settle)
             except BrokerError as error:
                 if self._table.classify_error(error) != "locked":
                     raise
+        # Find out which rows are locked: they exist, but cannot be locked by us.
         rows = self._rows_of(settlements)
         self._locked.difference_update([row.id for row in rows])
         locked = set(await self._table.find_existing(rows)).difference(await self._table.find_unlocked(rows))
@@ -159,7 +175,10 @@ class OutcomeWriter(Generic[Row]):
     async def _settle_or_bisect(
         self, settlements: Sequence[Settlement], settle: _SettleFunction
     ) -> Sequence[SettleError]:
-        """Halve a refused group until its refused rows are alone. They stay claimed, and are not handled again."""
+        """Settle a group. If the table refuses it, halve it until the refused rows are alone.
+
+        A refused row stays claimed, so its handler does not run again.
+        """
         try:
             return await settle(settlements)
         except BrokerError as error:
@@ -171,7 +190,7 @@ class OutcomeWriter(Generic[Row]):
             return [*first_errors, *await self._settle_or_bisect(settlements[half:], settle)]
         (row,) = self._rows_of(settlements)
         earlier_refusal = self._refused.get(row.id)
-        if earlier_refusal is None or earlier_refusal[0] is not row:
+        if earlier_refusal is None or earlier_refusal[0] is not row:  # warn once per delivery
             self._table.log.warning("%s", reason)
         self._record_refusal(row, reason)
         return [SettleBlocked(row, reason)]
@@ -196,7 +215,7 @@ class OutcomeWriter(Generic[Row]):
 
     def _record_if_in_doubt(self, error: BrokerError, rows: Sequence[Row]) -> None:
         """Remember the rows of a failed statement if it may have taken effect."""
-        if self._table.classify_error(error) == "cut":
+        if self._table.classify_error(error) == "cut":  # "cut": the reply was lost
             self._in_doubt.update([row.id for row in rows])
 
     async def _handle_missed_acks(self, rows: list[Row], finished_count: int) -> Sequence[SettleError]:
@@ -207,6 +226,7 @@ class OutcomeWriter(Generic[Row]):
         """
         existing = await self._table.find_existing(rows)
         lost = [row for row in rows if row.id in existing]
+        # The rows that nothing explains: not removed now, not still there, and not removed by an earlier try in doubt.
         gone_count = len(rows) - finished_count - len(lost) - len(self._in_doubt.intersection([row.id for row in rows]))
         if gone_count > 0:
             self._table.log.warning("%d acknowledged messages had been ended by another owner before", gone_count)
@@ -217,6 +237,7 @@ class OutcomeWriter(Generic[Row]):
         """Remove rows that were handled after they were lost. Return an error for each locked one."""
         if not rows or not self.accepts_late_success:
             return [lease_lost(row) for row in rows]
+        # The pair is the row's `Version`.
         self.late_successes.add({row.id: (row.message_id, row.timestamp) for row in rows})
         locked = await self.late_successes.remove_rows()
         return [lease_lost(row) for row in rows if row.id in locked]
@@ -235,6 +256,7 @@ class OutcomeWriter(Generic[Row]):
             for row, settlement in zip(rows, settlements, strict=True)
         ]
         written_ids = await self._write_updates(updates)
+        # A missed row no longer had our token. That is a loss, unless an earlier try in doubt may have written it.
         missed = [update for update in updates if update.row.id not in written_ids]
         lost = [update.row for update in missed if update.outcome is not ACK and update.row.id not in self._in_doubt]
         self.forget(rows)
@@ -253,7 +275,7 @@ class OutcomeWriter(Generic[Row]):
             self._record_if_in_doubt(error, [update.row for update in updates])
             raise
         for row, action, delay, _ in updates:
-            if action in (RETRY, BACK, DEFER) and row.id in written_ids:
+            if action in (RETRY, BACK, DEFER) and row.id in written_ids:  # the actions that leave the row in the queue
                 self.record_returned(row.priority, row.id, action, delay)
         return written_ids
 

@@ -1,12 +1,14 @@
 """Requeues messages that wait in the process: moves them back into the table.
 
 In an ordered subscription, a retry waits in the process, with the later messages of its key behind it. They are
-requeued when the source closes, when their key moves to another process, when they leave no capacity for other keys,
-and at once if the delay is longer than a lease, which a crash would cut short. The retry keeps its attempt and its
-time. A table stores the delay of a row with a lane so that the claims of all processes skip its key.
+requeued in four cases: when the source closes, when their key moves to another process, when they leave no capacity for
+other keys, and at once if the retry's delay is longer than a lease, because a crash would cut that delay short. The
+retry keeps its attempt and its time. While a row with a *lane* (an ordered key) is delayed in the table, the claims of
+all processes skip its key.
 
-A claim between taking messages from the pump and storing them would take later ones of their keys. So each claim first
-waits for `store`, and one that is under way releases such rows.
+Requeueing has two steps. `add` takes the messages from the *pump*, the subscriber's loop, and `store` writes them
+later. A claim between the two steps would take later rows of the same keys out of order. So each claim first waits for
+`store`, and a claim that is already under way releases such rows.
 """
 
 from __future__ import annotations
@@ -37,12 +39,17 @@ class RequeueBuffer(Generic[Row]):
         for waiting in taken:
             if waiting.seconds and not waiting.holds_key:
                 waiting.delivery.lane = None  # so that its delay does not block its key
+            # Neither action counts an attempt. `DEFER` keeps the remaining delay, and `BACK` makes the row available at
+            # once.
             self._updates.append(
                 RowUpdate(cast("Row", waiting.delivery), DEFER if waiting.seconds else BACK, waiting.seconds, RELEASE)
             )
 
     async def store(self) -> bool:
-        """Store what was taken, and return whether there was any. Raises `BrokerError`, and may then be repeated."""
+        """Write the added messages to the table, and return whether there were any.
+
+        Raises `BrokerError`, and may then be repeated.
+        """
         if not self._updates:
             return False
         async with self._lock:

@@ -1,11 +1,15 @@
-"""Makes a source start over after a connection was replaced; see `failover`.
+"""Makes a `TableSource` start over after its connection was replaced; see `failover`.
 
-The new connection may lead to another server, which lacks the latest changes. So before its next claim, the source
-registers its group again, which also clears the positions of its claims, and it loses the rows in flight that lack its
-token. A claim that was under way has relied on the old positions, so its rows are released.
+The new connection may lead to another server, which lacks the latest changes. So what the source remembers about the
+table may be wrong. Before its next claim, it takes these steps:
+1. It releases the rows of a claim that was under way, because that claim has relied on the old positions in the table
+   (`undo_claim`).
+2. It registers its group again, which also clears the positions from which its claims start (`start_over`).
+3. It checks that its rows in flight still have the *token* that its claim wrote into them. The others are *lost*:
+   another process may take them.
 
 Claims skip the id of a lost row while its handler runs. On another server, that id may belong to a new row, which the
-later rows of its key would overtake. So an ordered source waits for those handlers.
+later rows of its key would overtake. So an ordered source waits for those handlers before it claims again.
 """
 
 from __future__ import annotations
@@ -68,21 +72,25 @@ class Reconnection(Generic[Row]):
         self._in_doubt = list(self._source.in_flight.rows.values())
 
     async def undo_claim(self, batch: Sequence[Row]) -> None:
-        """Release the rows that were claimed during a reconnection. An earlier row with one of these ids is lost."""
+        """Release the rows of a claim that overlapped the reconnection: `batch`, and those that wait to run in
+        isolation.
+        """
         source = self._source
         claimed = {row.id: row for row in (*batch, *source.isolation.waiting)}
         source.isolation.waiting = []
+        # If the claim has returned an id that was already in flight, the earlier delivery with that id is lost.
         source.drop_lost(source.in_flight.lose([row for row in self._in_doubt if claimed.get(row.id, row) is not row]))
         if not claimed:
             return
         try:
             await source.settle([Settlement(row, RELEASE) for row in claimed.values()])
         finally:
+            # The release has failed for these.
             if unsettled := [row for row in claimed.values() if source.in_flight.rows.get(row.id) is row]:
                 self._on_dropped(source.in_flight.lose(unsettled))
 
     async def start_over(self, register: Callable[[], Awaitable[None]]) -> None:
-        """Register the group again, and check the rows in flight. After an error, that is still pending."""
+        """Register the group again, and check the rows in flight. After an error, both steps stay pending."""
         server_changed = self._server_changed
         self.is_pending = False
         self._server_changed = False
@@ -95,17 +103,23 @@ class Reconnection(Generic[Row]):
             raise
 
     async def _lose_unknown_rows(self, server_changed: bool) -> None:
-        """Lose the leased rows in flight that lack their token. A lock needs no check: it ends with its connection."""
+        """Mark the leased rows in flight as lost if the table no longer has our token in them.
+
+        A row that is held by a lock needs no check, because the lock has ended with its connection.
+        """
         source = self._source
         rows = [row for row in source.in_flight.rows.values() if row.claim.leased]
         waits_for_handlers = server_changed and source.subscription.ordered_by is not None
         if waits_for_handlers:
+            # Also check the lost rows whose handlers still run.
             rows += [row for row in cast("Sequence[Row]", source.subscription.pump.at_work()) if row.lost]
         if not rows:
             return
         owned_ids = await self._table.find_owned(rows)
         unknown = [row for row in rows if row.id not in owned_ids]
-        if not server_changed:  # the same server has removed the rows whose settlement or commit still lacks its reply
+        # On the same server, a row may be missing only because our own settlement or commit has removed it, and the
+        # reply has not come yet. Such a row is not lost.
+        if not server_changed:
             being_settled = {
                 cast("Row", settlement.delivery).id for settlement in self._lost_rows.settling
             } | source.in_flight.locked_ids

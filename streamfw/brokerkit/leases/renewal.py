@@ -1,12 +1,18 @@
-"""Renews the leases of a source's rows, in one statement. `term.py` has the times.
+"""Renews the leases of a source's claimed rows, in one statement, and notices when a lease has expired.
 
-A row that could not be renewed is either locked and still ours (a handler's transaction, or another session), or lost.
-If a lease ends by our clock, the row is lost as well, because another process may have it.
+A claim writes a *token* and an expiry into its rows. The *term* is the duration of that lease, and `term.py` has the
+times that derive from it. `Renewer` runs two tasks: one renews the leases, and one checks them by the local clock. A
+row is *lost* when another process may have it. The *pump*, the subscriber's loop, must not start a handler for such a
+row.
 
-An outage that outlasts the leases is often one of all processes. So a row whose handler has started stays in flight,
-and is renewed afterwards if it still has our token. Each process that has seen such an outage waits for those renewals
-before it claims. A row in a lane (of an ordered key) cannot stay, because its handler would overlap another one if only
-we were cut off.
+A row that could not be renewed is either locked and still ours (by a handler's transaction, or another session), or
+lost. If a lease ends by our clock, the row is lost as well.
+
+There is one exception. An outage that outlasts the leases often affects all processes, so no other process has taken
+the rows. A row whose handler has started therefore stays in flight, and is renewed afterwards if it still has our
+token. Each process that has seen such an outage waits for those renewals before it claims (`OutageTracker`). A row in a
+*lane* (of an ordered key) cannot stay, because its handler would overlap another one of its key if only this process
+was cut off.
 """
 
 from __future__ import annotations
@@ -38,7 +44,10 @@ class OutageTracker:
         self._started_at = math.inf  # infinite without an outage
         self.grace_until = -math.inf
         self.needs_probe = False
-        """Whether a shared request has failed, so that the source has to reach the server before its next claim."""
+        """Whether a request that was made for several sources has failed.
+
+        This source must then reach the server before its next claim.
+        """
 
     def record_failure(self, sent_at: float) -> None:
         """Record that a request has failed. The outage counts from `sent_at`, whatever its timeout was."""
@@ -46,7 +55,7 @@ class OutageTracker:
 
     def record_recovery(self) -> None:
         """Record that the server was reached."""
-        self.record_reply(self._started_at)
+        self.record_reply(self._started_at)  # starts the grace period if the outage was long
         self._started_at = math.inf
 
     def record_probe(self) -> None:
@@ -84,10 +93,11 @@ class Renewer(Generic[Row]):
         self._lease = lease
         self._on_lost = on_lost
         self._check_leases = check_leases
-        self.trouble = Trouble(table.log, "renewing leases")
+        self.trouble = Trouble(table.log, "renewing leases")  # logs failed renewals, and keeps the error for health
         self.outage = OutageTracker(lease)
         self.expired_in_flight: list[Row] = []
         """Rows that stay in flight during an outage, although their leases have ended."""
+        # `tuple` returns an empty sequence until the source replaces it.
         self.settling: Callable[[], Sequence[Delivery]] = tuple
         """Returns the deliveries whose outcomes are being written."""
         self._safety_margin = (1 - VALID_FOR) * lease  # seconds before its end at which a lease is given up
@@ -112,7 +122,7 @@ class Renewer(Generic[Row]):
     def check_if_overdue(self) -> None:
         """Check the leases before a claim if no timer has, because the source was idle or the event loop blocked."""
         if not self._in_flight.rows:
-            self._checked_at = time.monotonic()
+            self._checked_at = time.monotonic()  # an idle time must not be reported as a blocked event loop
         if time.monotonic() > self._valid_until:
             self._check_leases()
 
@@ -127,9 +137,11 @@ class Renewer(Generic[Row]):
     def lose_expired(self, pump: PumpControl, has_leases: bool = True, until: float = math.inf) -> None:
         """Lose the rows whose lease has expired by our clock, and tell the pump how long it may start the others.
 
-        That is two check intervals, or less if a lease expires earlier or the monotonic time `until` comes first.
+        The pump may start rows for two check intervals, or less if a lease expires earlier or the monotonic time
+        `until` comes first. After that, it calls `check_leases` before it starts one. Without `has_leases`, no row can
+        expire, and only the pump is told.
         """
-        # Not loop time, which uvloop does not update within an iteration.
+        # Not the loop's clock, which uvloop does not update within an iteration.
         now = time.monotonic()
         self._checked_at = now
         if has_leases:
@@ -145,7 +157,7 @@ class Renewer(Generic[Row]):
         """
         overdue = self._in_flight.overdue(deadline)
         self.expired_in_flight = []
-        if overdue and (self.trouble.text or self._is_slow):
+        if overdue and (self.trouble.text or self._is_slow):  # renewals fail or hang: an outage
             unstarted = set(map(id, pump.not_yet_begun()))
             started = set(map(id, (*pump.at_work(), *self.settling()))) - unstarted
             self.expired_in_flight = [row for row in overdue if row.lane is None and id(row) in started]
@@ -166,14 +178,15 @@ class Renewer(Generic[Row]):
     async def _renew_and_schedule(self) -> StepResult:
         """Renew once, or wait for rows if there are none. Return the seconds until the next renewal."""
         interval = RENEW_AFTER * self._lease
-        if not self._in_flight.rows and not self.trouble.text:
+        if not self._in_flight.rows and not self.trouble.text:  # after a failure, keep trying even without rows
             await self._wait_for_rows()
             return interval
         sent_at = time.monotonic()
         self._renewal_sent_at = sent_at
         try:
             renewed_all = await self.renew()
-            if self._is_slow:  # by our clock, the new leases count from before the wait
+            # The new leases count from before the request, so after a slow reply they are partly used up. Renew again.
+            if self._is_slow:
                 renewed_all = await self.renew()
         except BrokerError:
             self.outage.record_failure(sent_at)
@@ -183,16 +196,23 @@ class Renewer(Generic[Row]):
         self.outage.record_reply(sent_at)
         self.outage.record_recovery()
         now = time.monotonic()
+        # The next renewal is due one interval after the oldest lease began. Leases that are overdue already are ignored
+        # here, because they could not be renewed just now. They get another try after half an interval.
         next_due_at = self._in_flight.earliest_expiry(after=now + self._lease - interval) - self._lease + interval
         return min(interval if renewed_all else interval / 2, next_due_at - now)
 
     async def renew(self) -> bool:
-        """Renew the leases that are due, and those that are half-way there. Return False if some rows may be locked."""
+        """Renew the leases that are at least half a renewal interval old.
+
+        Return False if some rows were missed and may be locked.
+        """
         sent_at = asyncio.get_running_loop().time()
         due_rows = self._expiring_before(sent_at + (1 - RENEW_AFTER / 2) * self._lease)
-        if not due_rows and not self.trouble.text:  # otherwise the rows were lost in an outage, which may still last
+        # After a failure, send the statement even without rows, to find out whether the outage is over.
+        if not due_rows and not self.trouble.text:
             return True
         renewed_ids = await self._table.renew(due_rows)
+        # One new `Claim` per token. A row that was not renewed keeps its old claim, and so its old expiry.
         claims = {token: Claim(token, sent_at + self._lease) for token in {row.claim.token for row in due_rows}}
         for delivery in due_rows:
             if delivery.id in renewed_ids:
@@ -203,7 +223,10 @@ class Renewer(Generic[Row]):
         return await self._lose_unless_locked(missing)
 
     def _expiring_before(self, deadline: float) -> list[Row]:
-        """Return the rows that need a lease beyond `deadline`, and lack it."""
+        """Return the leased rows whose lease ends before `deadline`.
+
+        A row that a handler's transaction has locked needs none.
+        """
         locked_ids = self._in_flight.locked_ids
         return [
             row
@@ -212,7 +235,10 @@ class Renewer(Generic[Row]):
         ]
 
     async def _lose_unless_locked(self, missing: Sequence[Row]) -> bool:
-        """Lose the rows that a renewal has missed, unless they still have our token. Return False if some may."""
+        """Mark the rows that a renewal has missed as lost, unless they still have our token and so were only locked.
+
+        Return False if some of them may still be ours.
+        """
         locked_ids = self._in_flight.locked_ids
         try:
             async with asyncio.timeout(longest_silence(self._lease)):

@@ -1,8 +1,9 @@
-"""Keeps an unresponsive server from outlasting the time that a lease has for reconnecting.
+"""Timeouts for the connections that renew leases, so that an unresponsive server cannot make a lease expire needlessly.
 
-A user's timeouts say when a server counts as dead. They may be longer than a lease, and an attempt to connect that
-began during an outage may never be answered, even after its end. So the connections that renew leases follow the
-shortest *term* (the stored duration of a lease) among those leases instead; `term.py` has the times.
+A lease expires unless its process renews it in time. Its stored duration is its *term*; `term.py` has the times. A
+user's timeouts say when a server counts as dead, and may be longer than a term. Also, an attempt to connect that began
+during an outage may never be answered, even after the outage has ended. So the connections that renew leases take their
+timeouts from the shortest term among those leases instead.
 
 A statement without a reply is given up after `RenewalTimeouts.reply_timeout`, which leaves most of the term for a new
 connection. An attempt to connect is not given up early, because the server may only be slow. Further attempts start
@@ -20,7 +21,7 @@ from typing import Final, TypeVar
 from .term import longest_silence, reconnect_delay
 
 T = TypeVar("T")
-_MAX_PARALLEL_ATTEMPTS: Final = 4  # the first one, and the latest ones
+_MAX_PARALLEL_ATTEMPTS: Final = 4  # the first attempt and the three latest ones
 
 
 class RenewalTimeouts:
@@ -37,9 +38,15 @@ class RenewalTimeouts:
         self.reply_timeout = longest_silence(self.term)
 
     async def connect(self, open_connection: Callable[[], Awaitable[T]], close: Callable[[T], None]) -> T:
-        """Return the first connection that an attempt opens, and `close` others. Raises the first attempt's error."""
+        """Call `open_connection`, again and again in parallel while it hangs, and return the first connection that
+        opens.
+
+        `close` is called with any further connection that opens. If the first attempt fails, its error is raised. The
+        errors of later attempts are ignored.
+        """
         if self.term == math.inf:
             return await open_connection()
+        # The time until the second attempt. It is short if the server is already known to be unresponsive.
         delay = reconnect_delay(self.term) if self.is_failing else self.reply_timeout
         first = asyncio.ensure_future(open_connection())
         attempts = [first]
@@ -54,10 +61,10 @@ class RenewalTimeouts:
                         self.is_failing = False
                         return attempt.result()
                 if first in done:
-                    return first.result()
+                    return first.result()  # raises its error
                 if not done:
                     if len(attempts) == _MAX_PARALLEL_ATTEMPTS:
-                        _abandon_attempt(attempts.pop(1), close)
+                        _abandon_attempt(attempts.pop(1), close)  # the oldest but the first
                     attempts.append(asyncio.ensure_future(open_connection()))
                 delay = reconnect_delay(self.term)
         finally:

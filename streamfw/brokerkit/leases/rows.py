@@ -1,6 +1,10 @@
 """The claimed rows of a source (`OpenRows`), and the statements that renew and check their leases.
 
-A claim writes a random *token* into its rows. Later statements change a row only if it still has that token.
+A claim takes rows of a queue table for this process. It writes a random *token* into them, and an expiry time, the
+*lease*. Later statements change a row only if it still has that token.
+
+A claimed row is *in flight* until its outcome is written. It is *lost* if its claim ends before that, so that another
+process may take it. In an ordered subscription, a *lane* is the rows of one key, which run one after another.
 """
 
 from __future__ import annotations
@@ -33,15 +37,19 @@ __all__ = [
 
 Row = TypeVar("Row", bound="LeasedDelivery")
 _Row_contra = TypeVar("_Row_contra", bound="LeasedDelivery", contravariant=True)
-Version = tuple[str, float | None]  # message id and timestamp
-# The bounds of the option ``lease``. A renewal has only a tenth of the term; see `term.py`.
+Version = tuple[str, float | None]  # message id and timestamp, which tell apart two rows that had the same id
+# The bounds of the option ``lease``. It cannot be much shorter, because a renewal must fit into a tenth of it; see
+# `term.py`.
 MIN_LEASE_SECONDS = 1.0
 MAX_LEASE_SECONDS = 86400.0
 _BUSY_KEY_ROWS = 32  # so many rows in flight make a key busy
 
 
 def lease_mistakes(lease: float, prefix: str) -> list[str]:
-    """Return what is wrong with a lease of `lease` seconds, or an empty list. `prefix` begins the message."""
+    """Return what is wrong with a lease of `lease` seconds, or an empty list.
+
+    `prefix` begins the message, and must open a parenthesis, such as ``(lease=``.
+    """
     if isinstance(lease, int | float) and MIN_LEASE_SECONDS <= lease <= MAX_LEASE_SECONDS:
         return []
     return [f"{prefix}{lease!r}): seconds from {number(MIN_LEASE_SECONDS)} to {number(MAX_LEASE_SECONDS)} are needed"]
@@ -64,7 +72,7 @@ class LeaseStatements(Protocol[_Row_contra]):
         """Return the ids of rows that still have their token, after any settlement that is under way."""
 
     async def store_recovered(self, row: _Row_contra, recovered: int) -> None:
-        """Store how often a row was recovered."""
+        """Store a row's `recovered`: its count of crashes, with the level that `brokerkit.suspects` describes."""
 
 
 class LeaseTable(LeaseStatements[_Row_contra], Protocol):
@@ -74,8 +82,11 @@ class LeaseTable(LeaseStatements[_Row_contra], Protocol):
         """Store `Delivery.attempt`."""
 
     async def remove_late_successes(self, rows: Mapping[RowId, Version]) -> tuple[int, Collection[RowId]]:
-        """Remove these versions, whatever their token. Return their number, and the ids of those that stay: locked
-        rows, and rows whose new lease is what holds their key."""
+        """Remove rows whose handlers have succeeded after the rows were lost, whatever token they have now.
+
+        A row is removed only if it still has the given version. Return the number of removed rows, and the ids of the
+        rows that stay: locked rows, and rows whose new lease is what keeps other processes from their key.
+        """
 
 
 class OpenRows(Generic[Row]):
@@ -105,10 +116,10 @@ class OpenRows(Generic[Row]):
             pop(row_id, None)
 
     def lose(self, deliveries: Iterable[Row]) -> list[Row]:
-        """Remove rows and mark them as lost. Return those that were not lost before."""
+        """Remove rows and mark them as lost. Return the rows that were not lost before."""
         lost = []
         for delivery in deliveries:
-            if self.rows.get(delivery.id) is delivery:
+            if self.rows.get(delivery.id) is delivery:  # the id may belong to a newer claim of the row
                 del self.rows[delivery.id]
             if not delivery.lost:
                 delivery.lost = True
@@ -121,10 +132,13 @@ class OpenRows(Generic[Row]):
         return self.lose([row for row in self.rows.values() if row.lane in lanes])
 
     def busy_keys(self, retried: Collection[RowId], batch: int | None = None) -> set[str | None]:
-        """Return the keys of which no more rows should be claimed: many are in flight, or some wait behind a retry."""
+        """Return the keys of which no more rows should be claimed: many are in flight, or some wait behind a retry.
+
+        `retried` has the ids of the rows that wait for a retry in this process. `batch` is the subscriber's batch size.
+        """
         row_counts = Counter([row.key for row in self.rows.values() if row.id not in retried])
         retrying_keys = {self.rows[row_id].key for row_id in retried if row_id in self.rows}
-        busy_count = max(_BUSY_KEY_ROWS, 2 * (batch or 1))
+        busy_count = max(_BUSY_KEY_ROWS, 2 * (batch or 1))  # leaves room for two batches
         return {
             key
             for key, count in row_counts.items()

@@ -1,12 +1,20 @@
-"""The base of every source whose messages are claimed rows.
+"""`TableSource`, the base of every source whose messages are rows of a database table.
+
+A *source* supplies the messages of one subscriber. The subscriber's loop, the *pump*, calls its `fetch` and `settle`.
+`fetch` *claims* rows, usually with a *lease*: an expiry time that is renewed while the rows are in flight. `settle`
+writes their outcomes. To *release* a row is to give it back without counting an attempt.
 
 While claims return rows, the source goes on claiming. After an empty claim it waits for `wake`, for the next due time,
 or for its poll. A back end supplies a `TableStatements` and its `Claims`, and may decide by itself when to claim
 (`_may_claim`).
 
-The *pump* is the subscriber's loop, which calls `fetch` and `settle`. A *lane* is the rows of one key, which run in
-order. A *suspect* is a row that may have crashed its process, and runs alone. A row is *lost* if its claim has ended
-too early.
+Further terms:
+- A row is *lost* if its claim has ended too early, so that another process may take it.
+- A *lane* is the rows of one key in an ordered subscription, which run one after another. A lane is *broken* if one of
+  its rows was lost or has gone back to the table. Its later rows must then go back too.
+- A *suspect* is a row that may have crashed its process. It runs alone, while all other handlers of the app are
+  stopped.
+- A *template* is a subscriber with many subscriptions, which share its workers.
 """
 
 from __future__ import annotations
@@ -46,9 +54,10 @@ _RESERVE_AGAIN_SECONDS = 0.25  # between two calls of `PumpControl.reserve_worke
 
 
 def delay_without_worker(seconds_since_claim: float) -> float:
-    """Return the seconds that a source without an idle worker leaves new messages to others, until it checks again.
+    """Return how long a source without an idle worker leaves new messages to other processes before it checks again.
 
-    A worker that begins to fill a batch does not call `on_idle`, so the source cannot wait for that call alone.
+    The delay grows with the time since its last claim, from 1 ms to 250 ms. The source cannot simply wait for the
+    pump's `on_idle`, because a worker that begins to fill a batch does not call it.
     """
     return min(0.25, max(0.001, seconds_since_claim))
 
@@ -66,15 +75,35 @@ class SourceOwner(Protocol):
 
 
 class TableSource(Source, Generic[Row]):
-    """One subscription to a table. A subclass sets `_claimer`. `lease` (see `term`) and `poll` are seconds."""
+    """One subscription to a table. A subclass sets `_claimer`.
+
+    `lease` is the stored duration of a lease (the term; see `term.py`), and `poll` the longest time between two claims,
+    in seconds.
+
+    The work is divided among these parts:
+    - `in_flight`: the rows that are claimed and not settled. Most other parts share it.
+    - `_claimer` runs one claim. `_timing` and `_poll_interval` decide when.
+    - `_outcomes` writes the outcomes. `_attempt_writer` stores the attempts of retries that wait in the process, and
+      `_requeue_buffer` moves such retries back into the table.
+    - `_renewer` renews the leases and tracks outages. `_lost_rows` cleans up after lost rows.
+    - `isolation` runs the suspects.
+    - `_reconnection` starts over after a connection was replaced.
+    - `candidate` and `_failure_rate` take part in the election of the replica that reacts to notifications.
+
+    A source is running after `start`, stopped after `stop` (no more claims, but settling goes on), and closed after
+    `close`.
+    """
 
     _claimer: Claims[Row]
     _rows_lock_their_key = False
-    """Whether only the claimed rows of a lane keep other processes from its key. Then they are lost together."""
+    """Whether other processes are kept from a key only by the claimed rows of its lane.
+
+    Then losing one row loses the whole lane.
+    """
     _stores_delays = False
-    """Whether the table can store the delay and the attempt of a retry that waits in the process; see `requeue.py`."""
+    """Whether the table can store the delay and the attempt of a retry that waits in the process; see `put_back.py`."""
     _due_reader: DueRowReader | None = None
-    """Finds the rows that it should have claimed."""
+    """Finds the rows that this source should have claimed, for the detection of stalls. None turns that off."""
     candidate: Candidate | None = None
 
     def __init__(
@@ -86,9 +115,10 @@ class TableSource(Source, Generic[Row]):
         self._poll_seconds = poll
         self.longest_poll = 1.3 * poll  # seconds, with the largest jitter
         self._poll_interval = PollInterval(poll)
-        self._is_polling = False  # no wake-up has caused the current claim
+        self._is_polling = False  # the current claim is a poll, and no wake-up has caused it
         self.in_flight: OpenRows[Row] = OpenRows()
         self._outcomes = OutcomeWriter(table, self.in_flight, subscription.dead_letter is not None, self._on_row_free)
+        # A handler in a transaction commits its work together with the row, so it cannot succeed once the row is lost.
         self._outcomes.accepts_late_success = not subscription.transactional
         self._renewer = Renewer(table, self.in_flight, lease, self.drop_lost, self._check_leases)
         self._attempt_writer = AttemptWriter(table, supervisor_of(self))
@@ -145,32 +175,35 @@ class TableSource(Source, Generic[Row]):
         return ()
 
     async def _fetch_step(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
-        """Take one step towards a batch.
+        """Take one step towards a batch: start over after a reconnection, or wait, or claim.
 
-        After a reconnection, start over first, and undo a claim that it overlapped.
+        Return nothing if the caller should call again.
         """
         reconnection = self._reconnection
         if reconnection.is_pending:
             await reconnection.start_over(self._register)
             self._timing.want_claim()
+        # Handlers of rows from the old server still run.
         elif reconnection.awaited_ids and reconnection.awaits_handlers():
             await self._wait_for_wakeup(asyncio.get_running_loop().time() + self._poll_seconds)
         else:
             batch = await self._claim_or_wait(limit, max_bytes)
-            if not self._reconnection.is_pending:
+            if not self._reconnection.is_pending:  # otherwise the connection was replaced during the claim
                 return batch
             await reconnection.undo_claim(cast("Sequence[Row]", batch))
         return ()
 
     async def _claim_or_wait(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
         """Claim at most once, or wait for something to claim. Return nothing if the caller should try again."""
-        if self.isolation.waiting:
+        if self.isolation.waiting:  # the last claim has found suspects
             return await self._deliver_suspects()
         if await self._wait_if_blocked():
             return ()
-        self._broken_lanes.clear()
+        self._broken_lanes.clear()  # a new claim reads the current state of every lane
         if not await self._may_claim():
             return ()
+        # Without a backlog, a process with no idle worker leaves new rows to other processes, which can start them
+        # sooner.
         if self._timing.is_caught_up and self.pump.defer_if_busy(self._has_others):
             await self._leave_to_others()
             return ()
@@ -179,9 +212,12 @@ class TableSource(Source, Generic[Row]):
     async def _wait_if_blocked(self) -> bool:
         """Wait if something prevents a claim, and return whether the caller must check again instead of claiming.
 
-        That is a suspect that runs alone, the grace period after an outage, or a lack of workers in a crash recovery.
+        Three things prevent a claim: a suspect that runs alone, the grace period in which other processes renew their
+        leases after an outage, and a lack of workers in a crash recovery. In a crash recovery, only rows that can start
+        at once are claimed.
         """
         loop = asyncio.get_running_loop()
+        # A suspect of this source or of another one.
         if self.isolation.current is not None or self.subscription.pump.solo.owner is not None:
             if await self.isolation.wait_until_over():
                 self._timing.want_claim()
@@ -189,7 +225,7 @@ class TableSource(Source, Generic[Row]):
 
         outage = self._renewer.outage
         if outage.needs_probe:
-            await self._table.renew([])
+            await self._table.renew([])  # without rows, this only reaches the server
             outage.record_probe()
         if (grace_seconds := outage.grace_until - time.monotonic()) > 0:
             await self._wait_for_wakeup(loop.time() + grace_seconds)
@@ -199,7 +235,8 @@ class TableSource(Source, Generic[Row]):
             return self._claimer.in_crash_recovery and await self._wait_for_template_worker()
         until = loop.time() + self._poll_seconds
         await self._wait_for_wakeup(until)
-        # If nothing was settled for a whole poll, some messages may wait for a retry while workers are idle.
+        # If nothing was settled for a whole poll, some messages may wait for a retry while workers are idle. Then the
+        # caller claims after all.
         was_woken = loop.time() < until
         return was_woken or self._stopped
 
@@ -232,7 +269,7 @@ class TableSource(Source, Generic[Row]):
         self._timing.record_claim_result(claimed.found_rows, claimed.is_last)
         self._notify_candidate()
         await self._after_claim(claimed)
-        if self._awaited_locks:
+        if self._awaited_locks:  # rows wait for a lock, so poll sooner
             self.wake(LOCK_POLL_SECONDS)
         if (
             claimed.deliveries
@@ -268,10 +305,15 @@ class TableSource(Source, Generic[Row]):
 
     def has_capacity(self) -> bool:
         """Return whether a claimed message would start at once."""
+        # `held[0]`: rows that wait for a retry or a limit.
         return self.pump.has_idle_worker and not (self.pump.held[0] or self._stopped)
 
     def busy_since(self) -> float | None:
-        """Return None if it could start a message now. Otherwise the time of its last claim, or -1 for a backlog."""
+        """Return None if the source could start a message now. Otherwise return the time of its last claim, or -1 for a
+        backlog.
+
+        The leader election compares two results, to see whether the source is still busy with the same messages.
+        """
         if self.has_capacity() and not self._timing.claim_is_due:
             return None
         return self._timing.claimed_at if self._timing.is_caught_up else -1.0
@@ -299,9 +341,10 @@ class TableSource(Source, Generic[Row]):
     async def _release_broken_lanes(self, claimed: Claimed[Row]) -> None:
         """Remove the rows of broken lanes from `claimed`, and release them.
 
-        A claim continues the keys of rows in flight. If those were lost or requeued meanwhile, it must not overtake
-        them.
+        A claim may take the next rows of a key that has rows in flight. If those earlier rows were lost or requeued
+        during the claim, the new rows must not overtake them.
         """
+        # A loop, because further lanes may break during the release.
         while overtaking := [
             row for row in (*claimed.deliveries, *claimed.suspects) if row.lane in self._broken_lanes - {None}
         ]:
@@ -325,11 +368,16 @@ class TableSource(Source, Generic[Row]):
         return None
 
     def _on_row_free(self, priority: int, row_id: RowId) -> None:
-        """Record that a row is available again, for claims that do not start at the first row."""
+        """Record that a row is available again.
+
+        A back end overrides this if its claims start from a remembered position.
+        """
 
     async def _clean_up_lost_rows(self) -> None:
-        """Before the next claim, handle lost rows: remove those that were handled, and return the attempt of those
-        whose handler never started. Both happen only if no other process has them by now.
+        """Write what must reach the table before the next claim.
+
+        That releases the lost rows whose handlers never started, and removes the lost rows that were handled
+        successfully. Both happen only if no other process has the row by now. Then the requeued messages are stored.
         """
         self._renewer.check_if_overdue()
         if self._lost_rows.unstarted or self._lost_rows.interrupted or self._claimer.abandoned:
@@ -345,10 +393,12 @@ class TableSource(Source, Generic[Row]):
         id maps to the key that an ordered claim must also skip, or to None.
         """
         self._renewer.check_if_overdue()
+        # Rows whose handlers have gone on through an outage.
         expired = {row.id: row.key for row in self._renewer.expired_in_flight if self.in_flight.rows.get(row.id) is row}
         if self.subscription.transactional:
             # An open transaction replaces the lease of its rows, so they are not renewed. A rollback frees them.
             expired |= {row.id: row.key for row in self.in_flight.unrenewed(time.monotonic())}
+        # Add the rows that were handled and are not removed yet, and the lost rows whose handlers still run.
         return dict.fromkeys(self._outcomes.late_successes) | self._lost_rows.rows_to_skip(self.pump) | expired
 
     async def _deliver_suspects(self) -> Sequence[Delivery]:
@@ -398,7 +448,7 @@ class TableSource(Source, Generic[Row]):
         lanes = {delivery.lane for delivery in deliveries} - {None}
         self._broken_lanes |= lanes
         for suspect in self.isolation.waiting:
-            suspect.lost = suspect.lost or suspect.lane in lanes
+            suspect.lost = suspect.lost or suspect.lane in lanes  # a lost suspect is released, not delivered
 
     async def _write_requeued(self, updates: Sequence[RowUpdate[Row]]) -> None:
         await self._outcomes.apply_updates(updates)
@@ -425,6 +475,10 @@ class TableSource(Source, Generic[Row]):
     # ------------------------------------------------------------------- loss
 
     def _check_leases(self) -> None:
+        """Mark the rows with expired leases as lost.
+
+        Called by the renewer's timer, and by the pump before a late start.
+        """
         self._renewer.warn_if_late(self.subscription)
         self._renewer.lose_expired(self.pump)
 
@@ -440,6 +494,8 @@ class TableSource(Source, Generic[Row]):
         self._table.log.warning("%r: the lease of %d messages in work has ended", self.subscription, len(deliveries))
         self._outcomes.has_lost_rows = True
         self._after_settling()
+        # Pause the pump (`hold`) and resume it (`release`), which drops the lost rows that have not started and returns
+        # them.
         self.pump.hold()
         dropped = cast("Sequence[Row]", self.pump.release(drop=_is_lost))
         self._lost_rows.maybe_running += deliveries
@@ -463,10 +519,10 @@ class TableSource(Source, Generic[Row]):
         errors = await self._outcomes.settle(settlements)
         if self._lost_rows.interrupted:
             self._lost_rows.discard_interrupted([settlement.delivery for settlement in settlements])
-        if self._outcomes.has_released_rows:
+        if self._outcomes.has_released_rows:  # a released row must not be overtaken by later rows of its key
             self._break_lanes([settlement.delivery for settlement in settlements if settlement.outcome is RELEASE])
         if self._claimer.expects_waiters and any(settlement.delivery.key is not None for settlement in settlements):
-            self.wake()  # a lock is free
+            self.wake()  # the settled row has freed its lock
         self._record_settled()
         self._after_settling()
         self._wake_for_returned()
@@ -540,7 +596,7 @@ class TableSource(Source, Generic[Row]):
         self._closed = True
         self._stop_claiming()
         self._owner.forget_source(self)
-        # Before the pump's own, so that it still disconnects.
+        # This deadline is earlier than the pump's own deadline for closing, so that time is left to disconnect.
         deadline = asyncio.get_running_loop().time() + CLOSE_TIMEOUT_SECONDS
         try:
             try:
@@ -553,7 +609,9 @@ class TableSource(Source, Generic[Row]):
         except (BrokerError, TimeoutError) as error:
             text = "%r: what is out could not be given back, its leases end by themselves: %s"
             self._table.log.warning(text, self, str(error) or f"no answer within {CLOSE_TIMEOUT_SECONDS:g} s")
-        finally:  # after a stall, the pump's deadline has passed too, and limits this step no more
+        # Shielded from cancellation. After a stall, the pump's deadline has passed too, and no longer limits this step,
+        # so it has its own timeout.
+        finally:
             await to_its_end(self._finish_closing())
 
     async def _finish_closing(self) -> None:
@@ -574,7 +632,7 @@ class TableSource(Source, Generic[Row]):
         if self.subscription.ordered_by is not None:
             self._requeue_buffer.add(self.pump.take_waiting(lambda _: True))
         await self._flush_requeued()
-        # Rows that a handler's transaction has locked cannot be changed. Their lease expires.
+        # Rows that a handler's transaction has locked cannot be changed. Their leases are left to expire.
         if rows := [row for row in self.in_flight.rows.values() if row.id not in self.in_flight.locked_ids]:
             await self._outcomes.release(rows, timeout=CLOSE_TIMEOUT_SECONDS / 2)
             self._owner.notify_available(self.name)
@@ -610,7 +668,7 @@ class TableSource(Source, Generic[Row]):
 
     async def _register(self) -> None:
         """Reach the server again. Raises `BrokerError`."""
-        await self._table.renew([])
+        await self._table.renew([])  # without rows, this only reaches the server
 
     def health(self) -> Health:
         """See `Source.health`."""
@@ -640,7 +698,10 @@ class TableSource(Source, Generic[Row]):
 
     @property
     def _must_wait(self) -> bool:
-        """Whether it has a reason to claim nothing, even for an idle worker."""
+        """Whether the source has a reason to claim nothing, even for an idle worker.
+
+        Unclaimed rows are then no stall.
+        """
         if self.isolation.waiting or self.isolation.current is not None or self._reconnection.awaited_ids:
             return True
         return self._claimer.is_full or self._renewer.outage.grace_until > time.monotonic()

@@ -1,6 +1,8 @@
 """The statements by which a source settles and reads its claimed rows. A back end supplies them.
 
-Each outcome becomes an `RowUpdate`, which says what the statement does to the row.
+To settle a row is to write the outcome of its handler. Each outcome becomes a `RowUpdate`, whose action says what the
+statement does to the row. The source still *owns* a row as long as its claim has not ended. A row has a *lane* if the
+rows of its key must run in order.
 """
 
 from __future__ import annotations
@@ -22,12 +24,17 @@ BACK = 2  # available at once; the attempt does not count
 DONE = 3  # acknowledged or dropped
 DEAD = 4  # becomes a dead letter
 DEFER = 5  # due again after a delay; the attempt does not count
-# What a dead letter keeps of headers that cannot be read.
+# The header in which a dead letter keeps the raw bytes of a headers column that cannot be decoded.
 RAW_HEADERS: Final = "streamfw-raw-headers"
 
 FailureType: TypeAlias = Literal["cut", "locked", "refused", "slow"]
-"""Why a statement failed. ``cut``: it may have taken effect. ``locked``: another session has one of its rows.
-``refused``: a constraint or a trigger objects to one of its rows. ``slow``: the server has given it up."""
+"""Why a statement failed.
+
+- ``cut``: its reply was cut off, so it may have taken effect.
+- ``locked``: another session has locked one of its rows.
+- ``refused``: a constraint or a trigger objects to one of its rows.
+- ``slow``: the server has given it up.
+"""
 
 
 class RowUpdate(NamedTuple, Generic[Row]):
@@ -57,15 +64,18 @@ def dead_letter_headers_of(row: LeasedDelivery, outcome: Outcome, group: str, ta
     except ArgumentError:
         original = Headers([(RAW_HEADERS, row.raw_headers)])
     if not isinstance(outcome, DeadLetter):
+        # No reason and no error type.
         return dead_letter_headers(original, "", "", row.name, group, row.attempt, target=target)
     details = outcome.reason, outcome.error_type, row.name, group, row.attempt
     return dead_letter_headers(original, *details, details=outcome.details, target=target)
 
 
 def retry_headers(update: RowUpdate[Row]) -> bytes | None:
-    """Return the column of headers with the last error of a retry, or the time of an interruption. None: no change.
+    """Return the new value of a row's headers column, or None if the column stays as it is.
 
-    The row of an outbox stays due while its relay has it, so an interruption changes nothing.
+    A retry stores its last error there. A row that is released after its handler was interrupted stores the time, from
+    which the message's age then counts. The row of an outbox is an exception: it counts as due even while the relay has
+    it, so an interruption does not change its age.
     """
     if update.action == BACK and update.row.interrupted and not update.row.name.startswith("outbox."):
         return with_interruption(update.row.stored_headers, wall_time())

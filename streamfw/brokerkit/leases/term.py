@@ -1,15 +1,17 @@
 """The times of a lease.
 
-An outage that is shorter than the option ``lease`` must not end a lease, although it may begin just before a renewal.
-So the server stores a longer time, the *term*. Sources and their statements know only the term. Its parts are:
+A lease is a claim that expires unless its process renews it. The user's option ``lease`` promises that a shorter outage
+does not end a lease. But the outage may begin just before a renewal, and reconnecting takes time too. So the server
+stores a longer time, the *term*. For example, ``lease=30`` gives a term of 40 s. Sources and their statements know only
+the term. Its parts are:
 
     | until the renewal: 10 % | an outage of ``lease`` seconds: 75 % | reconnecting: 10 % | giving up: 5 % |
 
 The owner gives up before the term ends, so its cancelled handlers have ended when another process takes over.
 
 The tenth for reconnecting is enough for `renewal_retry_delay`, `reconnect_delay` and a renewal, whatever the timeouts
-of a connection are; see `renewal_timeouts.py`. The grace period after a longer outage is enough for at least twice as
-much.
+of a connection are; see `renewal_timeouts.py`. The grace period after a longer outage (`grace_of`) is at least twice as
+long as these steps need.
 """
 
 from __future__ import annotations
@@ -19,9 +21,11 @@ from typing import Final
 RENEW_AFTER: Final = 0.1
 """The part of a term between two renewals."""
 VALID_FOR: Final = 0.95
-"""The part of a term for which a process relies on it."""
+"""The part of a term for which a process relies on its lease."""
 PERMIT_LEASE_SECONDS: Final = 15.0
-"""Seconds of an outage that the permits in a store survive."""
+"""The seconds of an outage that a permit survives: the right to run a handler under a limit, which a store keeps as a
+lease.
+"""
 
 
 def term_of(lease: float) -> float:

@@ -1,9 +1,15 @@
-"""A service's own tables as queues, on any SQL database. A back end supplies the statements.
+"""A service's own tables as queues, on any SQL database.
 
-This builds on `brokerkit.leases`. It needs the statements of `OwnTableStatements`, and those of `ClaimTransaction` for
-row locks. A back end describes a table by plain `facts` from its catalog. The checks at the start (`validation`), the
-values of new and requeued rows (`role_values`), and status and requeue (`admin_logic`) read only these facts. A back
-end keeps its SQL and its own rules, such as rights.
+An *own table* is an existing table of the user, such as ``email_job``, that a subscriber reads as a queue. `QueueTable`
+says which column has which role. The *standard table*, in contrast, is the queue table that streamfw creates itself.
+
+This package builds on `brokerkit.leases`, and has the logic that all databases share. A back end keeps its SQL and its
+own rules, such as privileges. It supplies:
+- the statements of `OwnTableStatements`, and those of `ClaimTransaction` for claims by row locks;
+- a description of the table from its catalog, as the plain structs of `facts`.
+
+The checks at the start (`validation`), the values of new and requeued rows (`role_values`), and status and requeue
+(`admin_logic`) read only these facts.
 """
 
 from .options import QueueTable

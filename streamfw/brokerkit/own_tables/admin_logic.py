@@ -1,4 +1,12 @@
-"""The logic of status and requeue for a service's tables. A back end supplies the statements."""
+"""The logic of the commands for status and requeue, for a service's own tables. A back end supplies the statements.
+
+An *own table* is a table of the user that a subscriber reads as a queue (`QueueTable`). A `Reader` is one such queue. A
+failed row becomes a dead letter in one of two ways:
+- A column marks it as dead. `as_dead_letter` shows such a row as a dead letter.
+- It is copied into a header of an ordinary dead letter. `restore_row` puts such a copy back.
+
+A row is *pending* if a claim would take it.
+"""
 
 from __future__ import annotations
 
@@ -42,23 +50,26 @@ async def collect_statuses(
 def as_dead_letter(row: Message, error: str, reader: Reader) -> Message:
     """Turn a row that is marked as dead, with its attempts so far, into a dead letter."""
     row.raw_headers = dead_letter_headers(row.headers, error, "", reader.name, reader.group, row.attempt or 1)
-    row.attempt = 1
+    row.attempt = 1  # the row's own attempts are in the header now
     return row
 
 
 def refuse_if_not_pending(table: QueueTable, not_pending: int) -> None:
-    """Raise `NotPutBack` if some rows are still not pending after their reset. The caller rolls back."""
+    """Raise `NotPutBack` if `not_pending` rows would still not be claimed after their reset. The caller rolls back."""
     if not_pending:
         raise NotPutBack(
             f"no row of table {table.table!r} was put back, because {not_pending} would still not be claimed: undo "
             "what "
             "on_dead= or a trigger has changed, so that they meet where=",
-            0,
+            0,  # the number of rows that were put back
         )
 
 
 class CopiedRow(Protocol):
-    """The row in the header of a dead letter, with the statements for its table. They write the `reset_values`."""
+    """The copy of a row in a dead letter's header, with the statements that restore it.
+
+    Both statements write the `reset_values`, which make the row look new.
+    """
 
     @property
     def facts(self) -> TableFacts:

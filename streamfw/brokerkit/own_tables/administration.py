@@ -1,7 +1,10 @@
-"""The administration of a database, whose messages are in the standard table or in tables of the service.
+"""The operator's commands (status, peek, dead letters, retries, removal) for a broker that is a database.
 
-`DatabaseAdministration` decides which table serves a name and a group, and merges the results of several tables. A back
-end supplies the statements, as a `StandardQueues` and a `TableQueues`.
+A queue is either in the *standard table*, which streamfw creates, or in a table of the service: a user's table that is
+read as a queue (`QueueTable`). `DatabaseAdministration` decides which table serves a name and a group, and merges the
+results of several tables. A back end supplies the statements, as a `StandardQueues` and a `TableQueues`.
+
+A status with an empty group stands for messages that no group reads, such as dead letters.
 """
 
 from __future__ import annotations
@@ -158,6 +161,8 @@ class DatabaseAdministration(Administration, Retrying, Discarding):
         name = subscription.name
         if (reader := self._routes.reader_for(subscription)) is not None:
             return await self._tables.peek(reader, limit)
+        # Dead letters have no group. `dying_at` returns the readers whose dead letters are at this name. If one of them
+        # marks its dead rows in its table, those rows must be listed too.
         if not subscription.group and any(origin.table.marks_dead for origin in self._routes.dying_at(name)):
             letters = await self.dead_letters(name)
             return await letters.list(limit)
@@ -200,7 +205,8 @@ class DatabaseAdministration(Administration, Retrying, Discarding):
             portions = self._standard.remove(subscription, _stored_group(subscription.group), removal)
             address = subscription.name
         async for portion in portions:
-            self._notify_available(address)  # messages may have waited for the keys of the removed ones
+            self._notify_available(address)  # other messages may have waited behind the keys of the removed ones
+            # The removed messages have become dead letters.
             if removal.letter is not None and subscription.dead_letter is not None:
                 self._notify_available(subscription.dead_letter)
             yield portion

@@ -1,6 +1,7 @@
-"""The dead letters at one name, if some come from a service's tables.
+"""The dead letters at one name, if some come from a service's own tables (a user's tables that are read as queues).
 
-A table either marks its dead rows in a column, or copies them to a standard queue, with the whole row in a header.
+A table either marks its dead rows in a column, or copies them to a queue in streamfw's standard table, with the whole
+row in a header. `CombinedDeadLetters` shows both kinds as one list, for ``streamfw dlq``.
 """
 
 from __future__ import annotations
@@ -18,28 +19,32 @@ from .routes import Reader
 ROW_HEADER: Final = "streamfw-row"
 """The header of a dead letter that has its whole row, as JSON."""
 ROW_ORIGIN_HEADER: Final = "streamfw-row-of"
-"""The header with the name whose row that is.
+"""The header with the name of the queue that the copied row came from.
 
 The dead letter keeps both headers if a subscriber of dead letters fails on it too.
 """
 
 
 def copied_row(headers: Headers) -> bytes | None:
-    """Return the row that requeueing a dead letter must restore. None: it goes back to a standard queue."""
+    """Return the row that requeueing a dead letter must restore, or None if the letter goes back to a standard queue.
+
+    If a subscriber of dead letters has failed on the letter, its `ORIGIN` is that subscriber's queue and no longer the
+    row's. It then goes back to that queue.
+    """
     return headers.raw(ROW_HEADER) if headers.raw(ROW_ORIGIN_HEADER) in (None, headers.raw(ORIGIN)) else None
 
 
 class CombinedDeadLetters(DeadLetters):
     """The dead letters in the `standard` queue, and the rows that the `readers` have marked as dead.
 
-    `dead_rows` returns those of one table.
+    `dead_rows` returns the dead rows of one reader's table.
     """
 
     def __init__(
         self, standard: DeadLetters, readers: Sequence[Reader], dead_rows: Callable[[Reader], DeadLetters]
     ) -> None:
         self._stores = [*(dead_rows(reader) for reader in readers if reader.table.marks_dead), standard]
-        # Only their on_dead= statement knows where the dead rows go.
+        # Tables whose dead rows cannot be listed, because only the user's ``on_dead=`` statement knows where they go.
         self._unlisted_tables = [
             reader.table for reader in readers if reader.table.on_dead and not reader.table.marks_dead
         ]
@@ -53,7 +58,7 @@ class CombinedDeadLetters(DeadLetters):
             )
 
     async def list(self, limit: int = 100) -> Sequence[Message]:
-        """Return up to `limit` dead letters: the dead rows of one table after the other, and then the
+        """Return up to `limit` dead letters: first the dead rows of each table, and then those in the
         standard queue.
         """
         messages: list[Message] = []
@@ -74,7 +79,7 @@ class CombinedDeadLetters(DeadLetters):
     async def _with_ids(self, message_ids: Sequence[str]) -> Sequence[Message] | None:
         messages: list[Message] = []
         for store in self._stores:
-            if (letters := await store._with_ids(message_ids)) is None:
+            if (letters := await store._with_ids(message_ids)) is None:  # this store cannot look letters up by id
                 return None
             messages += letters
         self._refuse_if_unlisted(len(messages))

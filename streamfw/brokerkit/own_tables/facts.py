@@ -1,4 +1,8 @@
-"""A service's table as plain facts. Each back end fills them from its catalog, and adds its own in subclasses."""
+"""Plain structs that describe a user's table: its columns, indexes and foreign keys.
+
+Each back end fills them from its database's catalog, and adds its own fields in subclasses. The code that checks and
+uses a `QueueTable` reads only these structs, so it works for every database.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +17,14 @@ ColumnKind: TypeAlias = Literal[
 
 
 class ColumnFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """One column. `type`: as the database spells it.
+    """One column.
 
-    - `generated`: it takes no value.
-    - `largest`: of an integer. `length`: the most characters of a text. `labels`: the values of an enum.
-    - `loose`: equal values can differ in their text.
-    - `untyped`: it stores values of other kinds too.
+    - `type`: its type, as the database spells it. `kind`: the same, in terms that all databases share.
+    - `generated`: the database computes its value, so a statement cannot set it.
+    - `largest`: the largest value of an integer. `length`: the most characters of a text. `labels`: the values of an
+      enum.
+    - `loose`: two values can be equal for the database although their texts differ.
+    - `untyped`: it stores values of other kinds too, as in SQLite.
     """
 
     name: str
@@ -40,14 +46,18 @@ class ColumnFacts(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_flag(self) -> bool:
-        """True if, as `done` or `dead`, it is true or false instead of a time or null."""
+        """Whether this column, used as `done` or `dead`, holds true or false. Otherwise it holds a time, or null."""
         if self.kind == "integer":
+            # A time column would be nullable, without default, and large.
             return self.has_default or not self.nullable or not self.holds_times
         return self.kind == "boolean"
 
 
 class IndexFacts(msgspec.Struct, frozen=True):
-    """One index. An entry of `columns` is None for an expression or a prefix. `unique`: it is unique over all rows."""
+    """One index. An entry of `columns` is None for an expression, or for the prefix of a column.
+
+    `unique`: it is unique over all rows.
+    """
 
     name: str
     unique: bool
@@ -56,7 +66,10 @@ class IndexFacts(msgspec.Struct, frozen=True):
 
 
 class ForeignKeyFacts(msgspec.Struct, frozen=True):
-    """A foreign key of another `table`. It `forbids` deleting a row, or else changes the rows that refer to it."""
+    """A foreign key in another `table` that refers to this one.
+
+    `forbids`: it forbids deleting a referenced row. Otherwise a deletion changes or deletes the referring rows.
+    """
 
     table: str
     forbids: bool
@@ -71,5 +84,5 @@ class TableFacts(msgspec.Struct, frozen=True, kw_only=True):
     references: Sequence[ForeignKeyFacts]
 
     def unique_index(self, columns: Sequence[str]) -> IndexFacts | None:
-        """Return an index by which these columns identify one row."""
+        """Return a unique index that has no columns but these, so that they identify one row. None if there is none."""
         return next((index for index in self.indexes if index.unique and set(index.columns) <= set(columns)), None)

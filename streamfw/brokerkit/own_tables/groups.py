@@ -1,4 +1,8 @@
-"""Creates the groups of a database, whose queues are standard ones or a service's own tables."""
+"""Creates consumer groups on a broker that is a database, for `App.create_groups`.
+
+A queue in streamfw's standard table needs its group registered. A service's own table (`QueueTable`) has no groups, so
+it is only checked.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +17,11 @@ from .routes import FindsTables
 
 
 class DatabaseGroups(FindsTables):
-    """`create_group` and `has_table` for a database's connection, which names this class before `Connection`. The back
-    end supplies the statements, which raise `BrokerError`."""
+    """A mixin with `create_group` and `has_table` for a database's connection. List it before `Connection` in the
+    bases.
+
+    The back end supplies the statements, which raise `BrokerError`.
+    """
 
     @abstractmethod
     async def read_table(self, table: QueueTable) -> None:
@@ -26,7 +33,10 @@ class DatabaseGroups(FindsTables):
 
     @abstractmethod
     async def register_group(self, subscription: Subscription, siblings: Sequence[Subscription]) -> None:
-        """Register the group of a standard queue. `siblings`: the app's subscriptions to its name, also this one."""
+        """Register the group of a standard queue.
+
+        `siblings`: the app's subscriptions to its name, including this one.
+        """
 
     async def has_table(self, table: QueueTable) -> bool:
         """Return whether the table exists. Only a transient error is raised."""

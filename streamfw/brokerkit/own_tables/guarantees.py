@@ -1,4 +1,10 @@
-"""Describes in plain words what the columns of a table, and its form of claiming, mean for its subscriber."""
+"""Describes in plain words which guarantees a subscriber to a user's table (`QueueTable`) has.
+
+They depend on the table's columns, and on its *form*: how rows are claimed. The command line prints the results.
+
+streamfw makes a fixed list of *promises* for every broker. An `Exemption` names the promises that do not hold, by their
+keys in `PROMISES`, and gives the reason. In these texts, a "pause" is the delay before a retry.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +54,7 @@ def table_exemptions(table: QueueTable, capabilities: Capabilities) -> Iterator[
     if not table.attempts:
         yield _COUNT_NOT_STORED
     yield _ERROR_NOT_STORED
-    if capabilities.settlement == "grouped" and not table.leased_until:
+    if capabilities.settlement == "grouped" and not table.leased_until:  # "grouped": the row lock form
         yield _LOCKED_TOGETHER
     yield _NO_GROUPS
     if not (table.headers and table.created):
@@ -59,7 +65,7 @@ def table_exemptions(table: QueueTable, capabilities: Capabilities) -> Iterator[
 
 
 def table_guarantees(table: QueueTable, subscription: Subscription) -> Iterator[tuple[str, str]]:
-    """Yield pairs of a subject and a sentence. They replace those of the broker with the same subject."""
+    """Yield pairs of a subject and a sentence. Each replaces the broker's general sentence with the same subject."""
     body = "the row is the message" if table.payload is None else f"the body is in {table.payload}"
     yield "table", f"{table.table}, without groups: {body}"
     yield "form", f"{table.form}: {_FORM_DESCRIPTIONS[table.form or 'lease']}"

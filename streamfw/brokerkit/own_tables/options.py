@@ -1,4 +1,9 @@
-"""`QueueTable`: a table of the service, and the roles of its columns."""
+"""`QueueTable`: describes a user's table that a subscriber reads as a queue.
+
+A *role* is an option that names a column, such as ``due="run_at"``. The *form* is the way in which rows are claimed. A
+*mistake* is a configuration error, which the app's build reports. This module checks the options alone, without I/O.
+`validation` checks them against the real table.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +35,8 @@ _PLACEHOLDERS_BY_OPTION: Final = {
 
 
 class _Table(msgspec.Struct, frozen=True):
+    """Holds the one field of `QueueTable` that is positional. All fields of the subclass are keyword-only."""
+
     table: str
 
 
@@ -156,11 +163,12 @@ class QueueTable(_Table, frozen=True, kw_only=True, repr_omit_defaults=True, for
 
     @property
     def stores_pauses(self) -> bool:
-        """True if the table knows when a retry is due."""
+        """True if the table stores when a retry is due: in the column `due`, or through ``:delay`` in `on_retry`."""
         return self.due is not None or (self.on_retry is not None and "delay" in placeholder_names(self.on_retry))
 
     def queue_of(self, group: str) -> Hashable:
-        """See `NamesQueue.queue_of`. A table has no groups."""
+        """Return what identifies the rows that a subscriber reads; see `NamesQueue.queue_of`. A table has no groups."""
+        # The name matters only with a queue column.
         return self.table, self.queue and self.name, self.where, self.status_pending
 
     def capabilities(self, standard: Capabilities, subscription: Subscription) -> Capabilities:
@@ -171,8 +179,9 @@ class QueueTable(_Table, frozen=True, kw_only=True, repr_omit_defaults=True, for
         uses_row_locks = self.form == "rowlock"
         return msgspec.structs.replace(
             standard,
-            settlement="grouped" if uses_row_locks else "immediate",
-            # A retry that waited in the process would keep the transaction of its claim open.
+            settlement="grouped" if uses_row_locks else "immediate",  # the rows of a locked claim are settled together
+            # `retry`: the table takes retries back, so they need not wait in the process. With row locks it always
+            # does, because a waiting retry would keep the transaction of its claim open.
             retry=uses_row_locks or (bool(self.due or self.on_retry) and subscription.ordered_by is None),
             release_keys=not uses_row_locks,
             attempts="durable" if self.form == "lease" and self.attempts is not None else "process",
@@ -183,6 +192,7 @@ class QueueTable(_Table, frozen=True, kw_only=True, repr_omit_defaults=True, for
 
     def mistakes(self, subscription: Subscription | None = None) -> list[str]:
         """Return what is wrong with these options, also for a subscription, as sentences."""
+        # The further checks rely on correct types.
         mistakes = list(self._type_mistakes()) or [*self._contradictions(), *self._placeholder_mistakes()]
         if subscription is not None:
             mistakes += self._subscription_mistakes(subscription)
@@ -195,6 +205,7 @@ class QueueTable(_Table, frozen=True, kw_only=True, repr_omit_defaults=True, for
             for option in ("where", "query", *_PLACEHOLDERS_BY_OPTION)
             if (sql := getattr(self, option)) is not None
         }
+        # An empty id is reported as "".
         for option, text in [*texts.items(), *(("id", column) for column in self.ids or ("",))]:
             if not _is_text(text):
                 yield f"{option}={text!r}: text is needed, not empty and without NUL"
@@ -227,7 +238,8 @@ class QueueTable(_Table, frozen=True, kw_only=True, repr_omit_defaults=True, for
                 ),
                 None,
             )
-            # Of two written roles, only the first by name reports the clash.
+            # Only a column that streamfw writes must not be shared. If both roles are written, the first by name
+            # reports the clash, so that it is reported once.
             if (
                 role in WRITTEN_ROLES
                 and other_role is not None
@@ -249,7 +261,7 @@ class QueueTable(_Table, frozen=True, kw_only=True, repr_omit_defaults=True, for
     def _subscription_mistakes(self, subscription: Subscription) -> Iterator[str]:
         if subscription.attempts is not None and self.attempts is None:
             yield needs_column(f"attempts={subscription.attempts}", "attempts", "an integer with the default 0")
-        if subscription.begins_apart and self.form == "rowlock":
+        if subscription.begins_apart and self.form == "rowlock":  # its handlers' transactions cannot be the claim's
             yield "a shared commit or an ORM's session cannot take over a row lock: use form='advisory' or 'lease'"
         if subscription.ordered_by != "key":
             return

@@ -1,4 +1,9 @@
-"""Turns messages into rows of a service's table, and refuses those that it has no columns for."""
+"""Turns published messages into rows of a user's table (`QueueTable`), and refuses a message that does not fit.
+
+With a payload column, the body goes into that column. Without one, *the message is the row*: its body is a JSON object,
+and each field goes into the column of the same name. Options such as the key, the priority and the headers go into the
+columns that the `QueueTable` names for them.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +47,10 @@ _TRACING_PREFIXES: Final = ("x-b3-", "uberctx-", "ot-tracer-", "ot-baggage-")
 
 
 class _RowCodec(JsonCodec):
-    """JSON with the bytes of top-level fields in Base64. pydantic would write them as text."""
+    """The JSON codec for messages that are rows. It writes the bytes of top-level fields in Base64.
+
+    msgspec does that by itself. pydantic would write them as text, so its models need the extra steps in `encode`.
+    """
 
     def decoder(self, annotation: Any) -> Callable[[bytes], Any]:
         return RowBodyDecoder(annotation)
@@ -57,6 +65,8 @@ class _RowCodec(JsonCodec):
         )
         if not binary:
             return super().encode(value)
+        # Let pydantic write all other fields, and add the binary ones. `exclude` takes field names, while the JSON has
+        # aliases.
         pydantic_bodies.refuse_secrets(fields)
         binary_names = {
             name for name, item in serializer.to_python(value, by_alias=False).items() if isinstance(item, bytes)
@@ -126,6 +136,7 @@ def column_values(table: QueueTable, message: Outgoing, columns: Mapping[str, Co
     for name in fields:
         if name not in columns:
             raise rejection(table, message, f"there is no column for the field {name!r}{near(name, columns)}")
+    # JSON has times as text. An integer column needs them as seconds since 1970.
     for role in TIME_ROLES:
         name = getattr(table, role)
         if isinstance(value := fields.get(name), str) and columns[name].kind in ("integer", "number"):
@@ -135,7 +146,9 @@ def column_values(table: QueueTable, message: Outgoing, columns: Mapping[str, Co
     except UnicodeEncodeError:
         raise rejection(table, message, "a header's name has lone surrogates, which are no text") from None
     id_column = columns.get(table.message_id or "")
+    # Then the database supplies the message id.
     is_auto_numbered = id_column is not None and id_column.kind == "integer" and id_column.has_default
+    # Pairs of a column and its value. A later pair replaces an earlier one. The column is None if the table lacks it.
     values = [
         (None if is_auto_numbered else table.message_id, message.message_id),
         *fields.items(),
@@ -148,12 +161,15 @@ def column_values(table: QueueTable, message: Outgoing, columns: Mapping[str, Co
 
 
 def without_years(duration: str) -> str:
-    """Return a duration of ISO 8601 in days. pydantic writes 365 of them as a year, which Postgres takes as longer."""
+    """Return an ISO 8601 duration with its years written as days.
+
+    pydantic writes 365 days as one year, but Postgres takes a year as longer than that.
+    """
     return re.sub(r"P(\d+)Y(?:(\d+)D)?(?=T|$)", lambda match: f"P{365 * int(match[1]) + int(match[2] or 0)}D", duration)
 
 
 def _to_epoch_seconds(text: str) -> int | str:
-    """Return a time as seconds since 1970. The table judges any other text."""
+    """Return a time as seconds since 1970, rounded up. Other text is returned unchanged, for the database to judge."""
     try:
         moment = msgspec.convert(text, datetime, dec_hook=decode_date)
     except msgspec.ValidationError:

@@ -1,4 +1,11 @@
-"""Remembers the attempts and delays of retried rows in the process, for tables without those columns."""
+"""Remembers the attempts and delays of retried rows in the process, for a user's table without those columns.
+
+Without a column ``due``, a row that goes back to the table for a retry looks available at once. Without a column
+``attempts``, it looks new. So this process skips the row until its delay is over, and adds the earlier attempts when it
+claims the row again. Other processes know nothing of that.
+
+The same skipping serves rows that the table *refuses*, for example by a constraint or a trigger.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +18,7 @@ from streamfw.brokerkit.leases.table import DEAD, DONE, RowUpdate
 
 from .rows import SkippedRows, TableRow, attempts_to_store
 
-_MAX_REMEMBERED_ROWS: Final = 100_000  # beyond so many rows, the oldest one counts from 1 again
+_MAX_REMEMBERED_ROWS: Final = 100_000  # beyond this, the oldest row is forgotten, and its attempts start at 1 again
 REFUSAL_COOLDOWN_SECONDS = 60.0  # until a row that the table has refused is claimed again
 
 
@@ -25,7 +32,8 @@ class RetryMemory:
         self._stores_attempts = stores_attempts
         self._stores_delays = stores_delays
         self._attempts: dict[RowId, int] = {}
-        self._delayed: dict[RowId, tuple[float, str | None]] = {}  # the monotonic end of each delay, and its key
+        # The monotonic end of each row's delay, and the key to skip with it.
+        self._delayed: dict[RowId, tuple[float, str | None]] = {}
         self._refusal = ("", 0.0)  # the reason of the last refusal, and when its cooldown ends
 
     def record(self, updates: Iterable[RowUpdate[TableRow]]) -> None:
@@ -50,7 +58,7 @@ class RetryMemory:
         self._refusal = ("", 0.0)
 
     def delay_row(self, row: LeasedDelivery, seconds: float) -> None:
-        """Make this process skip a row for `seconds`, and also its key if it has a lane."""
+        """Make this process skip a row for `seconds`. If the row has a lane (an ordered key), skip its key too."""
         self._delayed[row.id] = time.monotonic() + seconds, None if row.lane is None else row.key
 
     def record_refusal(self, row_id: RowId, key: str | None, reason: str) -> None:
@@ -61,7 +69,7 @@ class RetryMemory:
 
     @property
     def trouble(self) -> str | None:
-        """The reason why the last refused row is still skipped, or None."""
+        """For health: the reason why the last refused row is still skipped, or None."""
         reason, until = self._refusal
         return reason if time.monotonic() < until else None
 

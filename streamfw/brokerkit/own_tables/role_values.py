@@ -27,10 +27,13 @@ class TimeValue(Enum):
 
 
 CLEARED_EXPIRY: Final = (f'"{EXPIRES}"', '"streamfw-had-expiry"')
-"""A requeue replaces the first text in the column for headers with the second. That works for every type of column."""
+"""A requeue replaces the first text with the second in the column for headers, so that the row does not expire again.
+
+Renaming the header by a text replacement works for every type of column.
+"""
 
 RoleValue: TypeAlias = TimeValue | int | str | None
-"""0 also stands for false, and for no token."""
+"""The value of a role, before a back end converts it for the column. 0 also stands for false, and for no token."""
 
 
 def initial_value(table: QueueTable, role: str, column: ColumnFacts) -> RoleValue:
@@ -43,7 +46,7 @@ def initial_value(table: QueueTable, role: str, column: ColumnFacts) -> RoleValu
         return 0
     if column.nullable:
         return None
-    return TimeValue.PAST if role == "leased_until" else "" if role == "error" else 0
+    return TimeValue.PAST if role == "leased_until" else "" if role == "error" else 0  # the column allows no null
 
 
 def reset_values(table: QueueTable, facts: TableFacts) -> dict[str, RoleValue]:
@@ -56,9 +59,11 @@ def reset_values(table: QueueTable, facts: TableFacts) -> dict[str, RoleValue]:
 
 
 def new_values(table: QueueTable, facts: TableFacts) -> dict[str, RoleValue]:
-    """Return the values by role for a published row that has none of its own.
+    """Return the values by role that a publish must write, unless the message supplies them.
 
-    An ORM such as Django keeps its defaults out of the database. A default of the status might hide the row.
+    A column with a default in the database is usually left to it. But a column may lack one, because an ORM such as
+    Django keeps its defaults out of the database. The status is always written, because its default might hide the row
+    from claims.
     """
     values = {}
     for role, name in table.roles.items():

@@ -2,6 +2,13 @@
 
 A database broker stores a message in its standard table, unless a *route* leads its name to a `QueueTable`. Routes come
 from the broker's option ``routes``, and from the app's subscribers and publishers.
+
+For example, with ``routes={"email.*": QueueTable("email_job", id="id",
+queue="kind")}``, a publish to ``email.welcome`` inserts a row into ``email_job``. A *role* is an option of `QueueTable`
+that names a column.
+
+Publishing needs only `TableRoutes.table_of` and `divided`. The methods that return a `Reader` serve the operator's
+commands, which may run without the app and then know only the routes.
 """
 
 from __future__ import annotations
@@ -24,7 +31,7 @@ from .options import QueueTable
 
 __all__ = ["Answers", "FindsTables", "Reader", "RoutesTables", "TableRoutes"]
 
-Answers: TypeAlias = Sequence[PublishError | None]
+Answers: TypeAlias = Sequence[PublishError | None]  # one result per published message
 _INTERNAL_PREFIXES: Final = (REPLY_PREFIX, BROADCAST_PREFIX, ON_DEAD_LETTER, "outbox.", "schedule.")
 # The roles whose columns a publish writes.
 _PUBLISHED_ROLES: Final = ("queue", "due", "priority", "key", "headers", "message_id", "created")
@@ -76,7 +83,7 @@ class TableRoutes:
         refuse([f"routes[{name!r}]: {mistake}" for name, table in self.given.items() for mistake in table.mistakes()])
         self._patterns = {name: table for name, table in self.given.items() if not set(name).isdisjoint("*?[")}
         self._exact = {name: table for name, table in self.given.items() if name not in self._patterns}
-        self._subscribed: dict[tuple[str, str], Reader] = {}
+        self._subscribed: dict[tuple[str, str], Reader] = {}  # from `note`, by name and group
         self.has_tables = bool(self.given)  # an attribute, so that a publish can read it without a call
 
     def __bool__(self) -> bool:
@@ -89,11 +96,17 @@ class TableRoutes:
         return next((table for pattern, table in self._patterns.items() if fnmatchcase(name, pattern)), None)
 
     def add(self, table: QueueTable) -> str | None:
-        """Route the name of a subscriber's or publisher's table to it. Return why that is impossible."""
+        """Add a route from the name of a subscriber's or publisher's table. Return why that is impossible, or None.
+
+        Several declarations may name one table, each with only some of the columns. They are merged, so that a publish
+        writes all the columns that any of them names.
+        """
         existing = self._exact.get(table.name, table)
         roles = {role: column for role, column in existing.roles.items() if role in _PUBLISHED_ROLES}
         if existing.table != table.table:
             return f"{table.name!r} leads to the tables {existing.table!r} and {table.table!r}: give one another name="
+        # A role may be left out, but must not name another column. Only `payload` must be equal in both, even if it is
+        # None.
         for role, column in (("payload", existing.payload), *roles.items()):
             if table.roles.get(role, column if role in roles else None) != column:
                 return f"{table.name!r} leads to table {table.table!r} with two different {role}=: make them the same"
@@ -112,7 +125,9 @@ class TableRoutes:
             self._subscribed[reader.name, reader.group] = reader
 
     def readers(self, subscriptions: Sequence[Subscription] = ()) -> list[Reader]:
-        """Return the known subscriptions to tables and these, and the routes to other rows."""
+        """Return a reader for each queue in a table: of the known subscriptions, of `subscriptions`, and of the other
+        routes.
+        """
         requested = {
             (reader.name, reader.group): reader
             for reader in map(_reader_of_subscription, subscriptions)
@@ -120,6 +135,8 @@ class TableRoutes:
         }
         readers = list((self._subscribed | requested).values())
         for name, table in (*self._exact.items(), *self._patterns.items()):
+            # Skip a route whose rows a reader covers already. Without a queue column, any reader of the table covers
+            # all its rows.
             if any(
                 reader.table.table == table.table and (not table.queue or reader.name == name) for reader in readers
             ):
@@ -133,8 +150,8 @@ class TableRoutes:
         return readers
 
     def matching(self, pattern: Reader, names: Sequence[str], others: Sequence[Reader]) -> list[Reader]:
-        """Return a reader for each of the `names` whose first matching pattern is `pattern`, unless `others`
-        has one.
+        """Return a reader for each of `names` whose first matching pattern is `pattern`, unless `others` has one
+        already.
         """
         known_names = {reader.name for reader in others}
         first_pattern = {
@@ -162,6 +179,7 @@ class TableRoutes:
 
     def dying_at(self, dead_letter: str) -> list[Reader]:
         """Return the readers whose dead letters are at this name."""
+        # A route's reader assumes the name "<name>.dead".
         default_reader = self.reader_of(dead_letter.removesuffix(".dead"))
         return [
             reader
@@ -192,6 +210,7 @@ class TableRoutes:
         """
         if len(messages) == 1:
             table = self.table_of(messages[0].name)
+            # An empty result means success.
             return list(await (standard(messages) if table is None else own(table, messages))) or [None]
         tables = {name: self.table_of(name) for name in {message.name for message in messages}}
         indexes_by_table: dict[QueueTable | None, list[int]] = {}
@@ -201,7 +220,10 @@ class TableRoutes:
         for table, indexes in indexes_by_table.items():
             batch = [messages[index] for index in indexes]
             for index, result in zip(
-                indexes, await (standard(batch) if table is None else own(table, batch)), strict=False
+                # Not strict, because an empty result means success.
+                indexes,
+                await (standard(batch) if table is None else own(table, batch)),
+                strict=False,
             ):
                 results[index] = result
         return results

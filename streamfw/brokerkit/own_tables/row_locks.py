@@ -1,15 +1,25 @@
-"""The row lock form: an open transaction holds the rows of a claim, and its commit writes all their outcomes.
+"""A source that claims the rows of a user's table by row locks (``select .. for update skip locked``).
 
-Outcomes are recorded until the last row of the claim has one. If the table has a lease column, a claim ends after
-`MAX_CLAIM_SECONDS` at the latest, and its unfinished rows get a lease. Otherwise it lasts as long as its slowest row.
-So claims start with one row per worker, and only grow while they end quickly and rows are left.
+A *claim* takes a few rows for this process. In this form, each claim is an open transaction that holds their locks, and
+its commit writes all their outcomes. A `LockedClaim` passes through these states:
+1. Open: its handlers run. Their outcomes are only recorded in memory, until the last row of the claim has one.
+2. Ending: `_commit_claim` writes the outcomes and commits. If the commit fails or the connection breaks,
+   `end_without_commit` runs instead.
+3. Finished: the connection is returned.
 
-A renewal is a statement on the claim's connection. Without one, the server ends the session, which frees the rows of a
-suspended process. A claim that ends after `MAX_CLAIM_SECONDS` needs no such statement. So its connection, which has no
-`RenewalTimeouts`, cannot delay the renewal of leased rows.
+If the table has a lease column, a claim ends after `MAX_CLAIM_SECONDS` at the latest, and its unfinished rows get a
+*lease*: an expiry time that the process renews. Otherwise a claim lasts as long as its slowest row. So claims start
+with one row per worker, and only grow while they end quickly and rows are left.
+
+The base class renews the rows in flight. For a locked row, that is a ping on the claim's connection. Without pings, the
+server ends the session, which frees the rows of a suspended process. A claim that ends after `MAX_CLAIM_SECONDS` needs
+no ping. So its connection, which has no `RenewalTimeouts`, cannot delay the renewal of leased rows.
 
 If the commit fails, the rows are free. Their outcomes are then written without a lock, apart from each other, so a row
 that is refused or delayed does not repeat the others. This process skips a refused row for a while.
+
+A row is *lost* if its lock has ended before it had an outcome. `row.fences` is set only for a row with a lease, so it
+tells leased rows from locked ones.
 """
 
 from __future__ import annotations
@@ -46,7 +56,7 @@ class ClaimTransaction(Protocol):
         """Keep the session from being ended as idle."""
 
     async def commit(self, updates: Sequence[RowUpdate[TableRow]], leased: Sequence[TableRow]) -> None:
-        """Write the updates, lease the other rows, and commit."""
+        """Write the updates, give the rows in `leased` a lease, and commit."""
 
     async def discard(self) -> None:
         """Roll back unless it is committed, and return the connection. May be called again. Never raises."""
@@ -62,7 +72,7 @@ class LockedClaim:
         self, begin: Callable[[Callable[[], None]], ClaimTransaction], on_broken: Callable[[LockedClaim], None]
     ) -> None:
         self.transaction = begin(lambda: on_broken(self))
-        self.rows: dict[RowId, TableRow] = {}  # those without an outcome
+        self.rows: dict[RowId, TableRow] = {}  # the rows without an outcome
         self.updates: list[RowUpdate[TableRow]] = []  # the recorded outcomes
         self.started_at = time.monotonic()
         self.token = 0  # 0 until the claim has rows
@@ -73,10 +83,10 @@ class LockedClaim:
 
 
 class RowLockSource(RowSource):
-    """One subscription in the row lock form.
+    """One subscription that claims rows by row locks.
 
     - `rows`: the statements outside of a claim.
-    - `start`: returns a new transaction, which calls its argument if its connection ends.
+    - `begin`: returns a new transaction, which calls its argument if its connection ends.
     - `max_claims`: the largest number of claims at a time.
 
     With transactional handlers, each claim is one handler's transaction; see `claim_of`.
@@ -95,11 +105,12 @@ class RowLockSource(RowSource):
         max_claims: int,
     ) -> None:
         super().__init__(owner, subscription, table, _RowLockStatements(self, rows), lease, poll, max_body)
-        self._direct = rows
+        self._direct = rows  # the statements that run outside of any claim's transaction
         self._begin = begin
         self._max_claims = max_claims
         if isinstance(rows, DueRowReader):
             self._due_reader = rows
+        # A claim that lasts too long ends, and its unfinished rows get leases.
         self._falls_back_to_lease = table.leased_until is not None and not subscription.transactional
         self._min_claim_size = (subscription.batch or 1) * (1 if subscription.transactional else subscription.workers)
         self._claim_size = self._min_claim_size  # rows; adapts to how long the claims last
@@ -125,8 +136,10 @@ class RowLockSource(RowSource):
             )
             if rows and not locked.is_open:
                 raise BrokerUnavailable("the connection of a claim was lost before its first handler began")
+            # A row to skip was locked: another claim of this source has freed it during the query. Give up this claim,
+            # and try again.
             if (skipped := self._rows_to_skip()) and any(row.id in skipped for row in rows):
-                rows = []  # another claim of this source has freed them meanwhile
+                rows = []  # a commit without rows frees the locks
                 self.wake()
             if not rows:
                 locked.is_open = False
@@ -150,7 +163,10 @@ class RowLockSource(RowSource):
         return self._claims.get(row.claim.token)
 
     async def record_updates(self, updates: Sequence[RowUpdate[TableRow]]) -> list[RowUpdate[TableRow]]:
-        """Record outcomes in their claims. Return those whose claim is over."""
+        """Record outcomes in their claims.
+
+        Return the outcomes whose claim is over, which the caller must write itself.
+        """
         late = []
         for update in updates:
             locked = self._claims.get(update.row.claim.token)
@@ -158,11 +174,13 @@ class RowLockSource(RowSource):
                 late.append(update)
             elif locked.rows.pop(update.row.id, None) is not None:  # otherwise it was recorded before
                 locked.updates.append(update)
+                # Commit when the last row has its outcome. With leases, also commit for a released row (`BACK`), so
+                # that others can take it at once.
                 if not locked.rows or (update.action == BACK and self._falls_back_to_lease):
                     asyncio.get_running_loop().call_soon(self._commit_soon, locked)
         for locked in {self.claim_of(update.row) for update in late}:
             if locked is not None:
-                await locked.finished.wait()  # for a commit, not for a delivery
+                await locked.finished.wait()  # short: this waits only for a commit, not for a handler
         return late
 
     def _commit_soon(self, locked: LockedClaim) -> None:
@@ -184,6 +202,7 @@ class RowLockSource(RowSource):
             self._table.log.warning("%r: a claim could not be ended: %s", self, error)
             await self.end_without_commit(locked)
             return
+        # Without leases, the commit has unlocked the rows that have no outcome yet.
         if not self._falls_back_to_lease:
             self.drop_lost(self.in_flight.lose(list(locked.rows.values())))
         if time.monotonic() - locked.started_at > _QUICK_CLAIM_SECONDS:
@@ -217,6 +236,7 @@ class RowLockSource(RowSource):
             await locked.transaction.discard()
             if not locked.is_written:
                 locked.is_written = True
+                # A release (`BACK`) needs no write: the rollback has freed the row.
                 await self._write_or_bisect([update for update in locked.updates if update.action != BACK])
         finally:
             await self._finish_claim(locked)
@@ -248,7 +268,9 @@ class RowLockSource(RowSource):
             self._claims.pop(locked.token, None)
             locked.finished.set()
         for row, action, delay, _ in locked.updates:
-            if action not in (DONE, DEAD):  # only now can they be claimed
+            if action not in (DONE, DEAD):  # only now, after the commit, can they be claimed again
+                # A delay becomes 1 ms, because part of it has passed. The claim that follows finds out when the row is
+                # really due.
                 self._outcomes.record_returned(row.priority, row.id, action, delay and 0.001)
         self._wake_for_returned()
         self._wakeup.set()
@@ -268,7 +290,10 @@ class RowLockSource(RowSource):
                 self._on_claim_broken(locked)
 
     def leave_claim(self, rows: Sequence[TableRow]) -> None:
-        """Lose rows that their claim cannot serve. They can be claimed again when its other rows have an outcome."""
+        """Mark rows as lost without ending their claim.
+
+        They can be claimed again when its other rows have an outcome.
+        """
         super().drop_lost(self.in_flight.lose(rows))
         locked = self.claim_of(rows[0])
         if locked is None:
@@ -281,6 +306,8 @@ class RowLockSource(RowSource):
     async def commit_finished(self) -> None:
         """End the claims that can end, and wait for it."""
         for locked in list(self._claims.values()):
+            # A claim can end if its unfinished rows can get leases, or if it has none. While closing, it can also end
+            # unless a handler's transaction uses its rows.
             if (
                 self._falls_back_to_lease
                 or not locked.rows
@@ -303,14 +330,17 @@ class RowLockSource(RowSource):
         await self.commit_finished()
 
     async def _disconnect(self) -> None:
-        for locked in list(self._claims.values()):  # a handler that did not finish, or a server that does not answer
+        # Left by a handler that did not finish, or a server that does not answer.
+        for locked in list(self._claims.values()):
             locked.is_open = False
             await locked.transaction.discard()
 
 
 class _RowLockStatements:
-    """`OwnTableStatements` whose statements go to the transactions of their claims while those last, and otherwise to
-    `direct`.
+    """The statements that the base class calls, adapted to row locks. It implements `OwnTableStatements`.
+
+    An outcome is recorded in its row's claim while that is open. Everything else goes to `direct`, the statements
+    outside of a claim.
     """
 
     def __init__(self, source: RowLockSource, direct: OwnTableStatements) -> None:
@@ -328,7 +358,8 @@ class _RowLockStatements:
     async def write(self, updates: Sequence[RowUpdate[TableRow]], timeout: float | None = None) -> Collection[RowId]:
         late = await self._source.record_updates(updates)
         recorded = {update.row.id for update in updates}.difference([update.row.id for update in late])
-        # Others may have the row by now.
+        # The claim of these rows is over, so another process may have them by now. Write only what is safe: an outcome
+        # that a lease protects, or an acknowledgement.
         late = [update for update in late if update.row.fences or update.outcome is ACK]
         return recorded.union(await self._direct.write(late, timeout) if late else ())
 
@@ -338,6 +369,7 @@ class _RowLockStatements:
         await asyncio.gather(*map(self._source.ping, claims), return_exceptions=True)
         locked_ids = {row.id for row in rows if not row.fences and not row.lost}
         leased = [row for row in rows if row.fences]
+        # Without rows, only reach the server.
         return locked_ids.union(await self._direct.renew(leased) if leased or not rows else ())
 
     async def find_owned(self, rows: Sequence[TableRow]) -> Collection[RowId]:
@@ -347,7 +379,7 @@ class _RowLockStatements:
         return await self._direct.next_due(since)
 
     async def store_recovered(self, row: TableRow, recovered: int) -> None:
-        """Do nothing, because locked rows are never suspects."""
+        """Do nothing, because locked rows are never isolated as suspects of a crash."""
 
     async def store_attempts(self, rows: Sequence[TableRow]) -> None:
         """Do nothing, because no retry waits in the process."""

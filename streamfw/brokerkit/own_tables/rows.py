@@ -1,11 +1,13 @@
-"""Rows of a table with columns by role, and the base of a back end's statements for them.
+"""The claimed rows of a user's table, and the base of a back end's statements for them.
 
-A *fence* proves that a leased row is still ours. It is the claim's token. Without a token column, it is the value of
-``leased_until`` itself, in microseconds since 1970: another process can only claim the row after that time, so it
-writes a later one. A renewal changes that fence, so the client chooses the new value, and accepts the old and the new
-one until the reply has come. Rows are not renewed while they are being settled.
-
-A row without fences is owned through a lock. Statements then only require that it is not finished.
+A process claims a row with a *lease*, an expiry time that it renews, or with a lock. If a lease expires, another
+process may claim the row, and our later statements must not change it. So they test a *fence*: a value in the row that
+proves that it is still ours. There are three cases:
+- With a token column, the fence is the claim's random token.
+- Without one, it is the value of ``leased_until`` itself, in microseconds since 1970. Another process can only claim
+  the row after that time, so it writes a later one. A renewal changes that fence. So the client chooses the new value,
+  and accepts the old and the new one until the reply has come. Rows are not renewed while they are being settled.
+- A row that is owned through a lock has no fences. Statements then only require that it is not finished.
 """
 
 from __future__ import annotations
@@ -33,12 +35,12 @@ SkippedRows: TypeAlias = Mapping[RowId, str | None]
 class TableRow(LeasedDelivery, gc=False, kw_only=True):
     """A claimed row. `attempt` includes this delivery.
 
-    - `fences`: one of them is in the table while the row is ours.
+    - `fences`: the values of which one is in the table while the row is ours.
     - `leased_at`: without a token column, the first fence and the monotonic time at which it was requested.
     - `fault`: why it cannot be delivered. It then becomes a dead letter.
     - `due`: the later of its times for ``created=`` and ``due=``.
-    - `expired`: its last lease has expired. `moves`: how often the server had changed at its claim; see
-      `FailoverCounter`.
+    - `expired`: its previous lease had expired, so a process may have crashed with it. `moves`: how many failovers the
+      source had seen at its claim; see `FailoverCounter`.
     """
 
     priority: int = 0
@@ -50,8 +52,11 @@ class TableRow(LeasedDelivery, gc=False, kw_only=True):
     moves: int = 0
 
     def due_again(self) -> float:
-        """See `Delivery.due_again`. A time up to the first day of 1970 means "at once". The claim has overwritten the
-        end of an expired lease."""
+        """Return when the row became due, or 0 if that is unknown; see `Delivery.due_again`.
+
+        A time within the first day of 1970 only means "at once". After an expired lease, the row became due at that
+        lease's end, which the claim has overwritten.
+        """
         if self.expired or self.due <= 86_400:
             return 0.0
         return self.due
@@ -97,13 +102,18 @@ def attempts_to_store(update: RowUpdate[TableRow]) -> int:
 
 
 def estimate_recovered(attempt: int, max_attempts: int | None) -> int:
-    """Return `LeasedDelivery.recovered` for a row whose last lease has expired, in a table that does not count that.
+    """Estimate `LeasedDelivery.recovered` for a row whose last lease has expired. A user's table has no column for it.
 
-    The first delivery beyond the attempts is made alone. So a row that comes again after that one has killed its
-    process. A suspect that is released has to keep an expired lease, or it would look innocent.
+    `recovered` is the count of crashes, with the levels that `brokerkit.suspects` describes. It is derived from the
+    attempt:
+    - Within the attempts, each earlier delivery counts as a crash.
+    - The first delivery beyond the attempts gets `SURVIVED`, which makes it run alone without condemning it.
+    - A row that comes again after that has killed its process alone. It gets `ALONE`, and becomes a dead letter.
+
+    A suspect that is released has to keep an expired lease, or it would look innocent.
     """
     if max_attempts is None or attempt <= (last_attempt := max(max_attempts, 2)):  # one crash makes no suspect
-        return min(attempt - 1, ALONE // 2)
+        return min(attempt - 1, ALONE // 2)  # the cap keeps the count below the level `ALONE`
     return SURVIVED if attempt == last_attempt + 1 else ALONE
 
 
@@ -131,7 +141,7 @@ class FencedRows(ABC):
 
     def set_fences(self, rows: Sequence[TableRow], claim: Claim, expiries: Sequence[int], sent_at: float) -> None:
         """Record that rows were leased. `expiries`: their ``leased_until``. `sent_at`: when the statement was sent."""
-        # Rows with the same expiry share their two tuples.
+        # Each row gets ``((fence,), (expiry, sent_at))``. Rows with the same expiry share these tuples.
         by_expiry = {
             until: ((until if self._fences_by_time else claim.token,), (until, sent_at)) for until in set(expiries)
         }
@@ -148,7 +158,8 @@ class FencedRows(ABC):
         for row in rows if self._fences_by_time else ():
             assert row.leased_at is not None
             first_expiry, sent_at = row.leased_at
-            # Any column can store whole seconds.
+            # The new expiry is the first one plus the time that has passed since. It moves by whole seconds, which any
+            # column can store.
             expiries.append(first_expiry + 1_000_000 * math.ceil(time.monotonic() - sent_at))
             row.fences += (expiries[-1],)
         renewed = await self._renew(rows, expiries)
@@ -186,7 +197,9 @@ class FencedRows(ABC):
         """Do nothing, because no column stores the count of recoveries."""
 
     async def remove_late_successes(self, rows: Mapping[RowId, Version]) -> tuple[int, Collection[RowId]]:
-        """Remove nothing. An id may belong to a new row by now, so a late success has no effect here."""
+        """Remove nothing. A success after the row was lost has no effect here, because the id may belong to a new row
+        by now.
+        """
         return 0, ()
 
     @abstractmethod

@@ -1,7 +1,12 @@
-"""The source for a table with columns by role, in every form of claiming: by lease, row lock or advisory lock.
+"""`RowSource`: the `TableSource` for a table that a `QueueTable` describes, claimed by lease, row lock or advisory
+lock.
+
+It adds what a user's table needs. Such a table may lack the columns for attempts and delays, so `RetryMemory` keeps
+them in the process. And its constraints, triggers or the user's SQL may fail for a single row, so such a row is skipped
+for a while.
 
 With an ordering by key, a claim takes the first rows of keys that no other claim holds. Their retries wait in the
-process, or in the table (see `leases/requeue.py`), where a row that is not due blocks its key.
+process, or in the table (see `leases/put_back.py`), where a row that is not due blocks its key.
 """
 
 from __future__ import annotations
@@ -24,7 +29,7 @@ from .options import QueueTable
 from .retry_memory import RetryMemory
 from .rows import Obstructed, OwnTableStatements, SkippedRows, TableRow, UnclaimableRow
 
-_MAX_UNCLAIMABLE_ROWS: Final = 1000  # with more of them in succession, the table or its SQL is at fault
+_MAX_UNCLAIMABLE_ROWS: Final = 1000  # with more of them in a row, the table or its SQL is at fault
 
 
 class _RowClaims(Claims[TableRow]):
@@ -53,7 +58,7 @@ class _RowClaims(Claims[TableRow]):
             if self._unclaimable_count > _MAX_UNCLAIMABLE_ROWS:
                 raise
             self._skip_for_a_while(error.rows)
-            return [], True
+            return [], True  # no rows, but there may be more
         self._unclaimable_count = 0
         self._retries.restore_attempts(rows)
         return rows, False
@@ -92,7 +97,10 @@ class _RowClaims(Claims[TableRow]):
 
 
 class RowSource(TableSource[TableRow]):
-    """One subscription to a table with columns by role. `rows` are its statements, which claim by lease or by lock."""
+    """One subscription to a table that a `QueueTable` describes.
+
+    `rows` are its statements, which claim by lease or by lock.
+    """
 
     _claimer: _RowClaims
     _rows_lock_their_key = True
@@ -114,7 +122,8 @@ class RowSource(TableSource[TableRow]):
         self._is_ordered = subscription.ordered_by is not None
         if isinstance(rows, DueRowReader):
             self._due_reader = rows
-        self._outcomes.accepts_late_success = False
+        self._outcomes.accepts_late_success = False  # in a user's table, the id of a lost row may belong to a new row
+        # The user's triggers may make one row slow.
         self._outcomes.splits_slow_groups = isinstance(subscription.source, QueueTable)
         self.retries = RetryMemory(table.attempts is not None, table.stores_pauses)
         self._claimer = _RowClaims(rows, self.retries, self.in_flight, self._outcomes, subscription, lease, max_body)
@@ -122,6 +131,7 @@ class RowSource(TableSource[TableRow]):
         self.moves = FailoverCounter()
         """Counts the changes of the server. Replaced by the counter of the statements, if they need one."""
         self._stores_delays = self._is_ordered and table.due is not None and table.attempts is not None
+        # When waiting retries leave the pump (the subscriber's loop) no room to fetch, move them back to the table.
         if table.form != "rowlock":
             self.pump.on_crowded = self._on_buffer_full
 
@@ -142,8 +152,9 @@ class RowSource(TableSource[TableRow]):
         await super()._write_requeued(updates)
 
     def _rows_to_skip(self) -> SkippedRows:
-        """Return the rows that a claim must skip: also those that wait for a retry here, so that their keys can
-        go on.
+        """Return the rows that a claim must skip, including those whose retry waits in this process.
+
+        The latter are listed without their key, so that the later rows of the key can still be claimed.
         """
         self._retrying_ids.intersection_update(self.in_flight.rows)
         return {**dict.fromkeys(self._retrying_ids), **super()._rows_to_skip(), **self.retries.rows_to_skip()}
@@ -172,7 +183,10 @@ class RowSource(TableSource[TableRow]):
         return await super().settle(settlements)
 
     def abandon_unstarted(self, rows: Sequence[TableRow]) -> None:
-        """Record that a transaction cannot begin because some of its rows are lost. The others are released."""
+        """Record that a handler's transaction cannot begin, because some of its `rows` are lost.
+
+        The others are released.
+        """
         self.drop_lost(self.in_flight.lose(rows))
         self._on_dropped(rows)
         self.wake()

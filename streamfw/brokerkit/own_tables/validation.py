@@ -1,6 +1,9 @@
-"""Validates a `QueueTable` against the facts of its table. Each mistake says what is wrong, and how to fix it.
+"""Validates a `QueueTable` against the real table, as the database's catalog describes it (`TableFacts`). Each mistake
+is a sentence that says what is wrong, and how to fix it.
 
-A *role* is an option of `QueueTable` that names a column. Back ends call `column_mistakes` and `subscriber_mistakes`.
+A *role* is an option of `QueueTable` that names a column. Back ends call `column_mistakes` for every use of a table,
+and then `subscriber_mistakes`, which runs the `_RULES`, before a subscriber reads it. A *claim* is the statement that
+takes the next rows.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ _TIME_DESCRIPTION: Final = "a timestamp or an integer of at least 4 bytes"
 _BODY_KINDS: Final = ("bytes", "json", "text"), "JSON, text or bytes"
 # For each role: the kinds of columns that fit, and their description for an error.
 _KINDS_BY_ROLE: Final[Mapping[str, tuple[Collection[str], str]]] = {
+    # These fit by `holds_times`, not by their kind.
     **dict.fromkeys(("leased_until", "due", "created"), ((), _TIME_DESCRIPTION)),
     **dict.fromkeys(("done", "dead"), (("timestamp", "integer", "boolean"), "a time or a flag")),
     **dict.fromkeys(("attempts", "priority"), (("integer",), "an integer")),
@@ -30,7 +34,7 @@ _KINDS_BY_ROLE: Final[Mapping[str, tuple[Collection[str], str]]] = {
     "status": (("text", "enum", "integer"), "text, an enum or an integer"),
 }
 _GROWING_KINDS: Final = ("integer", "number", "timestamp", "date")
-_TOKEN_DIGITS: Final = 19
+_TOKEN_DIGITS: Final = 19  # a token is a number below 2**62
 
 
 def column_mistakes(table: QueueTable, facts: TableFacts) -> list[str]:
@@ -47,11 +51,12 @@ def column_mistakes(table: QueueTable, facts: TableFacts) -> list[str]:
 
 
 def _type_fits_role(role: str, column: ColumnFacts) -> bool:
-    kind = "text" if column.kind == "uuid" and column.length else column.kind
+    kind = "text" if column.kind == "uuid" and column.length else column.kind  # a UUID with a length is stored as text
     if role not in _KINDS_BY_ROLE or kind in _KINDS_BY_ROLE[role][0] or (role in TIME_ROLES and column.holds_times):
         return True
     if role in ("leased_until", "due") and column.kind == "boolean":
         return False
+    # Such a column takes any value, but these roles need a real number.
     return column.untyped and role not in ("attempts", "priority", "token")
 
 
@@ -61,6 +66,7 @@ def _type_mistakes(table: QueueTable, role: str, column: ColumnFacts) -> Iterato
         yield f"the column has the type {column.type or 'none'}, and {_KINDS_BY_ROLE[role][1]} is needed"
     elif role == "token" and (column.largest < 2**63 - 1 or (column.length or _TOKEN_DIGITS) < _TOKEN_DIGITS):
         yield f"a token has {_TOKEN_DIGITS} digits, and the column has the type {column.type}: make it larger"
+    # Each value of `status_pending`, `status_done` and `status_dead` must fit the status column.
     for option, value in table.statuses.items() if role == "status" and _type_fits_role(role, column) else ():
         if isinstance(value, int):
             minimum = 0 if "unsigned" in column.type and not column.untyped else -column.largest - 1
@@ -124,6 +130,7 @@ def require_growing_order(subject: TableSubscription) -> Iterator[str]:
     table = subject.table
     if subject.subscription.ordered_by is None or table.order is not None:
         return
+    # The rows of a key are sorted by the id. Its key and queue columns are equal within a key, so they do not help.
     ids = [name for name in table.ids if name not in (table.key, table.queue)]
     if ids and not any(subject.facts.columns[name].kind in _GROWING_KINDS for name in ids):
         yield (
@@ -144,6 +151,8 @@ def _require_exact_keys(subject: TableSubscription) -> Iterator[str]:
 def require_key_index(subject: TableSubscription) -> Iterator[str]:
     """Yield a mistake if an ordered subscription has no index on its key. Each query for a key would read all rows."""
     table = subject.table
+    # An index serves if the key is its first column, not counting the columns whose value a claim fixes. With a queue
+    # column, an index with the key in second place counts too.
     fixed = {table.queue, table.status} - {None}
     leading_columns = [
         next((column for column in index.columns if column not in fixed), None) for index in subject.facts.indexes
@@ -185,7 +194,8 @@ _RULES: Final[Sequence[Rule]] = (
 
 
 def subscriber_mistakes(subject: TableSubscription, log: Logger, tolerated: Collection[Rule] = ()) -> list[str]:
-    """Return why a subscriber could miss rows of a table without `column_mistakes`, or could not finish them.
+    """Return why a subscriber could miss rows of a table, or could not finish them. Call it only if `column_mistakes`
+    is empty.
 
     `tolerated`: rules whose breach loses nothing unnoticed on this database. They are logged as warnings.
     """
@@ -196,8 +206,11 @@ def subscriber_mistakes(subject: TableSubscription, log: Logger, tolerated: Coll
 
 
 def body_columns(table: QueueTable, names: Sequence[str], decoder: object) -> tuple[list[str], list[str]]:
-    """Return those columns of a table or of its query that make up the body, and the mistakes. Columns that the
-    handler ignores are not read."""
+    """Return the columns that make up a message's body, and the mistakes about them.
+
+    `names` are the columns of the table, or of its ``query=``. Columns that the handler ignores are left out, so they
+    are not read.
+    """
     columns = list(dict.fromkeys(names))
     mistakes = list[str]()
     if table.payload is not None:
@@ -213,8 +226,8 @@ def body_columns(table: QueueTable, names: Sequence[str], decoder: object) -> tu
 def check_lost_columns(table: QueueTable, lost: Collection[str], decoder: object, log: Logger) -> None:
     """Warn that a migration has removed these columns from the body.
 
-    Raises `BrokerRefused` if a field of the handler names one, because its default would replace values that may only
-    have moved.
+    Raises `BrokerRefused` if the handler's type has a field for one of them. The field's default would silently replace
+    values that the migration may only have moved.
     """
     fields = decoder.fields if isinstance(decoder, RowBodyDecoder) else {}
     if needed := [repr(name) for name in sorted(lost) if name in fields]:

@@ -1,13 +1,13 @@
 """Checks that a library still has the private or undocumented names that streamfw uses.
 
     TAKING_OVER = PrivateParts(
-        "psycopg", "3.3.11", "no handler can run in a transaction of psycopg",
-        {"psycopg:Connection": "_autocommit"},
+        "psycopg", "3.3.11", "no handler can run in a transaction of psycopg", {"psycopg:Connection": "_autocommit"},
     )
     TAKING_OVER.require()
 
-Each library's names stand in one module: in this folder for the core, and in `private` for a back end's drivers.
-Call `require` or `warn` at the start of whatever uses them.
+An upgrade of a library may remove such a name. The check turns an obscure failure in the middle of a handler into a
+clear message at the start. Each library's names stand in one module: in this folder for the core, and in `private` for
+a back end's drivers. Call `require` or `warn` at the start of whatever uses them.
 """
 
 from __future__ import annotations
@@ -87,6 +87,7 @@ def _missing_names(owner: str, names: list[str]) -> Iterator[str]:
     module, _, path = owner.partition(":")
     package = module.partition(".")[0]
     try:
+        # Walk from the module to the class or function.
         target: object = import_module(module)
         for part in filter(None, path.removesuffix("()").split(".")):
             target = getattr(target, part)
@@ -95,6 +96,7 @@ def _missing_names(owner: str, names: list[str]) -> Iterator[str]:
         if path.endswith("()") and callable(target):
             target = target()
     except (ImportError, AttributeError) as error:
+        # A library that is not installed at all is reported elsewhere.
         if not isinstance(error, ModuleNotFoundError) or error.name != package:
             yield f"{module}.{path}".removesuffix("()").removesuffix(".")
         return
@@ -127,8 +129,10 @@ def _has_name(owner: object, name: str) -> bool:
 
 
 def _code_of(owner: object) -> Iterator[CodeType]:
-    """Yield the code of a function, or of the methods of a class: first as it is, and then as its file has it. A
-    wrapper may hide the original."""
+    """Yield the code objects of a function, or of the methods of a class.
+
+    First come the live ones. Then come those from the module's file, because a wrapper may hide the original code.
+    """
     members = [member for cls in owner.__mro__ for member in vars(cls).values()] if isinstance(owner, type) else [owner]
     for function in filter(inspect.isroutine, members):
         if isinstance(code := getattr(inspect.unwrap(function), "__code__", None), CodeType):

@@ -1,4 +1,7 @@
-"""The undocumented parts of anyio that streamfw uses. Each `PrivateParts` checks that they still exist."""
+"""The undocumented parts of anyio that streamfw uses. Each `PrivateParts` checks that they still exist.
+
+A `PrivateParts` takes the library, a version that works, what is lost without the names, and the names by their owner.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,9 @@ def thread_locals() -> Any:
 
 @contextmanager
 def as_worker_thread(loop: asyncio.AbstractEventLoop) -> Generator[None, None, None]:
-    """Let ``anyio.from_thread`` lead from this thread to `loop`."""
+    """Make this thread look like one of anyio's worker threads, so that ``anyio.from_thread`` runs its calls
+    in `loop`.
+    """
     from anyio._core._eventloop import claim_worker_thread
 
     with claim_worker_thread(_nonblocking_backend(), loop):
@@ -58,7 +63,7 @@ def as_worker_thread(loop: asyncio.AbstractEventLoop) -> Generator[None, None, N
 def _nonblocking_backend() -> Any:
     """Return anyio's back end for asyncio, with another ``run_async_from_thread``.
 
-    anyio's own would block the calling thread, which the coroutine may need.
+    anyio's own method would block the calling thread. But the coroutine may need that thread to run blocking calls.
     """
     from anyio._core._eventloop import get_async_backend
 

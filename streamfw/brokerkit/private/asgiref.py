@@ -1,6 +1,8 @@
 """The undocumented parts of asgiref that streamfw uses. Each `PrivateParts` checks that they still exist.
 
 This module does not import asgiref.
+
+A `PrivateParts` takes the library, a version that works, what is lost without the names, and the names by their owner.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ TEST_THREAD: Final = PrivateParts(
 def restore_locals(context: Context) -> None:
     """Make the values of asgiref's ``Local`` objects in `context` visible in this thread.
 
-    asgiref hides them from other threads until it has moved them.
+    asgiref hides them from other threads until its ``_restore_context`` has handed them over.
     """
     if LOCALS.warn():
         sys.modules["asgiref.sync"]._restore_context(context)

@@ -1,6 +1,8 @@
 """The undocumented parts of Django that streamfw uses. Each `PrivateParts` checks those of one feature.
 
 This module does not import Django.
+
+A `PrivateParts` takes the library, a version that works, what is lost without the names, and the names by their owner.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from typing import Any, Final
 from streamfw.brokerkit.private import PrivateParts
 from streamfw.util.django_tests import is_django_test_process
 
-_KNOWN_GOOD_VERSION: Final = "6.1.4" if sys.version_info >= (3, 12) else "5.2.20"
+_KNOWN_GOOD_VERSION: Final = "6.1.4" if sys.version_info >= (3, 12) else "5.2.20"  # Django 6 needs Python 3.12
 _CONNECTION: Final = "django.db.backends.base.base:BaseDatabaseWrapper"
 
 TRANSACTIONS: Final = PrivateParts(
@@ -88,7 +90,7 @@ def task_result_parts(package: str) -> PrivateParts:
 
 
 def set_return_value(result: object, value: object) -> None:
-    """Give a ``TaskResult`` its value. It has no argument for that."""
+    """Give a ``TaskResult`` its return value. The class is frozen, and has no argument for that."""
     object.__setattr__(result, "_return_value", value)
 
 
@@ -98,18 +100,24 @@ def under_django_tests() -> bool:
         return False
     utils = sys.modules.get("django.test.utils")
     is_imported = hasattr(utils, "teardown_test_environment")  # its import may be under way
+    # `saved_data` exists only while the test environment is set up.
     if utils and is_imported and _TEST_ENVIRONMENT.warn() and hasattr(utils._TestState, "saved_data"):
         return True
+    # A test runner that has not set it up yet.
     return is_django_test_process() and bool(sys.modules["django.conf"].settings.configured)
 
 
 def is_test_case_block(block: Any) -> bool:
-    """Return whether an ``atomic()`` is that of a ``TestCase``."""
+    """Return whether an ``atomic()`` block is the one in which a ``TestCase`` wraps its test."""
     return bool(block._from_testcase)
 
 
 def running_test_class() -> type | None:
-    """Return the class of Django's running test. Only the guard that Django puts on connections knows it."""
+    """Return the class of Django's running test, or None.
+
+    Django replaces ``ensure_connection`` with a guard against forbidden databases during a test. Only that guard's
+    closure knows the class.
+    """
     from django.db.backends.base.base import BaseDatabaseWrapper
 
     if not _TEST_GUARD.warn():

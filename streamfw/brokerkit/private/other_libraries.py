@@ -1,4 +1,8 @@
-"""The undocumented names of asyncpg, dishka, fast-depends and uvicorn that the core uses. It imports none of them."""
+"""The undocumented names of asyncpg, dishka, fast-depends and uvicorn that the core uses. It imports none of them.
+
+A `PrivateParts` takes the library, a version that works, what is lost without the names, and the names by their owner.
+It checks that the installed version still has them.
+"""
 
 from __future__ import annotations
 

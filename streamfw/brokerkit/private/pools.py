@@ -1,4 +1,8 @@
-"""The undocumented parts of the connection pools of ORMs that streamfw uses. This module imports none of them."""
+"""The undocumented parts of the connection pools of ORMs that streamfw uses. This module imports none of them.
+
+A `PrivateParts` takes the library, a version that works, what is lost without the names, and the names by their owner.
+It checks that the installed version still has them.
+"""
 
 from __future__ import annotations
 
@@ -23,15 +27,18 @@ HEALTH_CHECKS: Final = PrivateParts(
 
 
 def discard_idle(pool: Any) -> None:
-    """Let a pool of SQLAlchemy replace each connection at its next use.
+    """Make a pool of SQLAlchemy replace each of its connections at the next use.
 
-    ``dispose`` would wait for an unresponsive server.
+    The public ``dispose`` would close them now, and so wait for an unresponsive server.
     """
     if INVALIDATION.warn():
         pool._invalidate(None)
 
 
 def wrap_check(pool: Any, wrapper: Callable[..., object]) -> None:
-    """Let a pool of psycopg call ``wrapper(check, connection)`` for its check, if it has one. May be called again."""
+    """Wrap the health check of a psycopg pool, if it has one, so that the pool calls ``wrapper(check, connection)``.
+
+    A second call with the same `wrapper` changes nothing.
+    """
     if HEALTH_CHECKS.warn() and pool._check is not None and getattr(pool._check, "func", None) is not wrapper:
         pool._check = partial(wrapper, pool._check)

@@ -1,4 +1,9 @@
-"""The undocumented parts of SQLAlchemy behind the warnings of *escapes*: effects outside of a handler's transaction."""
+"""The undocumented parts of SQLAlchemy that are needed to warn of *escapes*.
+
+An escape is a write, or another effect, that bypasses a handler's transaction, and so stays after a rollback.
+`orm.sqlalchemy_escapes` detects them with event listeners. `ESCAPES` checks that the installed SQLAlchemy still has the
+names that are used here.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +28,15 @@ ESCAPES: Final = PrivateParts(
 def has_listeners(owner: type[Session | Dialect], event: str) -> bool:
     """Return whether a class or one of its subclasses has a listener for `event`. Each sessionmaker is a subclass."""
     by_class = getattr(owner.dispatch, event)._clslevel
-    return any(by_class.data.values())  # one step, because other threads may add classes
+    return any(by_class.data.values())  # in a single C call, because other threads may add classes meanwhile
 
 
 def wait_for_dispatch() -> None:
-    """Let other threads go on that were interrupted just as they began to iterate over the listeners of an event.
+    """Wait until no other thread is just starting to iterate over the listeners of an event. Call it before adding a
+    listener.
 
-    A new listener would fail such a thread even if the event had none. The wait is rare, and at most about 0.1 s.
+    Adding a listener would make that iteration fail, even if the event had no listeners. The wait is rare, and lasts at
+    most about 0.1 s.
     """
     for _ in range(100):
         frames = vars(sys)["_current_frames"]().values()
@@ -47,7 +54,7 @@ def on_first_new_object(callback: Callable[[Session], None]) -> Callable[[Sessio
     """Return a listener of ``transient_to_pending`` that calls `callback` once per flush, and not for each object."""
 
     def listener(session: Session, _: object) -> None:
-        if len(session._new) == 1:
+        if len(session._new) == 1:  # the first new object since the last flush
             callback(session)
 
     return listener

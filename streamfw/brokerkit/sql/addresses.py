@@ -1,4 +1,12 @@
-"""The addresses of the brokers to which apps send through an outbox. They are stored in the table of relays."""
+"""Stores the addresses of the brokers to which apps send through an outbox.
+
+An *outbox* is a queue in the database, whose messages a *relay* forwards to the real broker. The id of a stored delayed
+or unique message contains a digest of that broker's address, and one broker can have several addresses. So to find such
+a message, an app needs the addresses that other processes have used; see `streamfw.outbox.addresses`.
+
+The addresses are in the table ``streamfw_relay``. A relay has its own row there. An app without a relay gets a row
+under the queue name `address_list_name`.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +31,7 @@ class _WorkRunner(Protocol):
 
 
 class _KeyIds(UniqueKeys):
-    """Computes the ids that `UniqueKeys` gives to the keys of a queue."""
+    """Computes the primary keys that `UniqueKeys` gives to a queue's unique keys in ``streamfw_unique``."""
 
     def id_of(self, key: str) -> bytes:
         """Return the id of a key's row."""
@@ -55,6 +63,7 @@ class SqlAddresses(StoredAddresses):
         """Store that `app` sends to `target` through this queue, unless that is stored already."""
         name = address_list_name(queue)
         values = [as_key("\0".join([name, app, target])), name, msgspec.json.encode(KnownRelay(app, target))]
+        # The columns are id, queue, relay, consumer, since and alive_until. The zeros make it a relay that never ran.
         sql = f"insert into streamfw_relay values (?, ?, ?, 0, 0, 0) {self._dialect.on_conflict(['id'])}"
         await self._write(lambda session: session.run(sql, values))
 
@@ -64,6 +73,8 @@ class SqlAddresses(StoredAddresses):
         async def work(session: Session) -> int | None:
             ids = [_KeyIds(session, self._dialect, queue).id_of(key) for queue, key in keys]
             rows = await session.rows(f"select id, listed from streamfw_unique where id in ({qmarks(ids)})", ids)
+            # `listed` maps the row ids of a key's messages to their message ids. The highest row id is the latest
+            # message.
             latest_by_id = {row[0]: max(msgspec.json.decode(row[1], type=dict[int, str]), default=0) for row in rows}
             return ids.index(max(latest_by_id, key=latest_by_id.__getitem__)) if latest_by_id else None
 

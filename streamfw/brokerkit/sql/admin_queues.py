@@ -1,6 +1,9 @@
 """Implements the two interfaces of `DatabaseAdministration` for a broker on plain SQL.
 
+`SqlStandardQueues` serves streamfw's own queue table, and `SqlTableQueues` the user's tables that are read as queues.
 Each method passes its work to the module with the statements. `StandardQueues` and `TableQueues` describe the methods.
+
+A `Layout` has the fragments of SQL for one queue in one table.
 """
 
 from __future__ import annotations
@@ -41,7 +44,7 @@ class SqlStandardQueues(StandardQueues):
     async def _layout(self, session: Session, name: str, group: str) -> Layout:
         """Return the layout of a group's rows. For a group that does not exist, the layout matches no row."""
         groups = await self._queues.groups(session, name, create=False)
-        return standard_layout(self._database.dialect, groups.get(group, 0))
+        return standard_layout(self._database.dialect, groups.get(group, 0))  # no group has the id 0
 
     async def statuses(self) -> Sequence[QueueStatus]:
         """See `StandardQueues.statuses`."""

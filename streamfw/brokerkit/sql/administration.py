@@ -1,7 +1,14 @@
-"""Reads the status and the waiting messages of the standard table, and manages its dead letters.
+"""Reads the status and the waiting messages of streamfw's standard queue table, and manages its dead letters.
 
-``streamfw_consumer`` has one row per group of a queue, and ``streamfw_message`` one row per message and group. Times
-are in units of `SECOND`. In the fragments below, each ``?`` of a condition on time stands for now.
+``streamfw_consumer`` (``c``) has one row per group of a queue, and ``streamfw_message`` (``m``) one row per message and
+group. These columns of a message matter here:
+- ``token`` and ``leased_until``: the owner of a claimed row, and when its lease ends. A negative ``leased_until`` is no
+  lease, but the negated time at which the row became due.
+- ``due``: the end of a delay, or null.
+- ``recovered``: its remainder below `ALONE` counts the crashes during the row's deliveries.
+- ``copies``: equal in the rows that several groups have of one message.
+
+Times are microseconds since 1970. In the fragments below, each ``?`` of a condition on time stands for now.
 """
 
 from __future__ import annotations
@@ -32,30 +39,39 @@ _MESSAGE_COLUMNS = "m.message_id, m.message_key, m.attempts, m.created, m.header
 _FROM_QUEUE = "from streamfw_consumer c join streamfw_message m on m.consumer = c.id where c.queue = ?"
 _IS_UNCLAIMED = "(m.token is null or m.leased_until <= ?)"
 _IS_READY = "coalesce(m.due, 0) <= ? and coalesce(m.leased_until, 0) <= ?"
-_AVAILABLE_AT = "coalesce(m.due, abs(m.leased_until))"  # see `standard_rows`
+_AVAILABLE_AT = "coalesce(m.due, abs(m.leased_until))"  # when a row became available, or null if at its publication
+# The time from which a ready message's age counts.
 _WAITING_SINCE = f"case when {_AVAILABLE_AT} > m.created then {_AVAILABLE_AT} else m.created end"
-# The message in an outbox's row stays due while a relay has the row, retries it, or moves it to another queue.
+# The age of an outbox's row is special. Its message counts as waiting even while the relay (which forwards it) has the
+# row, retries it, or moves it to another queue.
 _IS_OUTBOX = "substr(c.queue, 1, 7) = 'outbox.' and substr(c.queue, -5) <> '.dead'"
+# The relay has touched the row: it was claimed, has failed, or is in one of the queues that the relay moves rows to.
 _WAS_TAKEN = (
     f"m.attempts > 0 or instr(m.headers, '{header_column.LAST_ERROR_MARKER.decode()}') > 0 or "
     "instr(c.queue, '.to-') > 0"
 )
 _DUE_HEADER_POSITION = f"""instr(m.headers, '"{DUE}"')"""
-# The time in that header: the 14 characters behind its name and the JSON punctuation.
+# The original due time, from the message's header `DUE`. It is read from the JSON text: the 14 characters after the
+# header's name and the four characters of quotes and colon.
 _DUE_FROM_HEADER = (
     f"case when {_DUE_HEADER_POSITION} > 0 then substr(m.headers, {_DUE_HEADER_POSITION} + {len(DUE) + 4}, "
     f"14) * {SECOND} end"
 )
+# The time from which an outbox row's age counts. Once the relay has touched the row, its columns no longer tell. Then
+# the time in the header counts if it has passed, and otherwise the publication.
 _OUTBOX_SINCE = f"""case when {_WAS_TAKEN} then case when {_DUE_FROM_HEADER} between 1 and ? then {_DUE_FROM_HEADER}
   else m.created end else {_WAITING_SINCE} end"""
 # An expired lease counts as one more crash.
 _CRASH_COUNT = f"m.recovered % {ALONE} + case when m.token is not null and m.leased_until <= ? then 1 else 0 end"
+# One row per group: its id, queue and name, when it was last read, the number of all and of ready messages, the time
+# since which the oldest waits, the number of claimed messages, and the highest count of crashes.
 _SELECT_STATUS = f"""
 select c.id, c.queue, c.grp, c.seen, count(m.id), count(case when m.id is not null and {_IS_READY} then 1 end),
   min(case when {_IS_OUTBOX} then {_OUTBOX_SINCE} when {_IS_READY} then {_WAITING_SINCE} end),
   count(case when not {_IS_UNCLAIMED} then 1 end), max({_CRASH_COUNT})
 from streamfw_consumer c left join streamfw_message m on m.consumer = c.id
 group by c.id, c.queue, c.grp, c.seen order by c.queue, c.grp"""
+# The count of crashes and the id of the message with the most crashes in one group.
 _SELECT_MOST_CRASHED = f"""
 select {_CRASH_COUNT}, m.message_id from streamfw_message m where m.consumer = ? and m.recovered > 0
 order by 1 desc, m.id limit 1"""
@@ -79,6 +95,7 @@ async def read_status(session: Session) -> list[QueueStatus]:
     statuses = list[QueueStatus]()
     rows = await session.rows(_SELECT_STATUS, [now] * _SELECT_STATUS.count("?"))
     for consumer, name, group, seen_at, total, ready, oldest_since, in_work, most_crashes in rows:
+        # One crash may be chance. From two on, the status names the message.
         suspects = await session.rows(_SELECT_MOST_CRASHED, [now, consumer]) if (most_crashes or 0) > 1 else ()
         crashes, crashed_id = suspects[0] if suspects else (0, "")
         statuses.append(QueueStatus(
@@ -118,12 +135,15 @@ class SqlDeadLetters(DeadLetters):
         self._name = name
 
     async def _find_row_ids(self, message_ids: Sequence[str] | None) -> Sequence[Sequence[int]]:
-        """Return the ids of the rows of each dead letter that no subscriber has, the oldest first."""
+        """Return the row ids of each dead letter that no subscriber has claimed, the oldest letter first.
+
+        `message_ids` selects the letters. None means all.
+        """
         ids = message_ids or ()
         if len(ids) > _MAX_IDS_PER_STATEMENT or not all(
             message_id.isascii() and message_id.isprintable() for message_id in ids
         ):
-            ids = ()  # a statement cannot carry them
+            ids = ()  # too many or too odd for a statement; `wanted` filters below instead
 
         async def work(session: Session) -> Sequence[ResultRow]:
             id_filter = f"and m.message_id in ({qmarks(ids)})" if ids else ""
@@ -150,7 +170,7 @@ class SqlDeadLetters(DeadLetters):
 
     async def _read_messages(self, letters: Sequence[Sequence[int]]) -> Sequence[Message]:
         rows: list[ResultRow] = []
-        for chunk in chunks([ids[0] for ids in letters]):
+        for chunk in chunks([ids[0] for ids in letters]):  # the first row of each letter stands for its copies
             sql = f"select {_MESSAGE_COLUMNS} from streamfw_message m where id in ({qmarks(chunk)}) order by id"
             rows += await self._database.rows(sql, chunk)
         return [_to_message(self._name, row) for row in rows]
@@ -181,9 +201,9 @@ class SqlDeadLetters(DeadLetters):
     async def _requeue_chunk(
         self, session: Session, letters: Sequence[Sequence[int]]
     ) -> Counter[tuple[str, str | None]]:
-        """Requeue dead letters.
+        """Requeue these dead letters in one transaction.
 
-        Count them by their queue and by the reason why they stay, which is None if they do not.
+        Return their counts by (original queue, reason why they could not be requeued). The reason is None for success.
         """
         await self._database.dialect.lock_name(session, self._name)
         counts = Counter[tuple[str, str | None]]()
@@ -196,7 +216,10 @@ class SqlDeadLetters(DeadLetters):
         return counts
 
     async def requeue(self, message_ids: Sequence[str] | None = None) -> int:
-        """Requeue these dead letters, or all. Those that were published here directly have no origin, and stay."""
+        """Requeue these dead letters, or all.
+
+        Messages that were published to this queue directly have no origin, and stay.
+        """
         counts = Counter[tuple[str, str | None]]()
         for chunk in chunks(await self._find_row_ids(message_ids), 500):
             counts += await self._database.write(partial(self._requeue_chunk, letters=chunk))

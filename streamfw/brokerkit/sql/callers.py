@@ -1,4 +1,9 @@
-"""Publishing in a caller's own transaction, ``publish(.., using=connection)``: the part that SQLite and MySQL share."""
+"""Publishing in a caller's own transaction, ``publish(.., using=connection)``: the part that SQLite and MySQL share.
+
+A *caller* is the user's code that passes its own connection or session. The message is inserted through that
+connection, so it is committed or rolled back with the caller's other writes. A session may have connections to several
+databases, of which only one is the broker's.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,9 @@ T = TypeVar("T")
 
 
 class OtherDatabase(Enum):
-    """The result of a back end for a connection that leads to another database than the broker's."""
+    """The type of `ELSEWHERE`, which a back end returns for a connection that leads to another database than the
+    broker's.
+    """
 
     ELSEWHERE = "elsewhere"
 
@@ -27,7 +34,10 @@ ELSEWHERE: Final = OtherDatabase.ELSEWHERE
 
 
 class SqlCallerUnit(CallerUnit):
-    """A caller's transaction in the database of a `SqlConnection`. Raises like `caller_connections`."""
+    """A caller's transaction in the database of a `SqlConnection`.
+
+    The constructor raises what `caller_connections` raises.
+    """
 
     def __init__(self, using: object, drivers: Drivers) -> None:
         self.connection = using

@@ -1,11 +1,13 @@
 """The interface that a back end supplies: a way to run statements (`Database`), and how its SQL differs (`Dialect`).
 
-All access is *work*: an async function of a `Session`, which awaits nothing but that session. So a blocking driver runs
-a whole transaction with one hop to its thread, and a server may repeat work after a deadlock. Work changes nothing in
-the process that a repetition would not overwrite.
+All access is *work*: an async function of a `Session`, which awaits nothing but that session. An example is
+``database.write(lambda session: session.run(sql, values))``. That rule lets a back end with a blocking driver run a
+whole transaction with one hop to its thread. A back end may also repeat work after a deadlock. So work must change
+nothing in the process that a repetition would not overwrite.
 
 Statements have ``?`` for values. Work that writes sees what is committed at each statement, and locks the rows that it
-decides on. With one writer at a time, the clauses for those locks are empty strings.
+decides on. With one writer at a time (SQLite), the clauses for those locks are empty strings. So
+``if dialect.for_update`` is this package's test for a database with several writers and row locks (MySQL).
 """
 
 from __future__ import annotations
@@ -50,7 +52,12 @@ class Session(Protocol):
 
 
 class OpenTransaction(Protocol):
-    """The transaction of a handler. `connection` is what the handler gets. Methods raise `BrokerError`."""
+    """The open transaction of a handler. Its methods raise `BrokerError`.
+
+    - `connection`: what the handler gets.
+    - `loan`: set if an ORM has lent its connection for this transaction.
+    - `watch`: tracks the statements that run in it.
+    """
 
     connection: object
     loan: Loan | None
@@ -83,8 +90,10 @@ class Dialect(ABC):
 
     - `for_update`, `skip_locked`, `read_latest`: the clauses at the end of a query that locks its rows, skips locked
       ones, or reads what is committed even in a transaction with an older snapshot.
-    - `max_name_bytes`: bytes of the name of a queue, group or schedule.
-    - `unpadding`: assignments of a claim that remove the padding of `stored_headers`, each with a comma after it.
+    - `partial_indexes`: whether an index can have a ``where`` clause. `max_name_bytes`: the most bytes in the name of a
+      queue, group or schedule.
+    - `unpadding`: further assignments in the update of a claim, each with a comma after it. They remove the padding
+      that a dialect's `stored_headers` may have added.
     """
 
     partial_indexes = True
@@ -99,7 +108,10 @@ class Dialect(ABC):
         """Return an identifier for a statement."""
 
     def indexed(self, table: str, index: str | None = "primary") -> str:
-        """Return a table for a statement that has to use an index, where a scan would lock or wait for other rows."""
+        """Return the table with a hint that forces `index`.
+
+        For statements in which a scan would lock or wait for other rows.
+        """
         return table
 
     def force_id_ranges(self, column: str) -> str:
@@ -134,8 +146,10 @@ class Dialect(ABC):
 
     @abstractmethod
     def on_conflict(self, key: Sequence[str], replaced: Sequence[str] = ()) -> str:
-        """Return the clause by which an insert locks an existing row with the same `key`, and sets its `replaced`
-        columns.
+        """Return the upsert clause of an insert.
+
+        If a row with the same `key` exists, the insert locks it and sets only its `replaced` columns. Without
+        `replaced`, that row stays as it is.
         """
 
     def stored_headers(self, message: Outgoing) -> bytes | None:
@@ -180,7 +194,7 @@ class Database(ABC):
         """Like `write`, but soon fail as ``locked`` if another session has one of its rows."""
         return await self.write(work)
 
-    def add_lease_term(self, term: float) -> None:  # noqa: B027 - only a server can be silent
+    def add_lease_term(self, term: float) -> None:  # noqa: B027  # only a remote server can fail to answer
         """Record that `renew` or `reserve` extends leases that last `term` seconds; see `RenewalTimeouts`."""
 
     async def reserve(self, work: Work[T]) -> T:

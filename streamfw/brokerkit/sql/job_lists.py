@@ -1,7 +1,12 @@
-"""The queries that list jobs; see `Records.newest`. The migration ``04_job_lists.sql`` has an index for each filter.
+"""The queries that list jobs page by page, the newest first; see `Records.newest`. The migration ``04_job_lists.sql``
+has an index for each filter.
 
 An index has only the rows of its list. SQLite uses partial indexes for that. MySQL has none, so it indexes virtual
 columns (``listed..``), which are null in other rows.
+
+A page starts before a `Position`: the pair of a record's creation time and its key. The table also has records that are
+no jobs: sets of jobs, and auxiliary records. The conditions below must match those of the partial indexes, or SQLite
+could not use them.
 """
 
 from __future__ import annotations
@@ -54,10 +59,12 @@ def list_query(
         table = f"streamfw_job indexed by {index.name}"
         conditions += [index.partial_condition, "(created, id) < (?, ?)"]
         values += [created, key]
-    else:  # MySQL makes no range of a comparison of rows
+    else:  # MySQL cannot use an index range for ``(a, b) < (?, ?)``
         table = dialect.indexed("streamfw_job", index.name)
         conditions.append(f"({index.order_column} < ? or {index.order_column} = ? and id < ?)")
         values += [created, created, key]
+        # The indexed column has only the start of a name. So compare it with that start, and the real column with the
+        # whole name.
         if name is not None:
             conditions.append("name = ?")
             values = [name[:_INDEXED_NAME_LENGTH], *values[1:], name]
@@ -66,7 +73,10 @@ def list_query(
 
 
 def _task_index(dialect: Dialect) -> tuple[str, str]:
-    """Return the text between ``from`` and a further condition for the index of tasks, and its first column."""
+    """Return the SQL from the table up to where a further condition follows, for the index of Django's tasks.
+
+    Also return the expression for a task's name, which is the first column of that index.
+    """
     if dialect.partial_indexes:
         return f"streamfw_job indexed by streamfw_job_list_task where {_IS_TASK} and", _TASK_NAME
     return f"{dialect.indexed('streamfw_job', 'streamfw_job_list_task')} where", "listed_task"

@@ -1,8 +1,14 @@
 """Stores the records of jobs in the table ``streamfw_job``. `Records` has the exact contract of each method.
 
-A *set* is a record too. Its members have its key as their ``tag``. ``expires`` is null while a record is *retained*,
-which it is until its set is closed or released. The *details* are the columns ``history`` and ``input``, which were
-added later.
+A *job* is a message whose state and result are recorded. It is *open* until it has a final state. Its ``round`` rises
+when it goes on after its end, as a requeued dead letter does.
+
+A *set* of jobs is a record too, and its members have the set's key as their ``tag``. A record is *retained* while
+``expires`` is null: it is not removed. A set and its members are retained until `close`. Alternatively, `seal` ends the
+set, and `release` later lets it expire.
+
+The *details* are the columns ``history`` and ``input``. A later migration adds them, so a table may lack them. Times
+are microseconds since 1970.
 """
 
 from __future__ import annotations
@@ -39,13 +45,15 @@ _UPDATED_COLUMNS: Final = (
 _INSERT: Final = (
     f"insert into streamfw_job (id, name, tag, created, {', '.join(_UPDATED_COLUMNS)}) values ({'?, ' * 13}?) "
 )
+# The same insert with the two details as its last columns.
 _INSERT_DETAILED: Final = _INSERT.replace(") values (", ", history, input) values (?, ?, ")
+# What a query reads. `_to_record` depends on this order.
 _COLUMNS: Final = (
     "id, name, state, round, owner, attempt, error, progress, value, started, tag, expires, created, changed"
 )
-_LIST_COLUMNS: Final = _COLUMNS.replace("value", "null")
+_LIST_COLUMNS: Final = _COLUMNS.replace("value", "null")  # for lists, which do not read the results
 _IS_OPEN: Final = f"state in {OPEN}"
-# Takes two times: for cancelled records without a value, and for all others.
+# Takes two expiry times: first the one for cancelled records without a value, then the one for all others.
 _SET_EXPIRY: Final = "set expires = case when state = 'cancelled' and value is null then ? else ? end"
 _NO_DETAILS: Final = (
     "the table streamfw_job lacks the columns `history` and `input`: run `manage.py migrate` in a Django project. "
@@ -71,14 +79,15 @@ def _to_row(record: Record, now: int, is_retained: bool = False) -> Sequence[obj
         record.value,
         record.started,
     )
+    # Id, name, tag, created, and then `_UPDATED_COLUMNS`.
     return record.key.encode(), record.name, record.tag and record.tag.encode(), now, *changing, now, expires
 
 
 def _to_record(row: Row, now: int) -> Record:
     """Return the record in a row of `_COLUMNS`, which may be followed by the details."""
-    record = Record(row[0].decode(), *row[1:10])
+    record = Record(row[0].decode(), *row[1:10])  # the key, and the columns from name to started
     record.tag = row[10] and row[10].decode()
-    record.keep = row[11] and (row[11] - now) / SECOND
+    record.keep = row[11] and (row[11] - now) / SECOND  # from expires; None stays None
     record.created = row[12] / SECOND
     record.changed = row[13] / SECOND
     record.age = (now - row[13]) / SECOND
@@ -93,7 +102,7 @@ def _explain_missing_details(run: _WorkRunner) -> _WorkRunner:
     async def run_and_explain(work: Work[T]) -> T:
         try:
             return await run(work)
-        except Exception as error:  # also of a caller's driver
+        except Exception as error:  # the error may come from a caller's own driver, so only its text tells
             if re.search(r"(no such column:|no column named|Unknown column) \W*(history|input)", str(error)):
                 raise BrokerRefused(_NO_DETAILS) from error
             raise
@@ -104,7 +113,7 @@ def _explain_missing_details(run: _WorkRunner) -> _WorkRunner:
 class SqlRecords(Records):
     """`Records` in plain SQL. `read` and `write` run a function with a session, maybe in a caller's transaction."""
 
-    seals = True
+    seals = True  # it implements `seal` and `release`
 
     def __init__(self, dialect: Dialect, read: _WorkRunner, write: _WorkRunner, has_details: bool = False) -> None:
         self._dialect = dialect
@@ -141,8 +150,8 @@ class SqlRecords(Records):
     async def _lock_records(self, session: Session, records: Sequence[Record], now: int) -> dict[str, Record]:
         """Lock and return the stored records.
 
-        A missing row cannot be locked, so a placeholder in round -1 is inserted for it. They are sorted against
-        deadlocks.
+        A missing row cannot be locked, so a placeholder with the round -1 is inserted for it, and left out of the
+        result. The rows are locked in the order of their keys, which prevents deadlocks.
         """
         if self._dialect.for_update:
             placeholders = [Record(record.key, record.name, "waiting", -1, tag=record.tag) for record in records]
@@ -165,7 +174,7 @@ class SqlRecords(Records):
             for record in records:
                 existing = stored.get(record.key)
                 if record.key not in tags and (existing is None or (replacing and record.replaces(existing))):
-                    merged = self._shrink_to_fit(record.over(existing))
+                    merged = self._shrink_to_fit(record.over(existing))  # `over` keeps facts of the stored record
                     row = _to_row(merged, now, is_retained=existing is not None and existing.keep is None)
                     rows.append((*row, merged.history, merged.input) if self._has_details else row)
                     tags[record.key] = (existing or record).tag
@@ -175,7 +184,10 @@ class SqlRecords(Records):
         return await self._run_write(work)
 
     def _shrink_to_fit(self, record: Record) -> Record:
-        """Leave out the largest parts of a job that the server cannot take. Other jobs share its write."""
+        """Return the record without its largest parts, if the server cannot take it whole.
+
+        Other jobs share its write, and must not fail because of it.
+        """
         sizes = {part: len(getattr(record, part) or b"") for part in ("value", "input", "history")}
         other_bytes = len(record.progress or b"") + len(record.error.encode("utf-8", "replace"))
         while (
@@ -192,7 +204,7 @@ class SqlRecords(Records):
         if not self._has_details:
             return await session.run_many(_INSERT + self._dialect.on_conflict(["id"], _UPDATED_COLUMNS), rows)
         sql = _INSERT_DETAILED + self._dialect.on_conflict(["id"], (*_UPDATED_COLUMNS, "history"))
-        await session.run_many(sql, [row for row in rows if row[-1] is None])
+        await session.run_many(sql, [row for row in rows if row[-1] is None])  # the last value is the input
         sql = _INSERT_DETAILED + self._dialect.on_conflict(["id"], (*_UPDATED_COLUMNS, "history", "input"))
         await session.run_many(sql, [row for row in rows if row[-1] is not None])
 
@@ -211,7 +223,7 @@ class SqlRecords(Records):
 
     async def claim(self, record: Record) -> tuple[str, bool]:
         """Add a record unless its key is stored. Return the key's tag, and whether the key is new."""
-        while not await self.add([record]):
+        while not await self.add([record]):  # repeats if the record is removed between the two steps
             if existing := await self._run_write(
                 lambda session: self._read_records(session, [record.key], self._dialect.for_update)
             ):
@@ -237,6 +249,7 @@ class SqlRecords(Records):
                 return bool(count + await session.run(f"update {self._by_tag} {set_cancelled} tag = ?", [now, raw_key]))
             sql = f"select id from {self._by_tag} where tag = ? and {_IS_OPEN} and id <> ? and created <= coalesce("
             sql += f"(select created from {self._by_id} where id = ?), ?) order by created desc limit 1"
+            # If there is no record `but`, the time 2**62 lets every record count as earlier.
             previous = await session.rows(
                 f"{sql} {self._dialect.for_update}", [raw_key, but.encode(), but.encode(), 2**62]
             )
@@ -394,7 +407,8 @@ class SqlRecords(Records):
         async def work(session: Session) -> list[str]:
             complete_keys = []
             for chunk in chunks([key.encode() for key in keys], 900):
-                # `coalesce` keeps the query from the index of expiries, where all retained members are together.
+                # `coalesce` means "expires is null". It keeps the planner from using the index of expiries, in which it
+                # would read all retained records.
                 sql = f"select id from streamfw_job s where id in ({qmarks(chunk)}) and coalesce(expires, 0) = 0"
                 complete_keys += [
                     row[0].decode() for row in await session.rows(f"{sql} and {first_open} is null", chunk)

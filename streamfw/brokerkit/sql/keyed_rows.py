@@ -1,6 +1,8 @@
-"""The claims of a subscription with a limit per key, on the standard table.
+"""The statements that claim rows of the standard queue table for a subscription with a limit per key.
 
-They skip the keys of which another process has rows, as ordered claims do. But the rows of a key need not run in order.
+A process can enforce such a limit by itself if it is the only one with rows of that key. So claims skip the keys of
+which another process has rows, as ordered claims do. But the rows of a key need not run in order, so they get no
+*lane*, which would make them run one after another.
 """
 
 from __future__ import annotations
@@ -44,6 +46,7 @@ class KeyLimitedRows(StandardRows):
         if self._dialect.for_update and self._subscription.transactional:
             sql = "select id, message_key from streamfw_message where consumer = ? and leased_until between 0 and ? "
             expired = await session.rows(sql + "and message_key is not null", [self.consumer, now])
+            # Of the other processes' rows that look expired, those that `skip_locked` does not return are locked.
             for chunk in chunks([row for row in expired if row[0] not in own_ids]):
                 ids = self.layout.with_ids([row[0] for row in chunk])
                 unlocked_ids = await self._select_ids(session, [ids], self._dialect.skip_locked)

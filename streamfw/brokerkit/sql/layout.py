@@ -1,7 +1,11 @@
 """Describes a queue table for SQL statements: its quoted columns by role, and the conditions on its rows.
 
-A *role* is an option of `QueueTable` that names a column, such as ``due``. The standard table is described in the same
-way.
+A *role* is an option of `QueueTable` that names a column, such as ``due``. streamfw's own *standard table* is described
+in the same way, so the same statements serve it and a user's tables.
+
+A `Column` converts values for one column. A `Layout` has the fragments from which statements are built, such as
+``f"select .. from {layout.by_order} where {layout.claimable} order by {layout.order}"``. A fragment with ``?`` comes
+with its values.
 """
 
 from __future__ import annotations
@@ -20,7 +24,8 @@ inserts a message takes them from here. `StandardTable._store_standard` has thei
 
 
 class Column:
-    """A column, whose times are integers of microseconds. `OwnColumn` has the other types.
+    """A column of the standard table, whose times are integers of microseconds since 1970. The subclass `OwnColumn`
+    converts for the types of a user's table.
 
     `sql`: its quoted name. `precision`: the microseconds that `encode_time` may round down.
     """
@@ -88,7 +93,8 @@ class Column:
 class Layout:
     """The rows of one subscription, as fragments of SQL.
 
-    `sql` is the quoted table, and `columns` has all its columns by name. `queue` is the value in the queue column.
+    `sql` is the quoted table, and `columns` has all its columns by name. `queue` is the value that this subscription's
+    rows have in the queue column. ``1 = 1`` stands for a condition that the table does not need.
     """
 
     def __init__(self, dialect: Dialect, table: QueueTable, sql: str, columns: Mapping[str, Column], queue: object):
@@ -103,20 +109,26 @@ class Layout:
         self.unfinished = " and ".join([roles[role].is_unset for role in ("done", "dead") if role in roles]) or "1 = 1"
         # `in_queue` is the condition for the rows of this queue. It, `open_rows` and `claimable` take `values`.
         self.in_queue, self.values = (f"{roles['queue'].sql} = ?", [queue]) if "queue" in roles else ("1 = 1", [])
-        if "queue" in roles and roles["queue"].exact != roles["queue"].sql:  # the first part can use an index
+        # The column compares loosely, for example ignoring case. The loose test can use an index, and the exact one
+        # decides.
+        if "queue" in roles and roles["queue"].exact != roles["queue"].sql:
             self.in_queue = f"{self.in_queue} and {roles['queue'].exact} = ?"
             self.values = [queue, queue]
         self.open_rows = f"{self.in_queue} and {self.unfinished}"  # the unfinished rows of this queue
-        self.claimable = self.open_rows  # those of them that may be claimed
+        self.claimable = self.open_rows  # the open rows that may be claimed; `OwnLayout` narrows it
         self.order_columns = [roles["order"].sql, *self.ids] if "order" in roles else self.ids  # without the priority
-        # Of claims.
+        # The ``order by`` of claims.
         self.order = ", ".join(
             [roles["priority"].sql, *self.order_columns] if "priority" in roles else self.order_columns
         )
         self.use_indexes(None, None)
 
     def use_indexes(self, by_id: str | None, by_order: str | None, unindexed_column: str | None = None) -> None:
-        """Set `by_id`, `by_order` and `delete`: the table with the index for ids, for claims, and for deletions.
+        """Set the fragments that name the table with an index hint.
+
+        - `by_id`: for statements that find rows by id, with the index that the argument `by_id` names.
+        - `by_order`: for claims, with the index that the argument `by_order` names.
+        - `delete`: the beginning of a deletion by id.
 
         `unindexed_column`: see `Dialect.force_id_ranges`.
         """
@@ -143,7 +155,7 @@ class Layout:
         return row_id if isinstance(row_id, tuple) else (row_id,)
 
     def id_of(self, record: Sequence[RowId]) -> RowId:
-        """Return the id of a record that ends with `id_list`."""
+        """Return the id in a result row whose last columns are `id_list`."""
         return record[-1] if len(self.ids) == 1 else tuple(record[-len(self.ids) :])
 
     def time_passed(self, role: str, now: int) -> tuple[str, list[object]]:
@@ -154,10 +166,10 @@ class Layout:
 
 
 def standard_layout(dialect: Dialect, consumer: int) -> Layout:
-    """Return the layout of one group in the standard table."""
+    """Return the layout of one group in the standard table. `consumer` is the group's id."""
     columns = {name: Column(name) for name in (*MESSAGES.ids, *MESSAGES.roles.values())}
     layout = Layout(dialect, MESSAGES, MESSAGES.table, columns, consumer)
-    layout.order = f"due, {layout.order}"  # that of the index; see `Dialect.is_null_range`
+    layout.order = f"due, {layout.order}"  # the order of the index; see `Dialect.is_null_range`
     layout.use_indexes("primary", "streamfw_message_next", "created")
     return layout
 

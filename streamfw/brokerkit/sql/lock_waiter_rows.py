@@ -1,6 +1,10 @@
-"""The statements for a group of the standard table whose keys are locks.
+"""The statements for a group of the standard queue table whose keys are locks.
 
-`LockWaiters` uses them to read the front of the queue, and to claim only the rows whose lock it gets.
+Only one handler per key may run across all processes. A row whose lock is taken is a *waiter*, and stays in the table.
+`LockWaiters` uses these statements to read the front of the queue, and to claim only the rows whose lock it gets.
+
+Claims see only the rows whose ``due`` is null. A delayed row is *promoted* when its time has come: its ``due`` is set
+to null.
 """
 
 from __future__ import annotations
@@ -26,7 +30,8 @@ class LockWaiterRows(StandardRows):
     async def read_entries(self, after: QueuePosition | None, limit: int) -> Sequence[QueueEntry]:
         """Return the next due rows in the order of claims. At the front (None), first promote the rows that became due.
 
-        It reads two ranges, because a comparison of pairs would not use the whole index.
+        It reads the rest of the current priority and the later priorities separately, because a comparison of
+        (priority, id) pairs would not use the whole index.
         """
         ranges = ["1 = 1"]
         if after is not None:
@@ -34,11 +39,12 @@ class LockWaiterRows(StandardRows):
 
         async def work(session: Session) -> list[QueueEntry]:
             if after is None:
-                self._promote_at = 0.0
+                self._promote_at = 0.0  # promote now, whenever that was last done
                 await self.promote_due_rows(session)
             now = await session.now()
             records: list[ResultRow] = []
             for where in ranges:
+                # The fields of `QueueEntry`.
                 sql = self._due_rows_sql("priority, id, message_key, coalesce(leased_until, 0) > ?", where)
                 records += await session.rows(f"{sql} limit ?", [now, limit - len(records)])
             return list(map(QueueEntry._make, records))
@@ -46,7 +52,7 @@ class LockWaiterRows(StandardRows):
         return await (self._database.write(work) if after is None else self._database.read(work))
 
     async def find_end_of_run(self, after: QueuePosition, keys: Collection[str]) -> int | None:
-        """Return the id just before the next due row of this priority without one of `keys`, or else the table's last
+        """Return the id just before the next due row of this priority that has none of `keys`, or else the table's last
         id.
         """
         has_other_key, values = self._dialect.not_in("message_key", keys)

@@ -1,8 +1,16 @@
-"""Stores the marks of the inbox in the table ``streamfw_mark``. `Marks` has the exact contract of each method.
+"""Stores the inbox's marks in the table ``streamfw_mark``. `Marks` has the exact contract of each method.
 
-A *mark* says that a consumer has handled a message. Its *tags* distinguish messages with the same id; see `MarkId`. A
-*claim* is a mark of unfinished work, with an owner and an expiry. A row with the empty consumer names the newest owner
-of a name.
+The *inbox* skips duplicate messages. For that, a *mark* records that a consumer (a subscriber) has handled a message.
+There is one row per consumer and message id. Its *tags*, numbers that are separated by spaces, distinguish messages
+with the same id; see `MarkId`.
+
+A row can be in these states:
+- With tags: the messages that the tags cover are handled.
+- With `owner` and `owned_until`: a process is handling the message. That is a *claim*, and it expires.
+- With neither: a placeholder that was inserted only to be locked.
+
+An owner may have a name that outlives its process (`owner_name`). A row with the empty consumer stores the newest owner
+of each name. Times are microseconds since 1970.
 """
 
 from __future__ import annotations
@@ -61,7 +69,8 @@ class SqlMarks(Marks):
     async def _lock_marks(self, session: Session, consumer: str, ids: Sequence[str], now: int) -> dict[bytes, _MarkRow]:
         """Lock and return marks.
 
-        Missing ones are inserted, without tags. Sorted, so that two callers cannot deadlock.
+        A missing row cannot be locked, so it is inserted first, without tags. The rows are locked in sorted order, so
+        that two callers cannot deadlock.
         """
         sql = "insert into streamfw_mark (consumer, message_id, tags, made) values (?, ?, ?, ?) "
         rows = [(as_key(consumer), key, "", now) for key in sorted(set(map(_key, ids)))]
@@ -69,6 +78,7 @@ class SqlMarks(Marks):
         return await self._read_marks(session, consumer, ids, self._dialect.for_update)
 
     async def _add(self, session: Session, consumer: str, ids: Sequence[str]) -> list[str]:
+        """Mark these messages as handled, and return the ids that were not marked before."""
         now = await session.now()
         marks = await self._lock_marks(session, consumer, ids, now)
         new_ids = [identity for identity in dict.fromkeys(ids) if not marks[_key(identity)].covers(MarkId.of(identity))]
@@ -98,7 +108,7 @@ class SqlMarks(Marks):
     async def _committed(self, consumer: str, ids: Sequence[str], unit: UnitOfWork) -> Collection[str]:
         """Like `known`, after waiting for open transactions that have marked these messages.
 
-        Locking a mark does the waiting. The empty marks that this has inserted are deleted again.
+        Locking a mark does the waiting. The placeholders that the locking has inserted are deleted again.
         """
 
         async def work(session: Session) -> set[str]:
@@ -125,6 +135,7 @@ class SqlMarks(Marks):
         self._database.add_lease_term(lease)
 
         async def work(session: Session) -> dict[str, float]:
+            # The row that `own` has written.
             if name and any(mark.owner != owner for mark in (await self._read_marks(session, "", [name])).values()):
                 raise BrokerRefused(f"a newer process uses the inbox owner {name!r}")
             now = await session.now()
@@ -135,6 +146,8 @@ class SqlMarks(Marks):
                 time_left = (mark.owned_until or 0) - now
                 if mark.covers(MarkId.of(identity)):
                     unavailable[identity] = 0.0
+                # Another owner has a valid claim. An earlier owner with the same name does not count, because this
+                # process has replaced it.
                 elif mark.owner != owner and time_left > 0 and (not name or owner_name(mark.owner or "") != name):
                     unavailable[identity] = time_left / SECOND
             until = now + int(lease * SECOND)
@@ -155,9 +168,10 @@ class SqlMarks(Marks):
 
         async def do_nothing(session: Session) -> None: ...
 
-        await self._database.renew(work, do_nothing)
+        await self._database.renew(work, do_nothing)  # the second function runs while the database is locked
 
     async def _release(self, session: Session, consumer: str, ids: Sequence[str], owner: str) -> None:
+        """End an owner's claims. A row without tags is deleted, and any other only loses its owner."""
         rows = sorted((as_key(consumer), _key(identity), owner) for identity in ids)
         await session.run_many(f"delete from streamfw_mark where {_BY_KEY} and owner = ? and tags = ''", rows)
         await session.run_many(
@@ -178,7 +192,11 @@ class SqlMarks(Marks):
         await self._database.write_or_join(lambda session: self._release(session, consumer, ids, owner))
 
     async def _remove_old(self, where: str, values: Sequence[object], age: float, limit: int) -> int:
-        """Remove marks that are not claimed. The first ``?`` of `where` is the time `age` seconds ago."""
+        """Remove up to `limit` marks that meet `where` and are not claimed, and return their number.
+
+        The first ``?`` of `where` gets the time `age` seconds ago, and the others get `values`. The rows of owners
+        (with the empty consumer) stay.
+        """
 
         async def work(session: Session) -> int:
             now = await session.now()

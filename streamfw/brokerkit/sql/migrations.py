@@ -30,7 +30,11 @@ _AFTER_COLUMNS: Final = r",\s+(constraint |primary key \(|unique \()|\)[^)]*$"
 
 
 class _MigrationStatement:
-    """One statement. `name`: of its table, its index, or its first column as ``table.column``."""
+    """One statement of a migration.
+
+    `name` is what it creates, as the catalog would list it: a table, an index, or the first added column as
+    ``table.column``.
+    """
 
     def __init__(self, sql: str) -> None:
         self.sql = sql
@@ -45,6 +49,7 @@ class _MigrationStatement:
             case ["alter", "table", table, "add", column, *_] if column not in _KEYWORDS:
                 self.table = table
                 self.name = f"{table}.{column}"
+                # Split ``alter table T add a int, add b int`` into the definitions "a int" and "b int".
                 self.columns = [definition.removesuffix(",") for definition in " ".join(sql.split()).split(" add ")[1:]]
             case _:
                 forms = "`create table if not exists T`, `create index I on T` or `alter table T add C`"
@@ -74,8 +79,9 @@ class Migrations:
     def missing(self, existing: Collection[str] = (), has_format: bool = False) -> list[str]:
         """Return the statements that a database lacks.
 
-        `existing`: its tables, and the indexes and each ``table.column`` of the `extended` ones. `has_format`: the
-        first migration is complete. It is then not repeated, because an empty table would hide the loss of messages.
+        `existing` has the names of its tables. For the `extended` tables, it also has their indexes, and their columns
+        as ``table.column``. `has_format`: the first migration is complete. It is then not repeated even if one of its
+        tables is missing, because a new, empty table would hide the loss of messages.
         """
         lacking = [
             statement
@@ -85,6 +91,7 @@ class Migrations:
         new_tables = {statement.table for statement in lacking if statement.name == statement.table}
         statements: list[str] = []
         for statement in lacking:
+            # A new table gets its later columns at once, so the statements that would add them are left out.
             if statement.name in new_tables:
                 added = [column for other in lacking if other.table == statement.table for column in other.columns]
                 statements.append(_with_columns(statement.sql, added))

@@ -1,8 +1,12 @@
 """Stores tracked messages, and the relays of outboxes. The contracts have the exact rules of each method.
 
-- A *tracked* message is kept until a consumer acknowledges it, and is sent again when it is due.
-- A *relay* forwards the rows of an outbox queue to one broker.
-- *Held* rows are those that a relay cannot forward yet. They wait in queues without a subscriber.
+- A *tracked* message is kept until a consumer acknowledges it, and is sent again when it is due. Its *receipt*, from a
+  header, tells apart messages with the same id.
+- An *outbox* is a queue in the standard table. A *relay* forwards its rows to one broker.
+- *Held* rows are those that a relay cannot forward yet. They wait in queues without a subscriber, whose names begin
+  with ``<outbox>.to-``. Later rows with the same key must wait behind them, so a relay often asks which keys are held.
+
+A *consumer* is the id of a group in ``streamfw_consumer``. Times are microseconds since 1970.
 """
 
 from __future__ import annotations
@@ -28,8 +32,10 @@ from .queues import StandardTable, text_mistake
 from .schema import as_key
 from .transactions import SqlUnit
 
-# A held row is stored with the priority 0. Then it gets this one, and a negative digest of its key as an expired
-# lease. So the index of leases finds it by key, and other messages pay for no further index.
+# Held rows must be found by key, but the table has no index for that, and one more would slow all messages down. So
+# they borrow the index of leases. A new held row has the priority 0. `_index_new_rows` writes a digest of its key into
+# ``leased_until``, where the negative number reads as an expired lease. It also gives the row this priority, as the
+# sign that this is done.
 _INDEXED_PRIORITY: Final = -1
 _INDEX_BATCH_ROWS: Final = 1000
 _MAX_UNION_TERMS: Final = 200  # SQLite allows 500
@@ -54,6 +60,7 @@ class SqlTracked(TrackedMessages):
                 raise BrokerRefused(mistake)
             keys = as_key(message.message_id), as_key(message.headers.get(TRACKED, "1"))
             content = message.message_id, message.key, header_column.encode(message.headers), message.body
+            # The columns: id, receipt, broker, due, created, and the content.
             rows.append((*keys, broker, now + int(again * SECOND), now, *content))
         sql = "insert into streamfw_tracked values (?, ?, ?, ?, ?, ?, ?, ?, ?) "
         await session.run_many(sql + self._database.dialect.on_conflict(["id", "receipt"]), rows)
@@ -98,6 +105,7 @@ class SqlTracked(TrackedMessages):
             now = await session.now()
             sql = "select created, id, receipt, message_id, message_key, headers, body from streamfw_tracked "
             sql += f"where broker = ? and due <= ? order by due limit ? {self._database.dialect.skip_locked}"
+            # By created, id and receipt.
             rows = sorted(await session.rows(sql, [broker, now, limit]), key=lambda row: tuple(row[:3]))
             postponed = [(now + int(again * SECOND), *row[1:3]) for row in rows]
             await session.run_many("update streamfw_tracked set due = ? where id = ? and receipt = ?", postponed)
@@ -147,6 +155,7 @@ class SqlRelays(RelayRegistry, HeldRows):
             )
             sql = "insert into streamfw_relay values (?, ?, ?, ?, ?, ?) "
             sql += self._database.dialect.on_conflict(["id"], ["relay", "consumer", "since", "alive_until"])
+            # `since` stays while the relay's group is the same. The second time is `alive_until`.
             times = existing[0][0] if existing else now, now + int(seconds * SECOND)
             await session.run(sql, [key, queue, msgspec.json.encode(relay), self._consumer_id, *times])
 
@@ -159,15 +168,19 @@ class SqlRelays(RelayRegistry, HeldRows):
             now = await session.now()
             groups = await self._queues.groups(session, queue, create=False)
             relays = []
+            # Column 4: alive_until.
             sql = "select relay, consumer, since, alive_until from streamfw_relay where queue = ? order by 4 desc"
             for raw, consumer, since, until in await session.rows(sql, [queue]):
                 relay = msgspec.json.decode(raw, type=KnownRelay)
+                # `since` is known only if the group is still the one that the relay has registered.
                 since_seconds = since / SECOND if groups.get(relay.group) == consumer else None
                 relays.append(msgspec.structs.replace(relay, since=since_seconds, alive=until > now))
             sql = "select distinct queue from streamfw_consumer c where queue > ? and queue < ? "
-            # MySQL turns ``exists`` into a join, which reads all rows of these queues.
+            # Subqueries with ``limit 1`` stand in for ``exists``, which MySQL turns into a join that reads all rows of
+            # these queues.
             any_row = "select 1 from streamfw_message m where m.consumer = c.id and"
             sql += f"and coalesce(({any_row} m.due is null limit 1), ({any_row} m.due <= ? limit 1)) is not null"
+            # "." follows "-", so this is the range of the prefix.
             return relays, [row[0] for row in await session.rows(sql, [f"{queue}.to-", f"{queue}.to.", now])]
 
         return await self._database.read(work)
@@ -179,6 +192,7 @@ class SqlRelays(RelayRegistry, HeldRows):
             for chunk in chunks(keys):
                 sql = "select distinct message_key from streamfw_message m join streamfw_consumer c "
                 sql += f"on c.id = m.consumer where c.queue = ? and m.due is null and message_key in ({qmarks(chunk)})"
+                # An earlier queue wins.
                 queue_by_key = {row[0]: queue for row in await self._database.rows(sql, [queue, *chunk])} | queue_by_key
         return list(queue_by_key.items())
 
@@ -196,6 +210,7 @@ class SqlRelays(RelayRegistry, HeldRows):
             if any(token is not None and until > now for _, _, token, until in rows):
                 return 0
             groups = await self._queues.groups(session, destination)
+            # The copies get no digest, so they must not keep the priority that says they have one.
             sql = f"update streamfw_message set priority = 0 where consumer in ({qmarks(consumers)}) and priority = ?"
             await session.run(sql, [*consumers, _INDEXED_PRIORITY])
             await self._queues.copy(session, groups, [(row[0], row[1]) for row in rows], new_timestamp=False)
@@ -215,7 +230,11 @@ class SqlRelays(RelayRegistry, HeldRows):
         return self
 
     def _from_held_rows(self, consumer: int, priority: int) -> str:
-        """Return the end of a query for the rows of a held queue with one of its two priorities."""
+        """Return the ``from .. where ..`` of a query for the rows of a held queue with one priority.
+
+        Callers query both priorities, 0 and `_INDEXED_PRIORITY`, separately, so that each query reads one range of the
+        index.
+        """
         dialect = self._database.dialect
         table = dialect.indexed("streamfw_message", "streamfw_message_next")
         return (
@@ -248,6 +267,7 @@ class SqlRelays(RelayRegistry, HeldRows):
                 consumers = await session.rows(f"select id, queue from streamfw_consumer where {ranges}", bounds)
                 previous = queues
                 queues = {row[0]: row[1] for row in consumers if row[1] not in without}
+                # The first round only reads the rows. A later round returns them, unless it finds a new queue.
                 if queues.keys() <= previous.keys():
                     return sorted((row[0], previous[row[1]], row[2]) for row in rows)
                 clauses = [
@@ -278,7 +298,8 @@ class SqlRelays(RelayRegistry, HeldRows):
     async def held_keys(self, queues: Sequence[str], keys: Sequence[str]) -> Sequence[str]:
         """Return those keys that have rows in these queues.
 
-        It compares digests. A false match is harmless: that key only takes the way through the held queue.
+        It compares the digests that `_index_new_rows` stores. A false match is harmless: a message with that key only
+        takes a detour through the held queue.
         """
         table = self._database.dialect.indexed("streamfw_message", "streamfw_message_held")
         by_digest = {_key_digest(key): key for key in keys}
@@ -286,6 +307,7 @@ class SqlRelays(RelayRegistry, HeldRows):
         for consumer in await self._queues_by_consumer(queues):
             await self._index_new_rows(consumer)
             any_row = f"select 1 from {table} where consumer = {consumer:d} and leased_until = k.digest "
+            # Lets the query use the partial index.
             any_row += "and leased_until is not null and message_key is not null limit 1"
             for chunk in chunks(list(by_digest), _MAX_UNION_TERMS):
                 wanted = " union all ".join(f"select {digest:d} as digest" for digest in chunk)
@@ -299,6 +321,7 @@ class SqlRelays(RelayRegistry, HeldRows):
         async def work(session: Session, rows: Sequence[ResultRow]) -> None:
             digests = " ".join(f"when {row[0]:d} then {_key_digest(row[1] or ''):d}" for row in rows)
             sql = f"update {self._database.dialect.indexed('streamfw_message')} set priority = {_INDEXED_PRIORITY:d}, "
+            # "+ 0" keeps the planner from using the consumer's index.
             sql += f"leased_until = case id {digests} end where id in ({qmarks(rows)}) and consumer + 0 = {consumer:d}"
             await session.run(sql, [row[0] for row in rows])
 
@@ -359,6 +382,7 @@ class SqlRelays(RelayRegistry, HeldRows):
             now = await session.now()
             sql = "insert into streamfw_relay values (?, ?, ?, 0, 0, 0) "
             await session.run(sql + dialect.on_conflict(["id"], ["since"]), [key, name, b""])  # locks the row
+            # Take the lease if it is ours or has expired, and then read who has it.
             sql = "update streamfw_relay set consumer = ?, alive_until = ? where id = ? and (consumer = ? "
             await session.run(f"{sql} or alive_until <= ?)", [token, now + int(seconds * SECOND), key, token, now])
             ((owner,),) = await session.rows("select consumer from streamfw_relay where id = ?", [key])
@@ -373,7 +397,7 @@ def _key_digest(key: str) -> int:
 
 
 def _union(queries: Sequence[str]) -> str:
-    """Return one query for the rows of all."""
+    """Return one query for the rows of all `queries`. Many queries are nested, to stay below `_MAX_UNION_TERMS`."""
     if len(queries) > _MAX_UNION_TERMS:
         return _union([_union(chunk) for chunk in chunks(queries, _MAX_UNION_TERMS)])
     return " union all ".join(f"select * from ({query}) q" for query in queries)

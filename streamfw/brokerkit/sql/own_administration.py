@@ -1,7 +1,10 @@
-"""Reads the status and the waiting rows of a service's own tables, and manages their dead rows.
+"""The operator's commands for a service's own tables: status, waiting rows, and dead rows.
 
-Functions with a `session` run inside a transaction of `Database`. A `Reader` is a queue in such a table, and its
-`OwnLayout` has the fragments of SQL.
+An own table is a user's table that is read as a queue (`QueueTable`). A `Reader` is one queue in such a table. Its
+`OwnLayout` has the fragments of SQL, whose conditions take `layout.values`. A *role* is an option of `QueueTable` that
+names a column. `OwnInserts` reads and caches the layouts.
+
+Functions with a `session` run inside a transaction of `Database`.
 """
 
 from __future__ import annotations
@@ -43,17 +46,17 @@ async def _count_rows(session: Session, layout: OwnLayout, where: str, values: S
 async def _oldest_age(
     session: Session, layout: OwnLayout, where: str, values: Sequence[object], roles: Sequence[str]
 ) -> float | None:
-    """Return the greatest age of some rows. A row's age counts from the latest of its times in `roles`. None: a row has
-    no time.
+    """Return the age in seconds of the oldest row that meets `where`, or None if some row has no time.
 
-    The columns may have different types, so they are compared here, for the first rows by each of them.
+    A row's age counts from the latest of its times in `roles`. Those columns may have different types, so SQL cannot
+    compare them. Instead, the first `_AGE_SAMPLE_ROWS` rows by each column are read, and compared here.
     """
     columns = [layout.roles[role] for role in roles if role in layout.roles and not layout.roles[role].facts.is_flag]
     selected = ", ".join([column.sql for column in columns]) or "null"
     oldest = await session.now()
     now = oldest
     for i in range(len(columns) or 1):
-        order = ", ".join([column.time_order for column in columns[i:] + columns[:i]]) or "1"
+        order = ", ".join([column.time_order for column in columns[i:] + columns[:i]]) or "1"  # column i first
         sql = f"select {selected} from {layout.sql} where {where} order by {order} limit {_AGE_SAMPLE_ROWS}"
         for row in await session.rows(sql, [*layout.values, *values]):
             since = max(
@@ -77,12 +80,13 @@ async def _reader_status(session: Session, inserts: OwnInserts, reader: Reader) 
     waiting = await _count_rows(session, layout, *ready)
     oldest = await _oldest_age(session, layout, *ready, ["created", "due", "leased_until"]) if waiting else 0.0
     delayed = max(0, unleased - waiting)
-    in_work = max(0, total - unleased) if layout.table.form == "lease" else None
+    in_work = max(0, total - unleased) if layout.table.form == "lease" else None  # a row that a lock holds looks free
     results = [
         QueueStatus(
             name=reader.name, group=reader.group, waiting=waiting, delayed=delayed, in_work=in_work, oldest=oldest
         )
     ]
+    # Dead rows are shown as a queue of dead letters, which has no group.
     if reader.table.marks_dead and reader.dead_letter:
         count = await _count_rows(session, layout, layout.dead, [])
         oldest = await _oldest_age(session, layout, layout.dead, [], ["created", "dead"]) if count else 0.0
@@ -116,9 +120,10 @@ async def _read_with_errors(
     """Return rows as messages, each with its error. `condition` is all that follows ``where``."""
     sql = f"select {layout.sql_of('error')}, {select_list(layout)} from {layout.sql} where {condition}"
     records = await session.rows(sql, [max_inline_bytes, *layout.values, *values])
+    # A dummy claim: the rows are only read.
     rows = records_to_rows(layout, [record[1:] for record in records], name, Claim(0, 0.0))
     for row in rows:
-        row.attempt -= 1
+        row.attempt -= 1  # `records_to_rows` has counted a delivery
         if not isinstance(row.raw_headers, Headers):
             row.raw_headers = header_column.decode_or_empty(row.raw_headers)
     return [(row, record[0]) for row, record in zip(rows, records, strict=True)]
@@ -143,9 +148,7 @@ async def read_waiting_rows(session: Session, inserts: OwnInserts, reader: Reade
 
 
 def _without_expiry(headers: object) -> object:
-    """Return the value of a column for headers with its expiry header renamed, so that a requeued row does
-    not expire.
-    """
+    """Return the value of a headers column with its expiry header renamed, so that a requeued row does not expire."""
     if isinstance(headers, bytes):
         return headers.replace(CLEARED_EXPIRY[0].encode(), CLEARED_EXPIRY[1].encode())
     return headers.replace(*CLEARED_EXPIRY) if isinstance(headers, str) else headers
@@ -155,6 +158,7 @@ async def _reset_rows(session: Session, layout: OwnLayout, ids: Sequence[RowId])
     """Make finished rows new again, and return their number."""
     reset_values = layout.reset_values(await session.now())
     has_id, id_values = layout.with_ids(ids)
+    # First rename the expiry header, in the rows that have one.
     if (headers := layout.roles.get("headers")) is not None:
         sql = f"select {headers.sql}, {layout.id_list} from {layout.by_id} where {has_id} and instr({headers.sql}, ?)"
         for record in await session.rows(sql, [*id_values, CLEARED_EXPIRY[0]]):

@@ -1,7 +1,10 @@
-"""A column of a service's own table, which converts between its values and those of messages.
+"""Converts values between a message and a column of a user's table that is read as a queue.
 
-It knows how Django and SQLAlchemy store what a database has no type for: a UUID as 32 hexadecimal digits, and a
-duration as microseconds in a ``bigint`` or as a time after 1970.
+If the table has no payload column, the whole row is the message, as a JSON object. `to_json` converts a column's value
+for a handler, guided by the classes that the handler's field accepts (`wanted`). `from_json` converts a published field
+for the column. The other methods convert the times, tokens and flags that streamfw itself writes. The code knows how
+Django and SQLAlchemy store what a database has no type for: a UUID as 32 hexadecimal digits, and a duration as
+microseconds in a ``bigint`` or as a time after 1970.
 """
 
 from __future__ import annotations
@@ -41,7 +44,7 @@ class OwnColumn(Column, ABC):
         super().__init__(sql)
         self.facts = facts
         self.nullable = facts.nullable
-        self._in_seconds = facts.kind in ("integer", "boolean")
+        self._in_seconds = facts.kind in ("integer", "boolean")  # it holds numbers, so a time is in seconds
         self.precision = SECOND if self._in_seconds else 1
 
     @abstractmethod
@@ -76,7 +79,8 @@ class OwnColumn(Column, ABC):
     def value(self, role: str, value: RoleValue, now: int) -> object:
         """Return the initial value of a role (a `RoleValue`) as a value of this column."""
         if isinstance(value, TimeValue):
-            return self.encode_time(now if value is TimeValue.NOW else SECOND)  # MySQL's timestamps begin there
+            # `PAST` is one second after 1970, where MySQL's timestamps begin.
+            return self.encode_time(now if value is TimeValue.NOW else SECOND)
         return self.encode_token(0) if role == "token" and value == 0 else value
 
     def mark_value(self, now: int) -> object:
@@ -97,16 +101,19 @@ class OwnColumn(Column, ABC):
     def to_json(self, value: object, wanted: AcceptedTypes) -> object:
         """Return a value for the JSON of its row. `wanted`: the classes that the handler accepts."""
         kind = self.facts.kind
+        # The fast path: plain values that need no conversion.
         if value is None or (
             type(value) in (str, int) and kind in _UNCONVERTED_KINDS and not wanted & _CONVERTED_CLASSES
         ):
             return value
+        # A timestamp is a time, or for a handler that wants a duration, the distance from 1970.
         if (
             kind == "timestamp"
             and (not wanted or wanted & {datetime, timedelta})
             and (moment := _parse_utc(value)) is not None
         ):
             return moment - EPOCH if timedelta in wanted else moment.replace(tzinfo=UTC)
+        # JSON text is embedded as JSON. If it is invalid, it falls through as a plain string.
         if isinstance(value, str) and kind == "json":
             with suppress(ValueError, msgspec.DecodeError, ArithmeticError, RecursionError):
                 return json_value(value, wanted) if str in wanted else msgspec.json.decode(value, type=msgspec.Raw)
@@ -122,6 +129,7 @@ class OwnColumn(Column, ABC):
 
     @property
     def _in_microseconds(self) -> bool:
+        """Whether a duration in this column is a number of microseconds, as Django stores it in a ``bigint``."""
         return self.facts.type.lower().startswith("bigint")
 
     def from_json(self, value: object) -> object:
@@ -133,6 +141,7 @@ class OwnColumn(Column, ABC):
             return _JSON.encode(value).decode()
         if not isinstance(value, str):
             return str(value) if isinstance(value, Decimal) else value
+        # The value is text, in which JSON carries bytes (Base64), UUIDs, durations and times.
         if kind == "bytes":
             return UUID(value).bytes if _is_uuid(value) else b64decode(value, validate=True)
         if kind == "uuid" and _is_uuid(value):
@@ -179,9 +188,9 @@ def _untyped_to_json(value: object, wanted: AcceptedTypes) -> object:
     if isinstance(value, datetime):
         return value.replace(tzinfo=UTC)
     if isinstance(value, timedelta) and timedelta not in wanted and timedelta(0) <= value < timedelta(days=1):
-        return (EPOCH + value).time()  # MySQL has one type for both
+        return (EPOCH + value).time()  # a time of day: MySQL's driver returns both as `timedelta`
     if isinstance(value, float) and not math.isfinite(value):
-        return str(value)
+        return str(value)  # JSON has no infinity or NaN
     if isinstance(value, str) and (dict in wanted or list in wanted) and not takes_text(wanted):
         with suppress(msgspec.DecodeError, RecursionError):
             return msgspec.json.decode(value, type=msgspec.Raw)

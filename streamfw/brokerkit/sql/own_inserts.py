@@ -1,4 +1,5 @@
-"""Publishes into a service's own tables. The async functions run inside a transaction of `Database`.
+"""Publishes into a service's own tables: a user's tables that are read as queues (`QueueTable`). The async functions
+run inside a transaction of `Database`.
 
 A *layout* describes a table's columns for statements. It is cached, and read again if the table refuses a row.
 """
@@ -24,7 +25,10 @@ _LAYOUT_CACHE_SECONDS: Final = 60.0
 
 
 class OwnInserts:
-    """The routes of a broker, and what it knows about their tables. `read_layout` raises `BrokerRefused`."""
+    """Inserts messages into the tables to which a broker's `routes` lead, and caches their layouts.
+
+    `read_layout` reads a table's layout from the catalog, and raises `BrokerRefused`.
+    """
 
     def __init__(self, routes: TableRoutes, read_layout: ReadLayout) -> None:
         self.routes = routes
@@ -63,6 +67,8 @@ class OwnInserts:
             if (result := refusal(message)) is None and (
                 result := await _insert_message(session, layout, message, now)
             ):
+                # The table has refused the row, perhaps because the cached layout is out of date. Get a layout that was
+                # read during this call.
                 stale = layout
                 layout = await self.cached_layout(session, table, time.monotonic() - started_at)
                 if layout.facts != stale.facts:  # the table was altered
@@ -81,7 +87,7 @@ async def _insert_message(session: Session, layout: OwnLayout, message: Outgoing
 
 async def insert_row(session: Session, layout: OwnLayout, values: Mapping[str, object]) -> str | None:
     """Insert a row. Return why the table refuses it, or None."""
-    row = values or {layout.table.ids[0]: None}
+    row = values or {layout.table.ids[0]: None}  # an insert needs at least one column
     columns = layout.columns
     sql = f"insert into {layout.sql} ({', '.join([columns[name].sql for name in row])}) values ({qmarks(row)})"
     try:

@@ -1,6 +1,10 @@
-"""The layout of a service's own table: its columns, and the fragments of SQL that select and change its rows.
+"""The layout of a user's table that is read as a queue: its columns, and the fragments of SQL that select and change
+its rows.
 
 A *role* is an option of `QueueTable` that names a column, such as ``due``.
+
+The conditions narrow step by step: `in_queue`, `open_rows` (not finished), `pending` (meets the user's ``where=``), and
+`claimable` (has an id).
 """
 
 from __future__ import annotations
@@ -45,17 +49,21 @@ class OwnLayout(Layout):
         self._new_row_values = new_values(table, facts)
         lease = {role: value for role, value in reset_values(table, facts).items() if role in ("leased_until", "token")}
         self.unleased = {role: self.roles[role].value(role, value, 0) for role, value in lease.items()}
+        # The condition that a row is marked as dead.
         marked = f"not ({self.roles['dead'].is_unset})" if table.dead else "1 = 0"
         if (status := self.roles.get("status")) is not None:
             has_status = {state: f"{status.sql} = {status.literal(value)}" for state, value in table.statuses.items()}
             self.open_rows += f" and {has_status.pop('pending')}"
+            # "is not true" also lets a null status pass.
             self.unfinished += "".join([f" and ({is_finished}) is not true" for is_finished in has_status.values()])
             marked = marked if table.dead else has_status.get("dead", marked)
+        # The line breaks end any "--" comment in the user's SQL.
         where = f" and (\n{dialect.escape_qmarks(table.where)}\n)" if table.where else ""
         self.nullable_ids = [columns[name].sql for name in table.ids if columns[name].nullable]
         self.pending = self.open_rows + where
         self.claimable = self.pending + "".join([f" and {column} is not null" for column in self.nullable_ids])
-        # The service's own statement may have taken dead rows out of the filter.
+        # With ``on_dead=``, ``where=`` is not applied, because the user's statement may have changed dead rows so that
+        # they no longer meet it.
         self.dead = f"{self.in_queue} and {marked}{'' if table.on_dead else where}"
         self.order = self.order_for(ordered=False)  # of claims; `prepare_body` adapts it to the subscriber
 
@@ -66,14 +74,20 @@ class OwnLayout(Layout):
         return ", ".join([*priority, *due, *self.order_columns])
 
     def query_clauses(self, where: str) -> tuple[str, str]:
-        """Return the beginning of a statement with the service's query for some rows, and that query as a relation."""
+        """Return two pieces of SQL that run the user's ``query=`` for the rows that meet `where`.
+
+        The first is a ``with`` clause that defines ``claimed``, from which the query selects. The second is the query
+        as a relation named ``joined``.
+        """
         query = self.dialect.escape_qmarks(self.table.query or "").strip().rstrip(";")
         return f"with claimed as (select * from {self.sql} where {where})", f"(\n{query}\n) joined"
 
     async def prepare_body(self, session: Session, ordered: bool, decoder: RowBodyDecoder | None) -> list[str]:
         """Prepare this layout for one subscriber. Return the mistakes of its handler's type and of the query."""
         names = list(self.columns)
-        if self.table.query is not None:  # a session returns the names only with a row
+        # Find the names of the query's columns. A session returns names only with a row, so a left join produces one
+        # row of nulls.
+        if self.table.query is not None:
             with_claimed, relation = self.query_clauses("1 = 0")
             sql = f"{with_claimed} select joined.* from (select 1) one left join {relation} on 1 = 0"
             names = list((await session.named_rows(sql))[0])

@@ -1,4 +1,7 @@
-"""Removes rows from a service's own table for an operator. They are finished as their subscriber would finish them."""
+"""Removes rows from a user's table that is read as a queue, for ``streamfw purge`` and ``discard``.
+
+They are finished as their subscriber would finish them.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ async def remove_rows(
 ) -> AsyncIterator[Portion]:
     """Remove rows, the newest first, and yield each committed portion. See `Discarding.remove`.
 
-    `layout` is that of the subscriber, which names the indexes that keep locks narrow.
+    `layout` must be the subscriber's layout, whose index hints keep the statements from locking other rows.
     """
     rows = _RemovalStatements(database, queues, layout, subscription, lease=0.0)
     for chunk in chunks(await database.read(partial(rows.find_newest_first, removal=removal)), ROWS_PER_PORTION):
@@ -41,7 +44,8 @@ class _RemovalStatements(OwnRows):
         if removal.message_id is None:
             records = await session.rows(f"select {layout.id_list} {from_where}", layout.values)
             return [layout.id_of(record) for record in reversed(records)]
-        # The id of a message may be made of several columns, so it is compared here. Only what it needs is read.
+        # A message id may be made of several columns, so it is compared in Python. Only the columns that it needs are
+        # read. `Claim(0, 0.0)` is a dummy.
         records = await session.rows(f"select {id_select_list(layout)} {from_where}", layout.values)
         ids: list[RowId] = []
         for chunk in chunks(records, _SCAN_ROWS):
@@ -56,11 +60,13 @@ class _RemovalStatements(OwnRows):
         has_id, id_values = self.layout.with_ids(ids)
         pending = f"{has_id} and {layout.claimable}"
         values = [*id_values, *layout.values]
+        # `claimed`: also remove leased rows.
         is_free, times = ("1 = 1", []) if removal.claimed else layout.time_passed("leased_until", await session.now())
         sql = (
             f"select {select_list(layout)} from {layout.by_id} where {pending} and {is_free} "
             f"{self._dialect.skip_locked}"
         )
+        # Discarding needs no body, so the size limit is 0. A dead letter needs the whole body.
         if removal.letter is None:
             records = await session.rows(sql, [0, *values, *times])
             rows = records_to_rows(layout, records, self._subscription.name, Claim(0, 0.0))

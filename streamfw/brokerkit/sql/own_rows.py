@@ -1,7 +1,16 @@
-"""The statements that claim and settle the rows of a service's own table, and the conversion of rows to messages.
+"""The statements that claim and settle the rows of a user's table on SQLite and MySQL, and the conversion of rows to
+messages.
 
-A *role* is an option of `QueueTable` that names a column. Without the role ``payload``, the row is its own message, as
-JSON. A *fence* is the value that proves that a leased row is still ours. A *record* is a row of a query's result.
+`SqlRows` has the general statements. `OwnRows` adds what only such an *own table* (`QueueTable`) needs: the user's SQL,
+rows that the table refuses, and columns that change while the app runs.
+
+Terms used here:
+- A *role* is an option of `QueueTable` that names a column. Without the role ``payload``, the row is its own message,
+  as JSON.
+- A *record* is a row of a query's result, and a `TableRow` is the delivery that is made from it.
+- A *fence* is the value that proves that a leased row is still ours. A row that is held by a lock has none.
+- An update has an *action*: `DONE`, `DEAD`, `RETRY`, `DEFER` (a retry that uses no attempt) or `BACK` (a release).
+- A *lane* is the rows of one key in an ordered subscription, which run one after another.
 """
 
 from __future__ import annotations
@@ -53,11 +62,12 @@ from .own_layout import OwnLayout
 from .rows import SqlRow, SqlRows, as_bytes
 
 T = TypeVar("T")
-# A record has the body, ``leased_until``, these roles, the columns of the message, and the id.
+# The columns of a record of `select_list`, by position: 0 the payload, 1 ``leased_until``, 2 to 8 these roles (only if
+# the table has any of them), then the columns of a row that is its own message, and last the id.
 _SELECTED_ROLES = ("message_id", "key", "attempts", "created", "headers", "priority", "due")
 _DUE_INDEX = 2 + _SELECTED_ROLES.index("due")  # in a record
-_NON_BMP_CHARACTER = re.compile("[\U00010000-\U0010ffff]")  # which utf8mb3 lacks
-_MAX_LISTED_KEYS = 1000  # with so many waiting rows, a claim does not list their keys
+_NON_BMP_CHARACTER = re.compile("[\U00010000-\U0010ffff]")  # characters that MySQL's utf8mb3 cannot store
+_MAX_LISTED_KEYS = 1000  # from this many delayed rows on, `_ready_condition` does not list their keys
 _NULL_ID_CHECK_SECONDS = 5.0  # between two searches for rows without an id
 
 
@@ -66,7 +76,10 @@ class _NotQueried(BrokerRefused):
 
 
 def select_list(layout: Layout) -> str:
-    """Return the columns for `records_to_rows`. They have one ``?``, for the largest body."""
+    """Return the select list for `records_to_rows`.
+
+    It has one ``?``, for the largest body in bytes. A larger payload is read as null, and fetched separately.
+    """
     payload = layout.sql_of("payload", "''")
     body = f"case when coalesce(length({payload}), 0) <= ? then coalesce({payload}, '') end"
     body_sql = [layout.columns[name].sql for name in _body_column_names(layout)]
@@ -109,6 +122,8 @@ def records_to_rows(layout: Layout, records: Sequence[ResultRow], name: str, cla
     roles = layout.roles
     table = layout.table.table
     ids = [record[-1] for record in records] if len(layout.ids) == 1 else list(map(layout.id_of, records))
+    # The positional fields are name, body, message_id, may_ask, local_id, id and claim. The message id is "<table>:<row
+    # id>" until `_set_role_fields` finds a better one, and `local_id` says so.
     rows: list[TableRow] = [
         SqlRow(
             name, body if (body := record[0]) is None or type(body) is bytes else as_bytes(body),
@@ -120,6 +135,7 @@ def records_to_rows(layout: Layout, records: Sequence[ResultRow], name: str, cla
     if selected_roles := _selected_roles(layout):
         for row, record in zip(rows, records, strict=True):
             _set_role_fields(layout, row, record)
+    # The row is its own message. If ``query=`` adds columns, `OwnRows._run_query` sets the body instead.
     if (
         isinstance(layout, OwnLayout)
         and "payload" not in roles
@@ -139,13 +155,13 @@ def _set_role_fields(layout: Layout, row: TableRow, record: ResultRow) -> None:
     if key is not None:
         row.key = _as_text(key)
     if isinstance(attempts, int):
-        row.attempt = attempts + 1 if attempts > 0 else 1
+        row.attempt = attempts + 1 if attempts > 0 else 1  # this delivery counts too
     if created is not None:
         row.timestamp = (layout.roles["created"].decode_time(created) or 0) / SECOND
         row.due = row.timestamp
     if headers and headers != "null":
         row.raw_headers = as_bytes(headers)
-        row.may_ask = True
+        row.may_ask = True  # the headers may name an address for a reply
     if isinstance(priority, int):
         row.priority = priority
 
@@ -169,14 +185,19 @@ def _as_text(value: object) -> str:
 
 
 def due_condition(layout: Layout, now: int, ordered: bool, retries_hold_key: bool = True) -> tuple[str, list[object]]:
-    """Return the condition that a row does not wait for its time, nor if `ordered` for an earlier one of its key."""
+    """Return the condition that a row is due, with its values.
+
+    With `ordered`, no earlier row of its key may still be delayed either. Without `retries_hold_key`, an earlier row
+    that waits for a retry does not count.
+    """
     due, values = layout.time_passed("due", now)
-    if not ordered or not values:
+    if not ordered or not values:  # no values: the table has no due column
         return due, values
+    # In the subquery, plain column names mean the earlier row, and names with the table mean the outer row.
     key = layout.sql_of("key")
     outer = ", ".join([f"{layout.sql}.{column}" for column in layout.order_columns])
     earlier = f"{key} = {layout.sql}.{key} and ({', '.join(layout.order_columns)}) < ({outer})"
-    if (exact := layout.roles["key"].exact) != key:
+    if (exact := layout.roles["key"].exact) != key:  # the key column compares loosely, so add the exact test
         earlier += f" and {exact} = {exact.replace(key, f'{layout.sql}.{key}', 1)}"
     if not retries_hold_key and "attempts" in layout.roles:
         earlier += f" and coalesce({layout.sql_of('attempts')}, 0) = 0"
@@ -192,13 +213,14 @@ class OwnRows(SqlRows):
 
     @cached_property
     def moves(self) -> FailoverCounter:
-        """How often the server has changed. The source counts it."""
+        """Counts the failovers of the server. The source shares this object, and does the counting."""
         return FailoverCounter()
 
     def _fenced_conditions(self, rows: Sequence[TableRow]) -> Iterator[tuple[str, list[object]]]:
-        """Yield the conditions for these rows.
+        """Yield the conditions that select those of these rows that are still ours.
 
-        Unfenced rows from an earlier server are left out: their ids may be reused.
+        A row without a fence is identified by its id alone. It is left out if it was claimed before a failover, because
+        the id may belong to another row now.
         """
         if moves := self.moves.count:
             rows = [row for row in rows if row.fences or row.moves == moves]
@@ -209,8 +231,12 @@ class OwnRows(SqlRows):
         return select_list(self.layout)
 
     async def _retry_after_migration(self, session: Session | None, action: Callable[[], Awaitable[T]]) -> T:
-        """Run `action`, and repeat it with a new layout if a migration has removed something that it names. Raises
-        `BrokerRefused` if the subscriber needs that. Without a `session`, the action has transactions of its own."""
+        """Run `action`. If it fails because a migration has removed a column or an index, read the layout again and
+        repeat it.
+
+        Raises `BrokerRefused` if the subscriber needs what was removed. Without a `session`, the action has
+        transactions of its own.
+        """
         old_layout = self.layout
         try:
             return await action()
@@ -220,6 +246,7 @@ class OwnRows(SqlRows):
             new_layout = await (
                 self._database.read(old_layout.read_again) if session is None else old_layout.read_again(session)
             )
+            # The table is unchanged, so the error has another cause.
             if (new_layout.facts, new_layout.body) == (old_layout.facts, old_layout.body):
                 raise
         check_lost_columns(
@@ -251,9 +278,10 @@ class OwnRows(SqlRows):
         return await self._retry_after_migration(None, partial(super()._renew, rows, expiries))
 
     async def promote_due_rows(self, session: Session) -> bool:
-        """Return False, because no rows need preparing.
+        """Return False, because an own table needs no preparation before a claim.
 
-        Raises `Obstructed` for a row without an id, which no claim sees.
+        This hook also checks now and then for pending rows with a null id, which no claim would ever see. It raises
+        `Obstructed` for them, so that health reports the problem.
         """
         layout = self.layout
         if layout.nullable_ids and time.monotonic() - self._null_ids_checked_at > _NULL_ID_CHECK_SECONDS:
@@ -261,7 +289,8 @@ class OwnRows(SqlRows):
             missing = " or ".join([f"{column} is null" for column in layout.nullable_ids])
             sql = f"select 1 from {layout.sql} where ({missing}) and {layout.pending} limit 1"
             if await session.rows(sql, layout.values):
-                # The next search comes shortly before this refusal's cooldown ends.
+                # Health shows this refusal for a cooldown. Search again shortly before that ends, so that the report
+                # has no gap.
                 self._null_ids_checked_at += REFUSAL_COOLDOWN_SECONDS - 2 * _NULL_ID_CHECK_SECONDS
                 raise _obstructed(None, None, "its id is null: give it one, or delete it")
         return False
@@ -271,21 +300,24 @@ class OwnRows(SqlRows):
     ) -> Sequence[ResultRow]:
         """Return the first candidates of a claim. Among equal priorities, those with a due time go before the others.
 
-        An index of MySQL has the rows without a due time first, so a second query may be needed.
+        MySQL's index has the rows without a due time first. So a second query is needed if such rows fill the limit.
         """
         layout = self.layout
         due = self.layout.roles.get("due")
         if self._ordered or due is None or not due.nullable:
             return await super()._read_candidates(session, where, values, limit)
         priority = layout.sql_of("priority")
-        # A record is: no key, whether it lacks a due time, its priority, and its id.
+        # The columns of a record: 0 the key (always null here), 1 whether the row lacks a due time, 2 its priority, and
+        # then its id.
         sql = f"select null, {due.sql} is null, {priority}, {layout.id_list} from {layout.sql} where {where}"
         order = f"order by {layout.order} limit ?"
         first = await session.rows(f"{sql} {order}", [*values, limit])
-        # The limit cuts them off.
+        # The last priority has rows without a due time, so the limit may have cut off its rows that have one. Read
+        # those too.
         if len(first) == limit and any(record[1] and record[2] == first[-1][2] for record in first):
             same_priority = f"{sql} and {priority} <=> ? and {due.sql} is not null {order}"
             first = [*first, *await session.rows(same_priority, [*values, first[-1][2], limit])]
+        # Sort by priority, in the order of the query, and then put the rows with a due time first.
         ranks = {rank: i for i, rank in enumerate(dict.fromkeys([record[2] for record in first]))}
         return sorted(first, key=lambda record: (ranks[record[2]], record[1]))
 
@@ -296,6 +328,7 @@ class OwnRows(SqlRows):
         except Exception as error:
             if (reason := self.layout.row_refusal(error)) is None or self.layout.table.form != "lease":
                 raise
+        # The table refuses some row. Lease the rows one by one, to find out which.
         if len(rows) == 1:
             raise _obstructed(rows[0].id, rows[0].key if self._ordered else None, reason)
         for row in rows:
@@ -304,30 +337,32 @@ class OwnRows(SqlRows):
     async def _ready_condition(self, session: Session, now: int) -> tuple[str, list[object]]:
         """Return the condition that a row may be claimed now, with its values; see `due_rows`.
 
-        To check one row for earlier ones, MySQL reads all rows of its key. So there, only keys with a waiting row are
-        checked, and none that the claim skips anyway.
+        In an ordered subscription, a row must not have an earlier, delayed row of its key. To check that for one row,
+        MySQL reads all rows of the key. So on MySQL, the check is limited to the keys that have a delayed row, and that
+        the claim does not skip anyway.
         """
         layout = self.layout
-        checked, values = due_condition(layout, now, self._ordered, self._subscription.retries_hold_key)
+        full_condition, values = due_condition(layout, now, self._ordered, self._subscription.retries_hold_key)
         if not (self._ordered and values and self._dialect.for_update):
-            return checked, values
+            return full_condition, values
         due, times = layout.time_passed("due", now)
         key = layout.roles["key"]
         sql = (
             f"select {key.sql} from {layout.sql} where {layout.open_rows} and {key.sql} is not null and "
             f"not {due} limit ?"
         )
-        waiting = [record[0] for record in await session.rows(sql, [*layout.values, *times, _MAX_LISTED_KEYS])]
-        if len(waiting) < _MAX_LISTED_KEYS:
-            if not (keys := set(waiting).difference(self.skipped_keys)):
+        delayed_keys = [record[0] for record in await session.rows(sql, [*layout.values, *times, _MAX_LISTED_KEYS])]
+        if len(delayed_keys) < _MAX_LISTED_KEYS:
+            if not (keys := set(delayed_keys).difference(self.skipped_keys)):
                 return due, times
-            unchecked, key_values = self._dialect.not_in(key.exact, keys)
+            needs_no_check, key_values = self._dialect.not_in(key.exact, keys)
+        # There are too many such keys to list. Only the skipped keys are spared the check.
         elif self.skipped_keys:
-            unchecked = f"{key.exact} in ({qmarks(self.skipped_keys)})"
+            needs_no_check = f"{key.exact} in ({qmarks(self.skipped_keys)})"
             key_values = list(self.skipped_keys)
         else:
-            return checked, values
-        return f"{due} and case when {unchecked} then 1 else {checked} end", [*times, *key_values, *values]
+            return full_condition, values
+        return f"{due} and case when {needs_no_check} then 1 else {full_condition} end", [*times, *key_values, *values]
 
     async def _to_rows(self, session: Session, records: Sequence[ResultRow], claim: Claim) -> list[TableRow]:
         """Return the deliveries for claimed records, with their due times, signs of a crash, lanes and
@@ -341,6 +376,8 @@ class OwnRows(SqlRows):
                 due_at = (due.decode_time(record[_DUE_INDEX]) or 0) / SECOND
                 if due_at > row.due:
                     row.due = due_at
+        # A free row that still has a lease time was never settled: its process has crashed. A time up to one second
+        # after 1970 only stands for null.
         for i in [i for i, record in enumerate(records) if record[1] is not None]:
             if (layout.roles["leased_until"].decode_time(records[i][1]) or 0) > SECOND:
                 rows[i].expired = True
@@ -373,7 +410,10 @@ class OwnRows(SqlRows):
             row.fault = f"query= returns {'several rows' if results else 'no row'} for it"
 
     def _update_sql(self, changes: Mapping[str, object]) -> tuple[str, list[object]]:
-        """Return an update of those roles that the table has, or empty text."""
+        """Return an ``update`` without a condition, and its values. `changes` has the new values by role.
+
+        Roles that the table lacks are left out. If none remains, the statement is an empty string.
+        """
         layout = self.layout
         by_column = {
             target.sql: target.clamp(value) for role, value in changes.items() if (target := layout.roles.get(role))
@@ -406,7 +446,9 @@ class OwnRows(SqlRows):
     async def _write_outside_claim(self, session: Session, updates: Sequence[RowUpdate[TableRow]]) -> Collection[RowId]:
         """Write outcomes outside of a claim's transaction.
 
-        Without a fence, only the filter tells whether the service's statement has finished a row.
+        With ``on_done=`` or ``on_dead=``, a finished row may have no mark. For a row without a fence, only ``where=``
+        then tells whether it is finished already. Such a row is left out, so that the user's statement does not run
+        twice.
         """
         table = self.layout.table
         if (table.on_done or table.on_dead) and (unfenced := [update for update in updates if not update.row.fences]):
@@ -435,13 +477,15 @@ class OwnRows(SqlRows):
         count = 0
         now = 0 if table.done is None else await session.now()
         stores_attempts = table.attempts is not None and not table.deletes
+        # One statement per value of the attempts column, if that is stored.
         for attempt in {row.attempt for row in rows} if stores_attempts else (0,):
             sql, values = self._finish_sql(attempt, now)
             for where, fence_values in self._fenced_conditions(
                 [row for row in rows if row.attempt == attempt] if stores_attempts else rows
             ):
                 count += await session.run(f"{sql} where {where}", values + fence_values)
-        # A trigger has skipped them.
+        # Fewer rows were changed than expected. If they are still ours and unfinished, a trigger has skipped the
+        # change.
         if count < len(rows) and await self._select_ids(session, list(self._fenced_conditions(rows))):
             raise StillPending(STILL_PENDING_TEXT)
         return count
@@ -466,7 +510,7 @@ class OwnRows(SqlRows):
                 else self._update_sql_for(update, now)
             )
             ids_by_statement.setdefault((sql, tuple(values)), []).append(update.row.id)
-        # First, so that the service's statement has the last word.
+        # streamfw's changes come first, so that the user's statement can override them.
         for (sql, shared_values), ids in ids_by_statement.items():
             if sql:
                 await self._run_for_ids(session, sql, shared_values, ids)
@@ -480,7 +524,8 @@ class OwnRows(SqlRows):
         """Return the statement for an update that neither deletes nor finishes its row, without a condition."""
         roles = self.layout.roles
         changes = {"attempts": attempts_to_store(update), **self.layout.unleased}
-        if update.action == BACK and update.row.recovered:  # see `estimate_recovered`
+        # A released suspect of a crash keeps an expired lease; see `estimate_recovered`.
+        if update.action == BACK and update.row.recovered:
             changes["leased_until"] = roles["leased_until"].encode_time(now - SECOND)
         if update.action == DEAD:
             changes |= {"error": _dead_letter_reason(update), **self._mark_values("dead", now)}
@@ -489,7 +534,11 @@ class OwnRows(SqlRows):
         return self._update_sql(changes)
 
     async def _run_own_sql(self, session: Session, sql: str, update: RowUpdate[TableRow]) -> None:
-        """Run a statement of the service. If its column cannot store the characters of the error, replace them."""
+        """Run one of the user's statements (``on_done=``, ``on_retry=``, ``on_dead=``) for a row.
+
+        On MySQL, the column that gets ``:error`` may not take every character. So up to three texts are tried: the full
+        reason, the reason without the characters that utf8mb3 lacks, and plain ASCII.
+        """
         reason = _dead_letter_reason(update)
         if not reason.isascii() and self._dialect.for_update:  # SQLite stores any text
             for text in dict.fromkeys([reason, _NON_BMP_CHARACTER.sub("\ufffd", reason)]):
@@ -508,6 +557,7 @@ class OwnRows(SqlRows):
         """Return a statement of the service with ``?`` for its named placeholders, and their values."""
         ids = dict(zip(self.layout.table.ids, self.layout.id_values(update.row.id), strict=True))
         by_name = {"id": update.row.id, "attempt": update.row.attempt, "delay": update.delay, "error": error, **ids}
+        # The names are looked up in the escaped SQL.
         by_name = {self._dialect.escape_qmarks(name): value for name, value in by_name.items()}
         values: list[object] = []
 
@@ -535,7 +585,7 @@ class OwnRows(SqlRows):
             message_id=_storable(row.message_id),
             key=row.key and _storable(row.key),
             headers=headers.merged({ROW_HEADER: _row_to_json(full_row), ROW_ORIGIN_HEADER: row.name.encode()}),
-            stored=True,
+            stored=True,  # the body was accepted before, so no size limit applies
         )
         for error in filter(None, await self._queues.store(session, [letter])):
             raise BrokerRefused(f"a dead letter cannot be stored: {error}") from error
@@ -564,6 +614,7 @@ def _dead_letter_reason(update: RowUpdate[TableRow]) -> str:
 
 
 def _storable(text: str) -> str:
+    """Return the text with "?" for what a text column cannot store: NUL and lone surrogates."""
     return text.encode("utf-8", "replace").decode().replace("\0", "?")
 
 
@@ -573,7 +624,7 @@ def _row_to_json(row: Mapping[str, object]) -> bytes:
     def encode_value(value: object) -> object:
         if isinstance(value, bytes) or (isinstance(value, str) and value.encode("utf-8", "replace").decode() != value):
             return {"base64": as_bytes(value)}
-        if isinstance(value, timedelta):  # MySQL's time
+        if isinstance(value, timedelta):  # MySQL's TIME, written as [-]hours:mm:ss.micro
             seconds, micro = divmod(abs(value) // timedelta(microseconds=1), SECOND)
             return f"{'-' * (value.days < 0)}{seconds // 3600}:{seconds // 60 % 60:02}:{seconds % 60:02}.{micro:06}"
         return value if isinstance(value, int | float | None) else str(value)

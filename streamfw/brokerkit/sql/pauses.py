@@ -1,4 +1,4 @@
-"""Stores which groups are paused, in the table ``streamfw_pause``."""
+"""Stores which consumer groups ``streamfw pause`` has paused, in the table ``streamfw_pause``."""
 
 from __future__ import annotations
 

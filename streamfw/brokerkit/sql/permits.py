@@ -1,11 +1,13 @@
-"""Stores the reserved permits of a group: one row of ``streamfw_member`` for each process that has or wants some.
+"""Stores the permits of a concurrency limit that all processes of a group share.
 
-A *permit* is the right to run one handler under a limit that all processes share.
+A *permit* is the right to run one handler under the limit. ``streamfw_member`` has one row for each process that has or
+wants permits. A process asks with a `PermitClaim`, and gets what the unexpired rows of the others leave.
 
-The columns are shaped by release 2c68d70f, which may run beside this one. Its processes divide a limit evenly among
-these rows, and take only the permits that no row has. They count the column ``permits`` in parts of the limit
-(`PermitClaim.parts`), and store in ``since`` when they joined. Our rows have their exact count in ``since``, negated.
-So they also come first, and get what cannot be divided.
+The columns have odd meanings, because processes of an earlier release (2c68d70f) may use the same rows:
+- An old process stores in ``permits`` its share in parts of the limit (`PermitClaim.parts`), and in ``since`` the time
+  at which it joined. Old processes divide a limit evenly among all rows, and take only the permits that no row has.
+- This release also fills ``permits`` in parts, rounded up. It stores its exact count in ``since``, negated. So for the
+  old processes, our rows look like the earliest members, which get what cannot be divided evenly.
 """
 
 from __future__ import annotations
@@ -41,7 +43,8 @@ class SqlPermits:
     async def reserve(self, claim: PermitClaim) -> PermitGrant:
         """Store this process's permits, and grant as many of the wanted ones as are free.
 
-        It does not wait for a handler of this process that has locked the database.
+        If a handler of this process has locked the database, the result comes from `_preview`, and the write follows
+        later.
         """
         return await self._database.renew(partial(self._store, claim=claim), partial(self._preview, claim=claim))
 
@@ -57,6 +60,7 @@ class SqlPermits:
         now = await session.now()
         grant = _compute_grant(claim, others, now)
         to_delete = [[self._row_key[0], token] for token, _, _, expires in others if expires <= now]
+        # Keep a row while this process has permits or waits for some. Otherwise remove it.
         if (reserved := claim.used + grant.count) or claim.wanted:
             parts = (reserved * claim.parts + claim.limit - 1) // claim.limit  # rounded up
             expires = now + int((claim.lasts if reserved else claim.waits) * SECOND)
@@ -79,4 +83,5 @@ def _compute_grant(claim: PermitClaim, others: Sequence[ResultRow], now: int) ->
             taken += -since if since <= 0 else parts * claim.limit // claim.parts
             is_awaited = is_awaited or since == 0
     free = claim.limit - claim.used - taken
+    # The fields are `count`, `exhausted` and `awaited`.
     return PermitGrant(max(0, min(claim.wanted, free)), taken > 0 and free <= claim.wanted, is_awaited)

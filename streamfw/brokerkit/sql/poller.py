@@ -1,6 +1,8 @@
-"""Polls all standard queues of a connection with one read, which saves a claim per idle queue.
+"""Polls all of a connection's queues in the standard table with one read, and wakes the sources that have messages.
 
-The result is only a hint: each source still claims by itself about every `SOURCE_POLL_SECONDS`.
+SQLite and MySQL send no notifications. Without this poller, each source (the object that fetches one subscriber's
+messages) would poll with a claim, which is a write transaction. The result is only a hint: each source still claims by
+itself about every `SOURCE_POLL_SECONDS`.
 """
 
 from __future__ import annotations
@@ -19,7 +21,9 @@ from .standard_rows import StandardRows
 
 SOURCE_POLL_SECONDS: Final = 1.0
 _QUEUES_PER_STATEMENT: Final = 100
-# For one group: the id of a free row, and when the next one is due. A join with the groups could use no range.
+# For the group with the id ``{id}``: that id, the id of a row that is free now, and the earliest due time of a delayed
+# row. The ``?`` is now. The queries of all groups are joined by ``union all``, because a join with the table of groups
+# could not use an index range.
 _POLL_GROUP: Final = """
 select {id}, (select id from {table} where consumer = {id} and due is null
     and (leased_until is null or leased_until <= ?) limit 1),
@@ -27,7 +31,8 @@ select {id}, (select id from {table} where consumer = {id} and due is null
 
 
 class QueuePoller:
-    """Wakes those of `readers` that have messages.
+    """Wakes the sources in `readers` that have messages. `readers` is the connection's live mapping from each source to
+    its statements.
 
     It polls after `poll_soon`, and at the intervals of `PollInterval`.
     """
@@ -55,14 +60,15 @@ class QueuePoller:
         previous_free_rows = self._free_rows
         try:
             waits = await self._seconds_until_due(sorted(set(consumers.values())))
-        except BrokerError:  # their claims report it
+        except BrokerError:  # wake all sources, whose own claims then report the error
             waits = dict.fromkeys(consumers.values(), 0.0)
         for source, consumer in consumers.items():
             if consumer in waits:
                 source.wake(waits[consumer])
 
         now = asyncio.get_running_loop().time()
-        if self._free_rows - previous_free_rows:  # a row that stays, as in a paused queue, is no traffic
+        # Only a new row counts: one that stays, as in a paused queue, is no traffic.
+        if self._free_rows - previous_free_rows:
             self._interval.record_hit(now)
         return self._interval.next_delay(now)
 

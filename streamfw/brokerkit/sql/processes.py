@@ -1,4 +1,6 @@
-"""Stores the latest report of each running process, in the table ``streamfw_process``."""
+"""Stores the latest report of each running process, for ``streamfw status`` and the dashboard, in the table
+``streamfw_process``.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,8 @@ class SqlProcesses(ProcessStore):
     async def note_process(self, process: str, report: bytes | None) -> None:
         """Store the report of a process.
 
-        None removes it, together with all reports older than `REPORT_LIFETIME_SECONDS` seconds.
+        If `report` is None, remove the stored report instead, together with all reports older than
+        `REPORT_LIFETIME_SECONDS` seconds.
         """
 
         async def work(session: Session) -> int:

@@ -1,8 +1,12 @@
-"""Registers groups, and publishes into the standard table. Functions with a `session` run inside a transaction.
+"""Registers consumer groups, and publishes into the *standard table*, the queue table that streamfw creates.
 
 ``streamfw_consumer`` has one row per group of a queue. Its id is called a *consumer*. A message gets one row in
-``streamfw_message`` for each group. A queue without groups has the *empty group*, which *keeps* its messages for the
-first real one.
+``streamfw_message`` for each group, and these rows have the same value in ``copies``.
+
+A message may be published before any group exists. So a queue without groups has the *empty group*, whose name is "".
+It *keeps* the messages, and the first real group takes over its row.
+
+Functions with a `session` run inside a transaction.
 """
 
 from __future__ import annotations
@@ -35,9 +39,11 @@ def _copy_sql(**changed: str) -> str:
 
 
 _INSERT: Final = f"{_INSERT_INTO} values ({', '.join(['?'] * len(_COLUMNS))})"
+# Copies kept messages to another group. Takes that group's id, and the ids of the rows for ``{}``.
 _COPY_KEPT: Final = _copy_sql(consumer="?", copies="coalesce(copies, id)") + " where id in ({}) order by id"
+# Copies a message so that it is due at once. Takes the group's id, a new timestamp or null, `copies` and the headers.
 _COPY: Final = _copy_sql(consumer="?", due="null", created="coalesce(?, created)", copies="?", headers="?")
-_ABANDONED_AFTER: Final = 3600 * SECOND  # until the reply inbox of a killed process is removed
+_ABANDONED_AFTER: Final = 3600 * SECOND  # the time without a reader after which a reply queue is removed
 
 
 class StandardTable:
@@ -48,7 +54,7 @@ class StandardTable:
     """
 
     inserts: OwnInserts | None = None
-    # Creates a queue outside of the caller's transaction.
+    # Creates a queue outside of the caller's transaction. Only `in_long_transaction` sets it.
     _create_committed: Callable[[str], Awaitable[Mapping[str, int]]] | None = None
 
     def __init__(self, dialect: Dialect, max_body: int, on_stored: Callable[[Iterable[str]], None]) -> None:
@@ -59,7 +65,8 @@ class StandardTable:
     def in_long_transaction(self, write: _WriteGroups) -> Self:
         """Return a copy for a long transaction, which commits a new queue at once through `write`.
 
-        Otherwise other publishers would wait for the row of that queue.
+        Otherwise the transaction would lock the new queue's row until its end, and other publishers would wait for
+        that.
         """
         queues = copy.copy(self)
         queues._create_committed = lambda name: write(partial(self.groups, name=name))
@@ -80,6 +87,8 @@ class StandardTable:
         if not rows and create:
             if self._create_committed is not None:
                 return await self._create_committed(name)
+            # ``founder`` is 1 only in a queue's first row, and (queue, founder) is unique. So two processes cannot both
+            # create that row, even after it was renamed to a real group.
             insert = "insert into streamfw_consumer (queue, grp, founder) values (?, '', 1)"
             await session.run(f"{insert} {self.dialect.on_conflict(['queue', 'founder'])}", [name])
             rows = await session.rows(f"{sql} {self.dialect.read_latest}", [name])
@@ -90,6 +99,7 @@ class StandardTable:
         await self.dialect.lock_name(session, name)
         groups = await self.groups(session, name)
         now = await session.now()
+        # The group exists already, or it takes over the row of the empty group.
         if (consumer := groups.get(group, groups.get(""))) is not None:
             await session.run("update streamfw_consumer set grp = ?, seen = ? where id = ?", [group, now, consumer])
             return consumer
@@ -99,11 +109,12 @@ class StandardTable:
     async def register_all(self, session: Session, name: str, groups: Sequence[str]) -> None:
         """Register groups together. If they are the first ones, each gets the kept messages."""
         await self.dialect.lock_name(session, name)
-        kept = (await self.groups(session, name)).get("")
+        empty_group_id = (await self.groups(session, name)).get("")
         consumers = [await self.register(session, name, group) for group in groups]
-        if kept is None:
+        if empty_group_id is None:
             return
-        rows = await session.rows("select id from streamfw_message where consumer = ? order by id", [kept])
+        # The first group has taken over the kept rows. The other groups get copies.
+        rows = await session.rows("select id from streamfw_message where consumer = ? order by id", [empty_group_id])
         for chunk in chunks([row[0] for row in rows]):
             for consumer in consumers[1:]:
                 await session.run(_COPY_KEPT.format(qmarks(chunk)), [consumer, *chunk])
@@ -137,15 +148,16 @@ class StandardTable:
 
     def refusal(self, message: Outgoing) -> PublishError | None:
         """Return an error if the table cannot store a message."""
-        if len(message.body) > self.max_body and not message.stored:
+        if len(message.body) > self.max_body and not message.stored:  # `stored`: accepted before, and only moved now
             reason = f"its body of {len(message.body)} bytes is larger than max_body={self.max_body}"
             return TooLarge(reason, name=message.name, message_id=message.message_id)
         reason = self.name_mistake(message.name) or text_mistake(message.message_id + (message.key or ""))
         if message.headers.pairs:
+            # NUL is allowed in a header's name.
             reason = reason or text_mistake("".join([name for name, _ in message.headers.pairs]).replace("\0", ""))
         if not -(2**31) <= message.priority < 2**31:
             reason = f"priority={message.priority} is not between -2**31 and 2**31"
-        if not 0 <= message.delay < 10**9:
+        if not 0 <= message.delay < 10**9:  # the upper limit is about 31 years
             reason = f"delay={message.delay!r} is not a number of seconds from now"
         return Rejected(reason, name=message.name, message_id=message.message_id) if reason else None
 
@@ -164,6 +176,8 @@ class StandardTable:
         now = await session.now()
         for message in messages:
             if (error := self.refusal(message)) is None:
+                # `message.kept`: a queue without groups may keep the message. `any(groups)` is False if there is only
+                # the empty group.
                 groups = groups_by_name.get(message.name) or await self.groups(session, message.name, message.kept)
                 groups_by_name[message.name] = groups
                 if message.kept or any(groups):
@@ -205,7 +219,11 @@ class StandardTable:
 
 
 def new_copies_id(groups: Mapping[str, int]) -> int | None:
-    """Return a value for the column ``copies``, which joins the rows of one message. It is negative, so it is no id."""
+    """Return a value for the column ``copies``, which is equal in all rows of one message. None if there is only one
+    row.
+
+    The value is negative, so it cannot clash with the row ids that `_COPY_KEPT` stores there.
+    """
     return -new_token() if len(groups) > 1 else None
 
 

@@ -1,6 +1,8 @@
 """Stores the use of rate limits that processes share, in the table ``streamfw_rate``.
 
-Each process has one row per limit. Its column ``uses`` has pairs of a count and the time until which it counts.
+Each start of a handler counts against a limit for a while. Each process has one row per limit. Its column ``uses`` has
+a JSON list of pairs: a number of starts, and the time until which they count. A process asks with a `RateClaim`, and
+gets what the pairs of the other processes leave.
 """
 
 from __future__ import annotations
@@ -27,9 +29,9 @@ class SqlRates:
         database.add_lease_term(term_of(PERMIT_LEASE_SECONDS))
 
     async def reserve(self, scope: str, member: str, claims: Sequence[RateClaim]) -> Sequence[RateGrant]:
-        """Store a process's uses, and grant each claim what the other processes have left.
+        """Store the uses of the process `member`, and grant each claim what the other processes have left.
 
-        It also deletes expired rows.
+        Calls with the same `scope` run one after another. Each also deletes some expired rows.
         """
 
         async def work(session: Session) -> list[RateGrant]:
@@ -37,6 +39,7 @@ class SqlRates:
             now = await session.now()
             grants = [await self._grant(session, as_key(member), claim, now) for claim in claims]
             sql = f"select name, member_id from streamfw_rate where expires < ? limit ? {self._dialect.skip_locked}"
+            # More than a call can add, so the table shrinks.
             expired = await session.rows(sql, [now, 100 + len(claims)])
             await session.run_many("delete from streamfw_rate where name = ? and member_id = ?", expired)
             return grants
@@ -44,8 +47,9 @@ class SqlRates:
         return await self._database.reserve(work)
 
     async def _grant(self, session: Session, member: bytes, claim: RateClaim, now: int) -> RateGrant:
-        """Return the grant for one claim, with the seconds until the first use of another process ends, and
-        store it.
+        """Grant what is free of one claim, and store this process's uses, including the grant.
+
+        The result also has the seconds until the first use of another process ends.
         """
         keys = [as_key(claim.name), member]
         rows = await session.rows("select uses from streamfw_rate where name = ? and member_id <> ?", keys)

@@ -1,4 +1,8 @@
-"""Removes messages from the standard table of a broker on plain SQL."""
+"""Removes messages from streamfw's standard queue table on SQLite and MySQL, for ``streamfw purge`` and ``discard``.
+
+A `Removal` says which messages to take, whether claimed ones count, and whether they become dead letters (`letter`).
+The work is done in *portions*, each in a short transaction of its own.
+"""
 
 from __future__ import annotations
 
@@ -33,14 +37,15 @@ class StandardRemoval:
         layout = self._layout
         removal = self._removal
         sql = f"select min(id), max(id) from {layout.by_order} where consumer = ?"
-        ((first_id, last_id),) = await self._database.rows(sql, layout.values)
+        ((first_id, last_id),) = await self._database.rows(sql, layout.values)  # later messages are not removed
         await self._unique_windows.read(self._database)
         where = "substr(message_id, 1, ?) = ?"
         values = [len(removal.prefix), removal.prefix]
         if removal.message_id is not None:
             where = "message_id = ?"
             values = [removal.message_id]
-        # ``+`` keeps SQLite at the primary key. With the group's index, it would sort all rows for each portion.
+        # The unary ``+`` keeps SQLite from using the index on ``consumer``, so it reads by primary key. With the
+        # group's index, it would sort all rows for each portion.
         sql = f"select id from {layout.by_id} where id between ? and ? and +consumer = ? and {where} order by id desc"
         while last_id is not None:
             rows = await self._database.rows(f"{sql} limit ?", [first_id, last_id, *layout.values, *values, PORTION])
@@ -62,7 +67,7 @@ class StandardRemoval:
             await self._copy_to_dead_letters(session, rows)
         await delete_messages(session, dialect, [row[0] for row in rows])
         message_ids = [row[1] for row in rows]
-        await self._unique_windows.end_windows(session, message_ids)
+        await self._unique_windows.end_windows(session, message_ids)  # so that their unique keys can be published again
         remaining = await session.rows(f"select message_id from {self._layout.by_id} where id in ({qmarks(ids)})", ids)
         return Portion(message_ids, claimed=sum(removal.takes(row[0]) for row in remaining))
 

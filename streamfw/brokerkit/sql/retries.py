@@ -1,7 +1,8 @@
-"""Lists the retries that wait in a table, and makes them due. Functions with a `session` run inside a transaction.
+"""Lists the retries that wait in a queue table, and makes them due. Functions with a `session` run in a transaction.
 
-`standard` says that the table is streamfw's own. There, the delay of an ordered retry is a lease without a token. All
-other delays are in the column ``due``.
+The argument `standard` is True for streamfw's own queue table, and False for a user's table. A retry's delay is
+normally in the column ``due``. But in the standard table, the delay of an ordered retry is stored as a lease without a
+token, because a lease also keeps the later rows of its key waiting.
 """
 
 from __future__ import annotations
@@ -22,12 +23,17 @@ _ANY_SIZE: Final = 2**31 - 1  # as a limit, it lets everything through
 
 
 def _retry_conditions(layout: Layout, standard: bool, now: int) -> list[tuple[str, str, list[object]]]:
-    """Return the roles that store delays, each with the condition for its retries and the values."""
+    """Return a triple for each column that stores delays: its role, the condition for its retries, and the condition's
+    values.
+
+    The list is empty if the table lacks the columns to recognise a retry.
+    """
     if not {"due", "attempts"} <= layout.roles.keys():
         return []
     if not standard:
         is_later = f"{layout.sql_of('attempts')} > 0 and {layout.roles['due'].compare_time('>')}"
         return [("due", is_later, [layout.roles["due"].encode_time(now)])]
+    # A retry that used no attempt has only its last error.
     has_failed = "token is null and (attempts > 0 or instr(headers, ?) > 0)"
     holds_key = "leased_until is not null and leased_until > 0 and message_key is not null"
     return [
@@ -51,6 +57,7 @@ async def _read_rows(
     records = await session.rows(
         f"{sql} order by {column.time_order} limit ?", [max_inline_bytes, *layout.values, *values, limit]
     )
+    # A dummy claim: the rows are only read.
     rows = records_to_rows(layout, [record[1:] for record in records], name, Claim(0, 0.0))
     return [(row, column.decode_time(record[0]) or 0) for row, record in zip(rows, records, strict=True)]
 
@@ -66,6 +73,7 @@ async def read_retries(
     for condition in _retry_conditions(layout, standard, await session.now()):
         for row, due in await _read_rows(session, layout, name, condition, limit - len(retries), _ANY_SIZE):
             raw = row.raw_headers if isinstance(row.raw_headers, bytes) else None
+            # `condition[0]` is the role.
             holds_key = condition[0] == "leased_until" if standard else hold_keys and row.key is not None
             retries.append(
                 RetryingMessage(
@@ -90,7 +98,7 @@ async def make_retries_due(session: Session, layout: Layout, standard: bool, mes
     now = await session.now()
     for condition in _retry_conditions(layout, standard, now):
         role, where, values = condition
-        rows = await _read_rows(session, layout, "", condition, _ANY_SIZE, 0)
+        rows = await _read_rows(session, layout, "", condition, _ANY_SIZE, 0)  # all rows, without their bodies
         ids: Sequence[RowId] = [row.id for row, _ in rows if row.message_id in message_ids]
         column = layout.roles[role]
         for chunk in chunks(ids, 200):

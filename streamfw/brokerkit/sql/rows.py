@@ -1,11 +1,19 @@
-"""The statements that claim and settle rows, for any table with columns by role (see `Layout`).
+"""The statements that claim, renew and settle the rows of a queue table on SQLite and MySQL.
 
-A claim reads rows and then leases them, in one transaction. An ordered claim skips the keys that other processes hold,
-and never runs at the same time as their claims. It continues the keys of its own source, whose lanes keep the order.
+`SqlRows` is the base of `StandardRows`, for streamfw's own table, and of `OwnRows`, for a user's table. Its `Layout`
+has the fragments of SQL, with the columns by *role*, such as ``due`` or ``key``.
+
+A *claim* reads rows and then leases them, in one transaction. A *lease* is an expiry time in ``leased_until``, which
+the process renews. With one writer (SQLite), one query finds the rows. With several writers (`dialect.for_update`,
+MySQL), `_lock_next` first lists candidates and then locks them by id.
+
+In an ordered subscription, the rows of a key form a *lane*, and run one after another. An ordered claim skips the keys
+that other processes hold, and never runs at the same time as their claims. It may take further rows of the keys that
+its own source holds, because their lanes keep the order.
 
 A *fence* is the value that proves that a leased row is still ours; see `FencedRows`. Rows that share a fence and an
-outcome share a statement. The public methods that take a session also serve the transactions of handlers and of the row
-lock form. A *record* is a row of a query's result.
+outcome share a statement. A *record* is a row of a query's result. The public methods that take a session also serve
+the transactions of handlers, and sources that claim by row locks.
 """
 
 from __future__ import annotations
@@ -59,12 +67,12 @@ class SqlRows(FencedRows):
 
     _select_list: str
     """What a claim reads. It has one ``?``, for the largest body, and ends with the id."""
-    _lease_assignments = ""  # further ones for the update of `lease`, each with a comma after it
+    _lease_assignments = ""  # further assignments for the update in `lease`, each with a comma after it
 
     def __init__(
         self, database: Database, queues: StandardTable, layout: Layout, subscription: Subscription, lease: float
     ):
-        super().__init__("token" not in layout.roles)
+        super().__init__("token" not in layout.roles)  # without a token column, the expiry is the fence
         self._database = database
         self._queues = queues
         self.layout = layout  # replaced if the table or the group changes
@@ -73,7 +81,8 @@ class SqlRows(FencedRows):
         self._dialect = database.dialect
         self.log = database.log
         self._lease_micros = int(lease * SECOND)
-        if "leased_until" in layout.roles:  # it must not end before the process thinks so
+        # The column may round down, and the lease must not end before the process thinks so.
+        if "leased_until" in layout.roles:
             self._lease_micros += layout.roles["leased_until"].precision
         self._ordered = subscription.ordered_by is not None  # the rows of a key must not overtake each other
         self._ids_per_statement = 1000 if len(layout.ids) == 1 else 200
@@ -114,14 +123,16 @@ class SqlRows(FencedRows):
     async def _lease_selected(self, select: Work[list[TableRow]], claim: Claim) -> list[TableRow]:
         """Run `select` and lease its rows, in one transaction.
 
-        If the commit is in doubt, remember them for `find_unseen`.
+        If the reply to the commit is lost, remember the rows for `find_unseen`.
         """
         rows: list[TableRow] = []
 
         async def work(session: Session) -> list[TableRow]:
             rows[:] = await select(session)
+            # The claim has waited for most of its lease, probably through an outage, and has found rows with expired
+            # leases.
             if claim.until - time.monotonic() < self._lease_micros / SECOND / 4 and any(row.recovered for row in rows):
-                rows.clear()  # it has waited through an outage, and their owners are about to renew them
+                rows.clear()  # their owners are about to renew them
             if rows:
                 await self.lease(session, rows, claim)
             return rows
@@ -129,17 +140,17 @@ class SqlRows(FencedRows):
         try:
             return await self._database.write(work)
         except BrokerError as error:
-            if rows and self._database.classify_error(error) == "cut":
+            if rows and self._database.classify_error(error) == "cut":  # "cut": it may have been committed
                 for row in rows:
-                    row.body = b""
+                    row.body = b""  # only their ids and fences are needed, so free the memory
                 self._in_doubt.append(rows)
             raise
 
     async def find_unseen(self, claim: Claim) -> list[TableRow]:
-        """Return the rows that a claim in doubt has leased.
+        """Return the rows that a claim has leased although the reply to its commit was lost.
 
-        If its commit has failed, another claim may have stored the same coarse time. So such a fence is trusted only
-        shortly before the lease ends.
+        If the commit has failed and the fence is a time in whole seconds, another process's claim may have stored the
+        same value. So such a fence is trusted only shortly before the lease ends, when any live owner has renewed it.
         """
         is_exact = not self._fences_by_time or self.layout.roles["leased_until"].precision == 1
         rows = next((rows for rows in self._in_doubt if rows[0].claim is claim), None)
@@ -164,11 +175,13 @@ class SqlRows(FencedRows):
         """Lock and return the next rows, without a lease. `own_ids`: this source's rows, whose keys it may continue."""
         layout = self.layout
         if self._ordered:
+            # Ordered claims of a queue take turns.
             await self._dialect.lock_name(session, f"{layout.sql} {layout.values}")
         now = await session.now()
         self.skipped_keys = await self._busy_keys(session, now, skipped, own_ids) if self._ordered else ()
         other_keys, keys = self._other_keys_condition(self.skipped_keys) if self.skipped_keys else ("1 = 1", [])
-        # After the leases, because another process may replace one by a due time meanwhile.
+        # Read the due times after the leases, because another process may replace a lease by a due time meanwhile. In
+        # this order, one of the two reads sees it.
         is_ready, ready_values = await self._ready_condition(session, now)
         is_free, free_values = layout.time_passed("leased_until", now)
         is_due = f"{layout.claimable} and {other_keys} and {is_ready}"
@@ -176,6 +189,8 @@ class SqlRows(FencedRows):
         where = f"{is_due} and {is_free}"
         values = [*due_values, *free_values]
         if self._dialect.for_update:
+            # The candidates are listed by a wider condition than the one by which they are locked; see
+            # `_foreign_keys_condition`.
             listed = where, values
             if self._ordered:
                 is_foreign, own_keys = self._foreign_keys_condition()
@@ -225,7 +240,7 @@ class SqlRows(FencedRows):
     async def _read_candidates(
         self, session: Session, where: str, values: Sequence[object], limit: int
     ) -> Sequence[ResultRow]:
-        """Return the lane and the id of the first rows that a claim could take."""
+        """Return records with the key (null unless ordered) and the id of the first rows that a claim could take."""
         layout = self.layout
         key = layout.sql_of("key") if self._ordered else "null"
         sql = f"select {key}, {layout.id_list} from {layout.by_order} where {where} order by {layout.order} limit ?"
@@ -241,10 +256,11 @@ class SqlRows(FencedRows):
         max_inline_bytes: int,
         skipped: SkippedRows,
     ) -> Sequence[ResultRow]:
-        """Choose rows in a snapshot by the condition `listed`, and lock those of them that fulfil `where`, by id.
+        """Lock and return the next rows, on a database with several writers.
 
-        A locking scan would see only the later rows of a commit that it meets, and keep locks on rows that it does not
-        return. If others have them all, read further.
+        The rows are first chosen in a snapshot, by the condition and values in `listed`. Then those that fulfil `where`
+        are locked by id. A single locking scan would be wrong in two ways. If it met a commit, it would see only that
+        commit's later rows. And it would keep locks on rows that it does not return.
         """
         layout = self.layout
         size = limit
@@ -263,6 +279,8 @@ class SqlRows(FencedRows):
                         layout.id_of(record): record
                         for record in await session.rows(sql + self._dialect.skip_locked, parameters)
                     }
+            # If other claims have locked all candidates, try eight times as many further on. An ordered claim has no
+            # such rivals.
             if locked or self._ordered or len(ids) < size:
                 break
             tried.update(ids)
@@ -270,7 +288,7 @@ class SqlRows(FencedRows):
         self.has_listed_all = len(ids) < size
         blocked_keys = set()
         records = []
-        for row_id in ids:  # a row does not overtake a locked one of its key
+        for row_id in ids:  # a row must not overtake an earlier row of its key that could not be locked
             if row_id not in locked:
                 blocked_keys.add(key_by_id[row_id])
             elif key_by_id[row_id] is None or key_by_id[row_id] not in blocked_keys:
@@ -311,9 +329,11 @@ class SqlRows(FencedRows):
             rows = list[DueRow]()
             busy_keys: list[object] = list(skipped_keys)
             if self._ordered:
+                # The dummy ids only give the keys the shape of `SkippedRows`.
                 busy_keys = await self._busy_keys(session, now, dict(enumerate(skipped_keys)), ())
             conditions = await self._due_conditions(session, now, busy_keys)
-            # Without the `SkipMarks` of claims.
+            # The base class's method, because the override would use and change the `SkipMarks` of the claims. This
+            # check must be independent of them.
             others, keys = SqlRows._other_keys_condition(self, busy_keys) if busy_keys else ("1 = 1", [])
             free, until = layout.time_passed("leased_until", now)
             for due, times in conditions:
@@ -328,7 +348,11 @@ class SqlRows(FencedRows):
     async def _due_conditions(
         self, session: Session, now: int, busy_keys: list[object]
     ) -> list[tuple[str, list[object]]]:
-        """Return conditions that together select the due rows. Add to `busy_keys` the keys that they do not check."""
+        """Return conditions that together select the due rows.
+
+        On MySQL, `_ready_condition` may not check the keys that the last claim has skipped, so they are added to
+        `busy_keys`.
+        """
         if self._dialect.for_update:
             busy_keys += self.skipped_keys
         return [await self._ready_condition(session, now)]
@@ -344,6 +368,7 @@ class SqlRows(FencedRows):
         """Yield conditions, with their values, that together select those of these rows that are still ours."""
         layout = self.layout
         by_fences = defaultdict[tuple[int, ...], list[RowId]](list)
+        # Group the ids by their fences. Rows of one claim are adjacent, so `groupby` saves most lookups.
         for fences, same_fences in groupby(rows, _get_fences):
             by_fences[fences] += [row.id for row in same_fences]
         for fences, ids in by_fences.items():
@@ -397,6 +422,10 @@ class SqlRows(FencedRows):
         )
 
     async def _renew(self, rows: Sequence[TableRow], expiries: Sequence[int]) -> Collection[RowId]:
+        """Extend the leases of the rows that are still ours and not locked, and return their ids.
+
+        `expiries` has each row's new expiry if that is the fence. If it is empty, all rows get a full lease from now.
+        """
         where = list(self._fenced_conditions(rows))
         layout = self.layout
         ids_by_expiry = defaultdict[int | None, list[RowId]](list)
@@ -412,6 +441,7 @@ class SqlRows(FencedRows):
                 await self._run_for_ids(session, sql, [value], [row_id for row_id in ids if row_id in owned_ids])
             return owned_ids
 
+        # The second work only reads; see `Database.renew`.
         return await self._database.renew(work, partial(self._select_ids, where=where))
 
     async def _set_column(self, rows: Sequence[TableRow], column: str, values: Sequence[object]) -> None:
@@ -432,9 +462,9 @@ class SqlRows(FencedRows):
     # ----------------------------------------------------------------- bodies
 
     async def _read_payloads(self, rows: Sequence[TableRow], function: str) -> list[ResultRow]:
-        """Return the payload and the id of each row that is still ours.
+        """Return records with the payload and the id of each row that is still ours.
 
-        The SQL `function`, if any, is applied to it.
+        `function` is the name of an SQL function to apply to the payload, or an empty string.
         """
         layout = self.layout
         sql = f"select {function}({layout.sql_of('payload')}), {layout.id_list} from {layout.sql} where "
@@ -495,7 +525,10 @@ class SqlRows(FencedRows):
     async def _seconds_until_first_due(
         self, where: str, values: Sequence[object], after: float = -math.inf
     ) -> float | None:
-        """Return the seconds until the first due time of some rows. `where` lets no time before `after` pass."""
+        """Return the seconds until the first due time among the rows that meet `where`, or None.
+
+        The caller promises that `where` lets no time before `after` pass.
+        """
         due = self.layout.roles["due"]
 
         async def work(session: Session) -> float | None:
@@ -503,14 +536,17 @@ class SqlRows(FencedRows):
             records = await session.rows(sql, values)
             if not records or (first_due := due.decode_time(records[0][0])) is None:
                 return None
+            # The database has let an earlier time pass, so it does not compare this value as a time, and no claim will
+            # find it due.
             if first_due < after - due.precision:
                 if not self._warned_of_due_type:
                     text = "table %s: %r in column %s is never due, because the column's type needs a number"
                     self.log.warning(text, self.layout.sql, records[0][0], due.sql)
                 self._warned_of_due_type = True
                 return None
-            first_due += -first_due % due.precision  # a claim compares it with a time that is rounded down
-            return max(0.005, (first_due - await session.now()) / SECOND)
+            # Round up, because a claim compares it with a time that is rounded down.
+            first_due += -first_due % due.precision
+            return max(0.005, (first_due - await session.now()) / SECOND)  # at least 5 ms, to prevent a busy loop
 
         return await self._database.read(work)
 

@@ -1,4 +1,9 @@
-"""Stores the rule of each schedule and the time of its last firing, in the table ``streamfw_schedule``."""
+"""Stores the rule of each schedule and the time of its last firing, in the table ``streamfw_schedule``.
+
+A *firing* is one run of a schedule, which is published as a message. Every process runs the schedules. `fire` is a
+compare-and-swap on the time of the last firing, so only one of them publishes. The *rule* is a text that describes when
+the schedule fires. Times are seconds since 1970 here.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +33,7 @@ class SqlSchedules(ScheduleStore):
     async def define_schedule(self, schedule: str, rule: str, now: float) -> str | None:
         """Store a schedule's rule.
 
-        If it replaces another one, return that, and count the schedule as fired at `now`.
+        If it replaces a different rule, return the old rule, and count the schedule as fired at `now`.
         """
 
         async def work(session: Session) -> str | None:
@@ -64,6 +69,7 @@ class SqlSchedules(ScheduleStore):
             sql = "update streamfw_schedule set fired = ? where name = ? and fired = ?"
             if not await session.run(sql, [at, as_key(schedule), last]):
                 return False
+            # Raises the first error, which rolls back.
             for error in filter(None, await self.standard_table.store(session, firings)):
                 raise BrokerUnavailable(f"a firing of {schedule!r}: {error}") from error
             return True

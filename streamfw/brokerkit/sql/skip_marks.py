@@ -1,12 +1,15 @@
-"""Lets ordered claims start behind the backlog of the keys that they skip.
+"""Lets ordered claims on SQLite jump over the backlog of the keys that they skip.
 
 An ordered claim skips the keys that other processes own. The standard table has no index by key, so the claim reads
-every row that it skips. A *mark* says that all rows of the group up to an id have one of some keys. With one writer,
-ids are committed in their order and never used again, so a mark stays true. A claim that skips all keys of a mark
-starts behind it.
+every row that it skips. If another process owns the key "a", and the queue begins with a million rows of that key, each
+claim would read them all.
 
-Marks are only made for keys that are skipped for a while, and each starts at an earlier one. So a backlog is read once,
-and without the lock for writing.
+A *mark* remembers the result: all rows of the group up to some id have one of a set of keys, here {"a"}. A claim that
+skips all keys of a mark starts after that id. With one writer, ids are committed in their order and never used again,
+so a mark stays true.
+
+Marks are made only for *lasting* keys, which have been skipped for a while. The search for a new mark starts at an
+earlier mark. So a backlog is read only once, and without the lock for writing.
 """
 
 from __future__ import annotations
@@ -19,13 +22,16 @@ from .database import Dialect, Session
 
 _SAMPLE_SECONDS: Final = 0.1  # a key gets a mark if two samples this far apart have it
 _MAX_MARKS: Final = 16
-# The rows behind an id. It lists the priorities that occur, because each has its own range in the index.
+# The condition for the rows after an id. Takes that id, and twice the group's id. The index is ordered by priority and
+# then by id, so ``id > ?`` is a range only within one priority. The recursive query lists the priorities that occur,
+# with one index lookup each.
 _BEHIND_ID: Final = """id > ? and priority in (with recursive p (value) as (
   select min(priority) from streamfw_message where consumer = ? and due is null
   union all
   select (select min(priority) from streamfw_message where consumer = ? and due is null and priority > value)
   from p where value is not null) select value from p)"""
-# The id just before the next row with another key, or else the last id. ``+`` keeps the planner at the primary key.
+# The id just before the group's next row with another key, or else the last id. Takes the id to start after, the
+# group's id, and the values of the key condition in ``{}``. The unary ``+`` makes the planner use the primary key.
 _BEFORE_OTHER_KEY: Final = """select coalesce(
   (select id - 1 from streamfw_message where id > ? and +consumer = ? and (message_key is null or {}) order by id
     limit 1),
@@ -33,14 +39,14 @@ _BEFORE_OTHER_KEY: Final = """select coalesce(
 
 
 class SkipMarks:
-    """The marks of one source, on a database with one writer."""
+    """The marks of one source, on a database with one writer. `consumer` is the id of its group."""
 
     def __init__(self, dialect: Dialect, consumer: int) -> None:
         self._dialect = dialect
         self.consumer = consumer
         self._marks: dict[frozenset[object], int] = {}  # for each set of keys, the last id of its mark
-        self._last_sample = frozenset[object]()
-        self._in_both_samples = self._last_sample
+        self._last_sample = frozenset[object]()  # the skipped keys at the last sample
+        self._in_both_samples = self._last_sample  # the keys of the last two samples
         self.lasting_keys = self._last_sample  # the keys for the next mark
         self._sampled_at = 0.0
 
@@ -72,5 +78,6 @@ class SkipMarks:
         if last_id > start:
             self._marks.pop(keys, None)
             self._marks[keys] = last_id
-        if len(self._marks) > _MAX_MARKS:  # the oldest one stays, because it has the fewest keys
+        # Drop the second oldest: the oldest has the fewest keys, so it fits most claims.
+        if len(self._marks) > _MAX_MARKS:
             del self._marks[list(self._marks)[1]]

@@ -1,10 +1,17 @@
-"""The statements for one group in the standard table.
+"""The statements that claim and settle the rows of one group in the *standard table*, streamfw's own queue table.
 
-Claims read only rows whose ``due`` is null. A delayed row is outside of that range, and is *promoted* into it when it
-is due. The delay of an ordered row is a lease without an owner instead, which holds its key.
+The columns ``token``, ``leased_until`` and ``due`` encode a row's state:
+- Ready: ``due`` is null, and there is no valid lease. Claims read only the index range where ``due`` is null.
+- Claimed: ``token`` names the owner, and ``leased_until`` is in the future.
+- Delayed: ``due`` has the time. When it has come, the row is *promoted*: ``due`` is set to null.
+- Delayed in an ordered subscription: ``leased_until`` has the time, without a token. Like any lease, that keeps the
+  later rows of its key waiting.
 
-A row that has become due after its publication keeps that time for its age, negated, in ``leased_until``. Every release
-of streamfw reads it as a lease that is over, even after the clock was set back.
+A row that has become due after its publication keeps that time, negated, in ``leased_until``, so that its age can be
+computed. Every release of streamfw reads a negative value as a lease that is over, even after the clock was set back.
+
+``recovered`` counts the crashes during a row's deliveries, in its remainder below `ALONE`; see `brokerkit.suspects`.
+Times are microseconds since 1970.
 """
 
 from __future__ import annotations
@@ -26,7 +33,8 @@ from .rows import SqlRow, SqlRows
 from .skip_marks import SkipMarks
 
 _PROMOTE_SECONDS: Final = 0.05  # between two searches for due rows, while there is a backlog
-# A row that still has a token was never settled, which counts as a crash. The count stops at 50.
+# The value of ``recovered`` after a claim. A free row that still has a token was never settled, which counts as a
+# crash. The count stops at 50.
 _NEXT_RECOVERED: Final = f"case when token is null or recovered % {ALONE} >= 50 then recovered else recovered + 1 end"
 
 
@@ -68,7 +76,8 @@ class StandardRows(SqlRows):
     def _other_keys_condition(self, keys: Collection[object]) -> tuple[str, list[object]]:
         """Return the condition for rows without these keys. With one writer, it also starts behind their backlog."""
         others, values = super()._other_keys_condition(keys)
-        if self._dialect.for_update:  # with several writers, a row may be committed before a mark
+        # With several writers, a row with a lower id may be committed after a mark was made.
+        if self._dialect.for_update:
             return others, values
         if self._skip_marks is None or self._skip_marks.consumer != self.consumer:
             self._skip_marks = SkipMarks(self._dialect, self.consumer)
@@ -78,7 +87,7 @@ class StandardRows(SqlRows):
     async def claim(self, limit: int, max_inline_bytes: int, claim: Claim, skipped: SkippedRows) -> list[TableRow]:
         """Claim rows; see `OwnTableStatements.claim`.
 
-        First mark the backlog of keys that have been skipped for a while.
+        First, `SkipMarks` finds the end of the backlog of the keys that have been skipped for a while.
         """
         if self.skipped_keys and self._skip_marks is not None and self._skip_marks.lasting_keys:
             await self._database.read(self._skip_marks.add_mark)
@@ -91,11 +100,13 @@ class StandardRows(SqlRows):
         sql = f"select id from {self.layout.by_order} where consumer = ? and due <= ? order by due limit 1000"
         now = await session.now()
         due_ids = [record[0] for record in await session.rows(sql, [*self.layout.values, now])]
-        if due_ids and self._dialect.for_update:
+        if due_ids and self._dialect.for_update:  # lock them, and leave those that another claim is promoting
             still_due = f"id in ({qmarks(due_ids)}) and due <= ?", [*due_ids, now]
             due_ids = list(await self._select_ids(session, [still_due], self._dialect.skip_locked))
+        # A valid lease stays.
         keep_due_time = "leased_until = case when leased_until > ? then leased_until else -due end"
         await self._run_for_ids(session, f"update {self.layout.by_id} set {keep_due_time}, due = null", [now], due_ids)
+        # After a full page, more may be due.
         self._promote_at = time.monotonic() + _PROMOTE_SECONDS if len(due_ids) < 1000 else 0.0
         return bool(due_ids)
 
@@ -121,6 +132,7 @@ class StandardRows(SqlRows):
         name = self._subscription.name
         ordered = self._ordered
         request_marker = header_column.REPLY_TO_MARKER
+        # The positional fields are name, body, message_id, may_ask (it may be a request), local_id, id and claim.
         return [
             _StandardRow(
                 name, body, message_id, headers is not None and request_marker in headers, False, row_id, claim,
@@ -133,7 +145,8 @@ class StandardRows(SqlRows):
     def _fenced_conditions(self, rows: Sequence[TableRow]) -> Iterator[tuple[str, list[object]]]:
         """Yield the conditions for the rows that are still ours. Rows without a fence are identified by ``created``.
 
-        A row lock leaves no token, and a unique request that takes over a row changes its ``created``.
+        A row lock leaves no token. The id alone is not enough, because publishing a unique message may reuse a waiting
+        row for the new message. That changes the row's ``created``.
         """
         locked = [row for row in rows if not row.fences]
         yield from super()._fenced_conditions([row for row in rows if row.fences] if locked else rows)
@@ -156,27 +169,31 @@ class StandardRows(SqlRows):
             return await self._run_for_ids(session, self.layout.delete, [], [update.row.id for update in updates])
         now = await session.now()
         ids_by_values = dict[tuple[object, ...], list[RowId]]()
-        delayed: dict[RowId, int] = {}  # the ends of their delays differ, so they cannot share the parameter
+        # Released rows that keep their own earlier due time, written separately below.
+        due_since_by_id: dict[RowId, int] = {}
         for update in updates:
-            # The new values of leased_until and due; see the head of this module.
+            # The new values of ``leased_until`` and ``due``; see the head of this module. By default, the row is ready,
+            # and its age counts from now.
             times: tuple[int | None, int | None] = -now, None
             if update.delay:
                 due = now + int(update.delay * SECOND) + 1
                 times = (None, due) if update.row.lane is None else (due, None)
+            # A release that has not interrupted a handler must not make the message younger.
             elif action == BACK and (since := due_since(update.row)) * SECOND < now:
                 times = None, None
                 if since != AT_PUBLICATION:
-                    delayed[update.row.id] = int(since * SECOND)
+                    due_since_by_id[update.row.id] = int(since * SECOND)
             ids_by_values.setdefault((attempts_to_store(update), *times, retry_headers(update)), []).append(
                 update.row.id
             )
         sql = f"update {self.layout.by_id} set token = null, attempts = ?, leased_until = ?, due = ?"
         sql += ", headers = coalesce(?, headers)"
+        # A release keeps the count of crashes; a retry clears it.
         recovered = f"recovered % {ALONE}" if action == BACK else "0"
         for values, ids in ids_by_values.items():
             await self._run_for_ids(session, f"{sql}, recovered = {recovered}", values, ids)
-        for chunk in chunks(list(delayed)):
-            cases = " ".join([f"when {row_id} then {-delayed[row_id]:d}" for row_id in chunk])
+        for chunk in chunks(list(due_since_by_id)):
+            cases = " ".join([f"when {row_id} then {-due_since_by_id[row_id]:d}" for row_id in chunk])
             await self._run_for_ids(
                 session, f"update {self.layout.by_id} set leased_until = case id {cases} end", [], chunk
             )

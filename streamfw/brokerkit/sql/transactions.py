@@ -3,6 +3,9 @@
 `SqlUnit` is a unit of work: a transaction in which messages can be published. `_HandlerTransaction` is that of a
 handler, and also acknowledges the handler's rows with its commit. `LeaseSource` claims rows by lease, and opens such a
 transaction for a transactional subscriber.
+
+A *unit of work* is streamfw's name for such a transaction. A *lease* is an expiry time in a claimed row, which the
+process renews while the row is in flight. *Work* is an async function of a database session; see `database.py`.
 """
 
 from __future__ import annotations
@@ -86,11 +89,12 @@ class SqlUnit(UnitOfWork):
             await self._close()
             raise
         self.connection = self.open.connection
-        self.loan = self.open.loan
-        self.watch = self.open.watch
+        self.loan = self.open.loan  # set if an ORM has lent its connection
+        self.watch = self.open.watch  # tracks the statements of the transaction
         return self
 
     async def __aexit__(self, exc_type: object, error: BaseException | None, traceback: object) -> None:
+        # If the state of the transaction has caused the handler's exception, raise the error that explains it.
         explanation = self.open.cause_of(error) if isinstance(error, Exception) and not self._is_over else None
         await self._close()
         if explanation is not None:
@@ -106,7 +110,7 @@ class SqlUnit(UnitOfWork):
 
     async def run(self, work: Work[T]) -> T:
         """Run work of the store, in the handler's current savepoint."""
-        await self.join()
+        await self.join()  # ties the work to an ORM's current transaction or savepoint
         return await self.open.run(work)
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
@@ -126,7 +130,7 @@ class SqlUnit(UnitOfWork):
         self._is_over = True
         if not isinstance(outcome, Ack):
             return await self._close()
-        await to_its_end(self._commit())
+        await to_its_end(self._commit())  # a cancellation must not interrupt the commit
         self._queues.on_stored(self._published_names)
 
 
@@ -152,7 +156,7 @@ class _HandlerTransaction(SqlUnit):
     def _work_at_begin(self) -> Work[None] | None:
         if self.terms.shared:
             return None
-        if self._database.dialect.for_update:  # with one writer, renewals go on
+        if self._database.dialect.for_update:  # only a row lock replaces a lease; with one writer, renewals go on
             self._suspend_renewals()
         return self._lock_rows
 
@@ -183,6 +187,8 @@ class _HandlerTransaction(SqlUnit):
             lost_rows = self._lost_rows
             self._unrenewed_rows = []
             self._lost_rows = []
+            # An unshared transaction locks at its begin, so its handler has not started. A shared one finds the loss at
+            # its end.
             if lost_rows and not self.terms.shared:
                 self._source.abandon_unstarted(self._rows)
             elif lost_rows:
@@ -192,6 +198,7 @@ class _HandlerTransaction(SqlUnit):
         """Commit for an `Ack`. For any other outcome, roll back and then settle the rows outside the transaction."""
         await super().finish(outcome)
         if not isinstance(outcome, Ack):
+            # Raises the first error, if any.
             for error in await self._source.settle([Settlement(row, outcome) for row in self._rows]):
                 raise error
 
@@ -226,14 +233,17 @@ class LeaseSource(RowSource):
             self._claimer.waiters = LockWaiters(rows, subscription.locks, self.in_flight)
 
     def _rows_to_skip(self) -> SkippedRows:
-        """Return the rows that the next claim must skip. For an ordered subscriber, add one of each stalled key.
+        """Return the rows that the next claim must skip. For an ordered subscriber, add one row of each stalled key.
 
-        The claim then passes over those keys. It does not pass over all busy keys, because a claim reads their backlog.
+        A key has *stalled* if it has many rows in flight, and one of them for longer than `_KEY_STALL_SECONDS`.
+        Claiming more of it would only crowd out other keys, and listing one row makes the claim skip the whole key.
+        Keys that are merely busy are not skipped, because a claim has to read the backlog of each key that it skips.
         """
         skipped = super()._rows_to_skip()
         stalled_before = time.monotonic() - _KEY_STALL_SECONDS
         if not self._is_ordered:
             return skipped
+        # The rows are in the order of their claims. `leased_at[1]` is the monotonic time of a row's claim.
         stalled_rows = takewhile(
             lambda row: row.leased_at is not None and row.leased_at[1] < stalled_before, self.in_flight.rows.values()
         )
@@ -259,9 +269,8 @@ class LeaseSource(RowSource):
             raise
 
     async def _after_claim(self, claimed: Claimed[TableRow]) -> None:
-        """Plan the next claim, unless this one has emptied the queue.
-
-        The `QueuePoller` then finds new rows more cheaply.
+        """Plan the next claim, unless this claim has emptied the queue and the `QueuePoller` can find new rows more
+        cheaply.
         """
         is_empty = claimed.is_last and self._timing.is_caught_up and self.rows.has_listed_all
         if not (self._relies_on_poller and is_empty) or self._expects_delayed_rows:
@@ -278,8 +287,8 @@ class LeaseSource(RowSource):
     async def _claim(self, limit: int, max_bytes: int) -> Claimed[TableRow]:
         """Claim rows. After a slow claim that has only passed over other keys, start a cooldown.
 
-        The cooldown lasts four times as long as the claim, and at most a second. That leaves most of the time to the
-        database.
+        The cooldown lasts four times as long as the claim, and at most a second. Otherwise claims that only read the
+        backlog of skipped keys would keep the database busy.
         """
         started_at = time.monotonic()
         claimed = await super()._claim(limit, max_bytes)

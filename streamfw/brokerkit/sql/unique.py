@@ -1,14 +1,19 @@
-"""Unique messages in the standard table, and changes of waiting ones. Functions with a `session` run in a transaction.
+"""Unique messages in the standard queue table, and the cancelling and rescheduling of waiting messages.
 
 A *request* is a publish with a unique key. It adds no message if one with that key still waits, or if the key's
-*window*, a time after the last message, is still open.
+*window*, a time after the last message, is still open. With ``if_waiting="replace"``, it replaces the waiting message
+instead. Each consumer group has its own row of a message, so this is decided for each group.
 
-The row of a key in ``streamfw_unique`` lists the rows of its message, one per group. So the table of messages needs no
-index for it. A request locks the key's row, and then the listed rows that still wait. Claims skip those until the
-commit, so a row that stands for a request sees the changes of its transaction.
+A key has one row in ``streamfw_unique``, whose column ``listed`` lists the rows of its message. So the table of
+messages needs no index for keys. A request locks the key's row, and then the listed rows that still wait. Claims skip
+those until the commit. So if a waiting row takes the place of the new message, its handler sees the other changes of
+the request's transaction.
 
-A request inserts its own rows first, and removes those that it does not need. Under ``repeatable read``, locking a row
-that is gone locks its gap. Without a later row, that gap would be the place of all new messages.
+A request inserts its own rows first, and then removes those that it does not need. The reason is MySQL's gap locks:
+under ``repeatable read``, locking a row that is gone locks the gap around it. Without a later row, that gap would be
+the end of the table, where all new messages go.
+
+Functions with a `session` run in a transaction.
 """
 
 from __future__ import annotations
@@ -33,16 +38,23 @@ from .database import SECOND, Database, Dialect, ResultRow, Session, chunks, qma
 from .layout import CONTENT_COLUMNS, delete_messages
 from .schema import as_key
 
-# The column ``listed`` maps row ids to message ids, because ``truncate`` may reset the former.
+# The column ``listed`` maps row ids to message ids, and a row counts only if both match, because ``truncate`` may reset
+# the row ids.
 _LISTED_DECODER = msgspec.json.Decoder(dict[int, str])
-_MAX_SCANNED_ROWS: Final = 2000  # behind a replaced row, in search of its key
+_MAX_SCANNED_ROWS: Final = 2000  # how many rows after a replaced row are searched for its ordering key
 _SWEEP_PAGE_ROWS: Final = 500
-_NEW_VERSION: Final = "created = created + 1"  # so the late success of an earlier delivery does not end the new request
+# Makes a row a new version of itself. An earlier delivery that succeeds after losing its lease deletes only the version
+# that it ran, and so does not end the new request.
+_NEW_VERSION: Final = "created = created + 1"
 _SET_CONTENT: Final = ", ".join([f"{column} = ?" for column in CONTENT_COLUMNS])
 
 
 class _MessageRow(NamedTuple):
-    """A row of the standard table, as `_COLUMNS` selects it."""
+    """A row of the standard table, as `_COLUMNS` selects it.
+
+    `consumer` is the id of its group. `token` is set while it is claimed. `deliveries` is 0 if no handler has had it.
+    `key` is its ordering key, and not its unique key.
+    """
 
     id: int
     message_id: str
@@ -68,11 +80,14 @@ class UniqueKeys:
         self._session = session
         self._dialect = dialect
         self._name = name
-        self._prefix = hashlib.sha256(as_key(name)).digest()[:16]
+        self._prefix = hashlib.sha256(as_key(name)).digest()[:16]  # a key's row has the id: this prefix, then the key
         self._id_range = [self._prefix, self._prefix + b"\xff"]  # of this queue's keys; no UTF-8 begins with that byte
 
     async def probe(self, key: str) -> None:
-        """Fail as ``locked`` instead of waiting, if another transaction has this key. For several writers."""
+        """Raise an error at once if another transaction has locked this key.
+
+        Only for a database with several writers.
+        """
         sql = f"select 1 from streamfw_unique where id = ? {self._dialect.for_update} nowait"
         await self._session.rows(sql, [self._prefix + as_key(key)])
 
@@ -84,35 +99,45 @@ class UniqueKeys:
         now: int,
         insert: Callable[[], Awaitable[None]],
     ) -> None:
-        """Publish to each group for which no message with this key waits, or replace those that do, and set
-        `Unique.placed`. `insert` adds a row with this `content` for each group, which is `created` at `now`."""
+        """Publish a unique message, and set `unique.placed` to what has happened.
+
+        The message goes to each group for which no message with this key waits. With "replace", it also replaces the
+        waiting ones. `insert` adds a row for each group, with this `content` and with `now` as its ``created``.
+        """
         session = self._session
         dialect = self._dialect
         key = self._prefix + as_key(unique.key)
+        # Step 1: lock the key's row, and create it if necessary.
         sql = f"insert into streamfw_unique values (?, ?, ?, ?) {dialect.on_conflict(['id'])}"
         await session.run_many(sql, [(key, "", b"{}", 0)])
         sql = f"select message_id, listed, expires from streamfw_unique where id = ? {dialect.for_update}"
         ((last_message_id, raw_listed, expires),) = await session.rows(sql, [key])
+        # Step 2: insert a row for each group, and find the ids of these rows.
         ((last_row_id,),) = await session.rows("select coalesce(max(id), 0) from streamfw_message")
         await insert()
         sql = "select consumer, id from streamfw_message where id > ? and created = ? and message_id = ?"
-        # By group.
+        # The new row id of each group.
         new_ids = {row[0]: row[1] for row in await session.rows(sql, [last_row_id, now, message.message_id])}
+        # Step 3: lock the rows of the key's earlier message, and find those that still wait.
         stored = await self._read_listed(listed := _LISTED_DECODER.decode(raw_listed))
-        # A lock on a claimed row would delay its settlement.
+        # Claimed rows are not locked, because that would delay their settlement.
         locked = await self._read_listed(
             _without(listed, [row for row in stored if row.token is not None]), dialect.skip_locked
         )
         replaces = unique.if_waiting == "replace"
+        # A row that waits for a retry can be replaced, but cannot stand for the new message. Nor can a message that has
+        # expired.
         waiting = [row for row in locked if row.token is None and (replaces or not row.deliveries)]
         expired = [row for row in waiting if not replaces and _has_expired(row)]
         waiting = [row for row in waiting if row not in expired]
         served_groups = new_ids.keys() & {row.consumer for row in waiting}  # they have a waiting message already
         listed = {row.id: row.message_id for row in (*stored, *locked) if row not in expired}
+        # Step 4: decide. The window does not count if the earlier message has expired for all groups.
         in_window = expires > await session.now() and {row.consumer for row in expired} != new_ids.keys()
         unique.placed = placement(
             unique, message.message_id, last_message_id, bool(waiting), served_groups == new_ids.keys(), in_window
         )
+        # Step 5: remove the surplus rows. Those are one of each old and new pair, or the new rows that are not needed.
         if unique.placed.how == "replaced":
             unique.replaced = tuple({row.message_id for row in waiting})
             listed = _without(listed, waiting)
@@ -123,6 +148,7 @@ class UniqueKeys:
                 f"update streamfw_message set {_NEW_VERSION} where id = ?", [[row.id] for row in waiting]
             )
         await delete_messages(session, dialect, surplus_ids)
+        # Step 6: if any new row remains, record it in the key's row, and start a new window.
         if new_ids:
             listed |= dict.fromkeys(new_ids.values(), message.message_id)
             expires = await session.now() + int(unique.window * SECOND) if unique.window else 0
@@ -142,8 +168,13 @@ class UniqueKeys:
     async def _replace(
         self, old_row: _MessageRow, new_ids: dict[int, int], message: Outgoing, content: Sequence[object]
     ) -> int:
-        """Put a message in the place of the old row, so that frequent replacing does not keep it at the end of a
-        backlog. It stays at the end if it might overtake another message of its key. Return the row to delete."""
+        """Replace one group's waiting row with the new message. Return the id of the row to delete: the old or the new
+        one.
+
+        If possible, the new content is written into the old row, and `new_ids` is updated. Otherwise a message that is
+        replaced often would stay at the end of a backlog for ever. The new row is kept instead if either message is
+        delayed, if their keys or priorities differ, or if the message might overtake another one with its ordering key.
+        """
         new_id = new_ids.get(old_row.consumer)
         delayed = message.delay or old_row.due or (old_row.leased_until or 0) > 0
         if new_id is None or delayed or (old_row.key, old_row.priority) != (message.key, message.priority):
@@ -156,7 +187,8 @@ class UniqueKeys:
             )
             if len(behind) == _MAX_SCANNED_ROWS or any(row[0] == old_row.key for row in behind):
                 return old_row.id
-        # Its age starts anew; `created` has to change in any case, as with `_NEW_VERSION`.
+        # The row's age starts again. ``created`` must change even if the clock has not advanced, as with
+        # `_NEW_VERSION`.
         now = await self._session.now()
         sql = "update streamfw_message set created = case when created < ? then ? else created + 1 end, "
         sql += f"attempts = 0, recovered = 0, {_SET_CONTENT} where id = ?"
@@ -165,14 +197,17 @@ class UniqueKeys:
         return new_id
 
     async def record_copies(self, consumers: Sequence[int]) -> None:
-        """List the copies that these new groups have got of the kept messages."""
+        """Add the rows of these new groups to the lists of the queue's keys.
+
+        The groups have got copies of the messages that the queue kept while it had no group.
+        """
         keys: Sequence[ResultRow] = ()
-        with suppress(BrokerRefused):  # the table may wait for a migration
+        with suppress(BrokerRefused):  # the table may be missing before a migration
             sql = f"select id, listed from streamfw_unique where id >= ? and id < ? {self._dialect.for_update}"
             keys = await self._session.rows(sql, self._id_range)
         if not keys:
             return
-        copies = defaultdict[int, dict[int, str]](dict)
+        copies = defaultdict[int, dict[int, str]](dict)  # by the id of the original row
         sql = f"select copies, id, message_id from streamfw_message where consumer in ({qmarks(consumers)})"
         for original, row_id, message_id in await self._session.rows(sql, consumers):
             copies[original][row_id] = message_id
@@ -223,11 +258,12 @@ class UniqueKeys:
         now = await self._session.now()
         due = now + int(delay * SECOND) + 1
         for row in rows:
-            # The new leased_until and due. No negated due time stays in leased_until beside `due`, because an earlier
-            # release would reschedule that instead.
+            # The new values of ``leased_until`` and ``due``. A negated due time must not stay in ``leased_until``
+            # beside ``due``, because an earlier release would reschedule that instead.
             times: tuple[int | None, int | None] = None if row.token is None else row.leased_until, due
             if not delay:
-                times = -now, None  # see `standard_rows`
+                times = -now, None  # ready, and due since now; see `standard_rows`
+            # An ordered retry: its delay is a lease without a token.
             elif row.token is None and (row.leased_until or 0) > 0:
                 times = due, None
             sql = "update streamfw_message set leased_until = ?, due = ?, headers = ? where id = ?"
@@ -244,7 +280,10 @@ def _without(listed: Mapping[int, str], rows: Sequence[_MessageRow]) -> dict[int
 
 
 async def sweep_keys(database: Database, pages: int = sys.maxsize) -> None:
-    """Remove the keys whose messages are gone and whose window is over. Raises `BrokerError`."""
+    """Remove the keys whose messages are gone and whose window is over. Raises `BrokerError`.
+
+    It reads at most `pages` pages of keys. A record is (id, listed, expires).
+    """
     select = f"select id, listed, expires from {database.dialect.indexed('streamfw_unique')}"
 
     async def find_finished(session: Session, after: bytes) -> tuple[bytes, list[ResultRow]]:
@@ -259,6 +298,7 @@ async def sweep_keys(database: Database, pages: int = sys.maxsize) -> None:
         return last, [row for row in window_over if existing_ids.isdisjoint(_LISTED_DECODER.decode(row[1]))]
 
     async def remove(session: Session, keys: Sequence[ResultRow]) -> None:
+        """Delete these keys, unless a request has locked or changed them since they were read."""
         sql = f"{select} where id in ({qmarks(keys)})"
         locked = await session.rows(f"{sql} {database.dialect.skip_locked}", [row[0] for row in keys])
         unchanged = set(map(tuple, locked)) & set(map(tuple, keys))

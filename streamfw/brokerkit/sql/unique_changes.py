@@ -14,7 +14,8 @@ from .unique import UniqueKeys
 class MessageChanges(UniqueMessages):
     """Cancels and reschedules messages.
 
-    `write` runs the statements, and `on_changed` gets the names of their queues.
+    `write` runs the statements in a transaction: a new one, a handler's or a caller's. `on_changed` is called with the
+    name of the queue after a message was changed.
     """
 
     def __init__(
@@ -38,7 +39,10 @@ class MessageChanges(UniqueMessages):
         return await self._apply(name, message_id, lambda keys: keys.reschedule(message_id, unique_key, delay))
 
     async def _apply(self, name: str, message_id: str | None, change: Callable[[UniqueKeys], Awaitable[bool]]) -> bool:
-        """Run `change`, and return whether it has found a message. No message has a name that cannot be stored."""
+        """Run `change`, and return whether it has found a message.
+
+        If the database cannot store the name or the id, no message can have them, and no statement is sent.
+        """
 
         async def work(session: Session) -> bool:
             return await change(UniqueKeys(session, self._dialect, name))

@@ -1,6 +1,7 @@
 """Ends the windows of unique keys whose messages an operator removes.
 
-A *window* is the time after a unique message in which further ones with its key are dropped.
+A *window* is the time after a unique message in which further messages with its key are dropped. If an operator removes
+the message, the window must end too, or the key could not be published again.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class UniqueWindows:
 
         try:
             self._key_by_message = {row[0]: row[1] for row in await database.read(work)}
-        except BrokerRefused as error:  # the table may wait for a migration
+        except BrokerRefused as error:  # the table may be missing before a migration
             if error.of_rights or error.transient:
                 raise
         return self._key_by_message
@@ -44,6 +45,7 @@ class UniqueWindows:
             self._key_by_message[message_id] for message_id in message_ids if message_id in self._key_by_message
         ]:
             sql = f"select id, message_id from streamfw_unique where id in ({qmarks(keys)}) {self._dialect.skip_locked}"
+            # Not if a new message has taken the key.
             unchanged = [row[:1] for row in await session.rows(sql, keys) if row[1] in self._key_by_message]
             await session.run_many("update streamfw_unique set expires = 0 where id = ?", unchanged)
 

@@ -1,1 +1,1 @@
-"""Code that the SQL stores share for the transactions of handlers, and of callers who publish with ``using=``."""
+"""Code that the database brokers share for the transactions of handlers, and of callers who publish with ``using=``."""

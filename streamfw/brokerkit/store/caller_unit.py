@@ -1,4 +1,9 @@
-"""The transaction of ``publish(.., using=connection)``. A caller is the user's code that passes its own connection."""
+"""The transaction of ``publish(.., using=connection)``. A caller is the user's code that passes its own connection.
+
+`CallerUnit` makes that connection look like the *unit of work* (the transaction) of a handler, so the same code can
+publish in both. Each database back end has a subclass. A *job* is a message whose state is kept in a *record*, which
+must be stored in the same transaction.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +25,8 @@ CommitProbe: TypeAlias = Callable[[Transactions], Awaitable[set[str]]]
 
 
 class PendingJob(NamedTuple):
-    """A job's message that has not passed the publish middleware yet. It is used only if records keep input and runs.
+    """A job's message that has not passed the publish middleware yet. It is used only if the app's records keep the
+    input and the history of jobs.
 
     `make_record` makes the job's first record from the final message.
     """

@@ -1,7 +1,9 @@
 """The rules for what a caller passes as ``using=``: how the driver's connection is found in it, and what is refused.
 
-A caller is the user's code that publishes inside its own transaction. A back end describes its drivers with `Drivers`,
-and sends its statements on the connections that `caller_connections` returns.
+A caller is the user's code that publishes inside its own transaction, as in
+``await app.publish("orders", order, using=session)``. It may pass a driver's connection, a connection of Django, or a
+session or connection of SQLAlchemy. A back end describes its drivers with `Drivers`, and sends its statements on the
+connections that `caller_connections` returns.
 
 Django and SQLAlchemy are recognised by their attributes, and imported only when an object of theirs was passed.
 """
@@ -26,10 +28,11 @@ _TRANSACTION_OPTIONAL: Final = ContextVar("streamfw_transaction_optional", defau
 
 @contextmanager
 def transaction_optional(using: object) -> Iterator[None]:
-    """Within this block, let ``using=`` take a connection that commits each statement. That is safe only for reads,
-    and for a write that is one statement.
+    """Within this block, let ``using=`` take a connection that commits each statement. That is safe only for reads, and
+    for a write that is one statement.
 
-    The driver's errors pass through Django, because Django replaces a broken connection only after it has seen one.
+    If `using` is a connection of Django, the driver's errors are routed through Django's error wrapper, because Django
+    replaces a broken connection only after it has seen one.
     """
     token = _TRANSACTION_OPTIONAL.set(True)
     try:
@@ -112,8 +115,11 @@ class CallerConnection(NamedTuple):
         return self.bind
 
     async def run(self, work: Callable[[Any], Awaitable[T]]) -> T:
-        """Call `work` with SQLAlchemy's connection. If that has joined a handler's transaction, the work takes turns
-        with the other joined sessions, and counts as this connection's own."""
+        """Call `work` with SQLAlchemy's connection.
+
+        A connection that has joined a handler's transaction shares one driver connection with other sessions. It has a
+        method `for_store`, through which the work takes turns with those sessions, and counts as this connection's own.
+        """
         connection = await self.connection()
         for_store = getattr(getattr(connection, "sync_connection", connection), "for_store", None)
         if for_store is None:
@@ -137,7 +143,7 @@ def caller_connections(using: Any, drivers: Drivers) -> list[CallerConnection]:
     the other libraries, the back end asks the driver whether a transaction is open, and raises `no_transaction_error`.
     """
     if hasattr(using, "vendor"):  # a connection of Django
-        if CALLERS.problem:
+        if CALLERS.problem:  # the installed Django lacks private names that are needed
             raise BrokerRefused(CALLERS.problem)
         if not using.in_atomic_block:
             if needs_transaction():
@@ -192,7 +198,7 @@ def binds_of_session(session: Any) -> list[Any]:
     with suppress(UnboundExecutionError):
         binds.insert(0, session.get_bind())
     if not binds:
-        BINDS.require()
+        BINDS.require()  # if `binds=` could not be read, raise that as the reason
     return list(dict.fromkeys(binds))
 
 

@@ -1,4 +1,8 @@
-"""Recognises the errors by which a database asks to repeat a transaction, whichever driver has raised them."""
+"""Recognises the errors by which a database asks to repeat a transaction, whichever driver has raised them.
+
+After a deadlock or a serialization failure, the handler has done nothing wrong, and its transaction can simply run
+again. The error may come from the user's own driver or ORM, so it is recognised by its codes and not by its class.
+"""
 
 from __future__ import annotations
 
@@ -8,12 +12,17 @@ from streamfw.contracts.store.sql import is_outdated_plan
 
 __all__ = ["MYSQL_CONFLICTS", "is_conflict", "mysql_error_number"]
 
-# A serialization failure, and the state that Postgres has for a deadlock.
+# A serialization failure, and Postgres's code for a deadlock.
 _CONFLICT_SQLSTATES: Final = ("40001", "40P01")
 MYSQL_CONFLICTS: Final = (1020, 1213, 1412, 3101)
-"""A row or a table has changed since the snapshot, a deadlock, or a refusal of Group Replication. Most have no SQLSTATE
-of their own, and many drivers do not report one. A lock timeout is no conflict, as on Postgres: it may recur."""
-# MySQL has no such savepoint, or refuses a statement in XA.
+"""MySQL's error numbers for conflicts.
+
+They mean: a row has changed since the snapshot (1020), a deadlock (1213), a table has changed since the snapshot
+(1412), and a refusal of Group Replication (3101). Most have no SQLSTATE of their own, and many drivers do not report
+one. A lock timeout is no conflict, as on Postgres, because it may recur.
+"""
+# The errors of a rollback after MySQL has already ended the transaction: there is no such savepoint (1305), or the
+# statement is refused in an XA transaction.
 _MYSQL_ERRORS_AFTER_ROLLBACK: Final = (1305, 1399, 1402, 1614)
 _MYSQL_DRIVERS: Final = frozenset(
     {"asyncmy", "pymysql", "cymysql", "MySQLdb", "_mysql_exceptions", "mysql", "_mysql_connector", "mariadb"}
@@ -21,7 +30,9 @@ _MYSQL_DRIVERS: Final = frozenset(
 
 
 def mysql_error_number(error: BaseException | None) -> int:
-    """Return the number of an error of any MySQL driver, or 0. The class of an error differs between versions."""
+    """Return the number of an error of any MySQL driver, or 0. The error is recognised by the package of its class,
+    because the classes differ between versions.
+    """
     if error is None or _MYSQL_DRIVERS.isdisjoint([cls.__module__.partition(".")[0] for cls in type(error).__mro__]):
         return 0
     for candidate in (getattr(error, "errno", None), *error.args[:1]):
@@ -47,6 +58,7 @@ def is_conflict(error: BaseException | None) -> bool:
             or is_outdated_plan(error)
         ):
             return True
-        # MySQL's conflicts end the whole transaction, so the rollback of an ORM that handles one fails too.
+        # A conflict on MySQL ends the whole transaction, so an ORM's rollback fails too, and its error hides the
+        # conflict. The conflict is then that error's `__context__`.
         error = error.__context__ if number in _MYSQL_ERRORS_AFTER_ROLLBACK else error.__cause__
     return False

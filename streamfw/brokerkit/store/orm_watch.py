@@ -1,15 +1,17 @@
-"""Watches an ORM while it lends a connection and takes it back, when the store does not hold that connection.
+"""Detects an unresponsive server while an ORM lends a connection to a handler's transaction, or takes it back.
 
-Theory of operation
-    The store wraps both steps in an `OrmWatch`, and our code in the ORM calls `report_wait` with what it waits for. A
-    wait for a full pool is not reported, so it lasts as long as the pool allows. If a reported wait outlasts the
-    store's timeout:
+During those two steps, the ORM talks to the server itself, for example to connect or to ping. The *store* (streamfw's
+database broker) does not hold the connection then, so its timeouts do not apply, and a worker could hang for ever.
 
-        a round trip    such as a ping cannot be long, like the store's own statements. Its connection is ended.
-        a statement     of the user's listener or hook may be long. Its connection is ended only on the server's proof.
-        connecting      has no connection to end yet.
+So the store wraps both steps in an `OrmWatch`, and streamfw's code inside the ORM calls `report_wait` with what it
+waits for. A wait for a full pool is not reported, so it lasts as long as the pool allows. If a reported wait outlasts
+the store's timeout, its type decides what happens:
+- "round trip": a ping or the like cannot be long, like the store's own statements. Its connection is ended.
+- "listener" or "hook": a statement of the user's code may be long. Its connection is ended only if the server proves
+  that it is lost.
+- "connecting": there is no connection to end yet.
 
-    Health fails while a worker still cannot get its connection, or the end of a connection has not freed it.
+Health fails while a worker still cannot get its connection, or while ending a connection has not freed the worker.
 """
 
 from __future__ import annotations
@@ -23,7 +25,8 @@ from streamfw.contracts.store.watch import SilenceCheck
 P = ParamSpec("P")
 T = TypeVar("T")
 WaitType: TypeAlias = Literal["round trip", "listener", "hook", "connecting"]
-# (the driver's connection, still_waits) -> whether the server proves that the connection is lost.
+# Takes the driver's connection, and a function that says whether the wait still lasts. Returns whether the server
+# proves that the connection is lost.
 SilenceProbe: TypeAlias = Callable[[object, Callable[[], bool]], Awaitable[bool]]
 _CURRENT_WATCH: ContextVar[OrmWatch | None] = ContextVar("streamfw_orm_watch", default=None)
 
@@ -63,9 +66,9 @@ class OrmWatch:
         return self.uses if self.running else None
 
     async def _probe(self, still_waits: Callable[[], bool]) -> None:
-        """Abort the connection of an overdue wait if it is lost.
+        """Act on a wait that has outlasted the timeout: abort its connection if that is lost.
 
-        Else raise `TimeoutError`, unless a hook is running.
+        Otherwise raise `TimeoutError`, except for a hook, which may rightly take long.
         """
         wait_type, driver = self.wait
         is_lost = wait_type == "round trip"
@@ -74,7 +77,7 @@ class OrmWatch:
         if not still_waits():
             return
         if is_lost:
-            self.wait = "connecting", None
+            self.wait = "connecting", None  # if the abort does not free the worker, the next probe raises
             self._abort_connection(driver)
         elif wait_type != "hook":  # the supervisor shows this error in health until the wait is over
             raise TimeoutError(
@@ -84,7 +87,10 @@ class OrmWatch:
 
 
 def report_wait(wait_type: WaitType | None, driver: object = None) -> None:
-    """Record what the ORM waits for from now on, and on which connection. Does nothing outside of an `OrmWatch`."""
+    """Record what the ORM waits for from now on, and on which connection.
+
+    A `wait_type` of None ends the wait. Does nothing outside of an `OrmWatch`.
+    """
     if (watch := _CURRENT_WATCH.get()) is not None:
         watch.uses += 1
         watch.wait = wait_type, driver
@@ -99,7 +105,7 @@ def send_as_round_trip(send: Callable[[T], object], connection: T) -> object:
     if (watch := _CURRENT_WATCH.get()) is None:
         return send(connection)
     previous_wait = watch.wait
-    if previous_wait[0] in ("listener", "hook"):  # the user's own commit may be long
+    if previous_wait[0] in ("listener", "hook"):  # part of the user's code, whose commit may be long
         return send(connection)
     report_wait("round trip", getattr(connection, "driver_connection", connection))
     try:

@@ -1,7 +1,7 @@
-"""The name of an app's store, as options and errors use it.
+"""The default value of options that name the app's *store*: the database that supplies transactions and the like.
 
-An option that names a broker has `APP_STORE` as its default. `resolve_store_name` resolves it once the app's store is
-known.
+Such an option is written before the app, and so its store, is known. So its default is the sentinel `APP_STORE`, which
+`resolve_store_name` resolves later.
 """
 
 from __future__ import annotations
@@ -12,7 +12,10 @@ __all__ = ["APP_STORE", "SET_STORE_HINT", "resolve_store_name"]
 
 
 class _AppStore(str):
-    """Equal to ``"default"``, but not identical to a name that a program has written."""
+    """The type of `APP_STORE`.
+
+    It equals ``"default"``, but ``is`` tells it from a ``"default"`` that a program has written.
+    """
 
 
 APP_STORE: Final[str] = _AppStore("default")

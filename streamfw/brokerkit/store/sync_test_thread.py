@@ -1,7 +1,8 @@
-"""The one thread that makes all blocking calls of an app, while a blocking test runs it.
+"""Routes an app's blocking calls to the test's own thread, while a synchronous test runs the app.
 
 `SyncTestApp` sets `SYNC_TEST_THREAD`, so that `def` handlers run in the test's own thread and use its database
-connections. Outside of such a test, it is None.
+connections. Django keeps those per thread, and only they see the test's uncommitted data. Outside of such a test, it is
+None.
 """
 
 from __future__ import annotations

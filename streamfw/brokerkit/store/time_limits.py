@@ -1,7 +1,7 @@
-"""Time limits by which a database ends the transaction of a handler.
+"""Decides whether a handler's transaction has lost its connection because of a time limit of the database.
 
-Such an end is a failed attempt, because the handler would take as long again. Any other lost connection is an outage,
-which uses no attempt.
+An example of such a limit is Postgres's ``idle_in_transaction_session_timeout``. Reaching it counts as a failed
+attempt, because the handler would take as long again. Any other lost connection is an outage, which uses no attempt.
 
 A limit that the handler sets with its own ``set`` statement is not known here, so its end counts as an outage.
 """
@@ -19,10 +19,11 @@ __all__ = ["limit_reached"]
 def limit_reached(
     server: str, limits: Mapping[str, float], began_at: float, internal: bool = False
 ) -> BrokerError | None:
-    """Return an error if a transaction has lost its connection after one of its session's `limits`, in seconds by name.
+    """Return the error for a lost connection if one of the session's time limits explains it. Otherwise return None.
 
-    `began_at` is monotonic time. The server's own message arrives while nobody listens, if it sends one. So the elapsed
-    time decides. An `internal` transaction has no handler to blame, so its error is transient.
+    `limits` has the seconds of each setting by name, and 0 means no limit. `began_at` is the monotonic time at which
+    the transaction began. The elapsed time decides, because the server's own message, if it sends one, arrives while
+    nothing reads the connection. An `internal` transaction has no handler to blame, so its error is transient.
     """
     seconds = time.monotonic() - began_at
     exceeded = sorted((limit, name) for name, limit in limits.items() if 0 < limit <= seconds)

@@ -1,6 +1,8 @@
 """Warns of a session or connection of SQLAlchemy that publishes and ends without commit or rollback.
 
-Both begin a transaction by themselves, also after ``commit()``. Closing them silently discards that transaction.
+Both begin a transaction by themselves, even after ``commit()``. So ``session.commit()`` followed by
+``publish(.., using=session)`` puts the message into a new transaction. Closing the session then discards the message
+silently.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ def warn_if_connection_uncommitted(connection: Connection) -> None:
     `close` is replaced on the instance, because no event distinguishes an explicit rollback from that of ``close()``.
     """
     connection_ref = weakref.ref(connection)
+    # Runs at most once: when called, or when the connection is freed.
     warn_once = weakref.finalize(connection, log.warning, _WARNING.format("connection"))
 
     def close() -> None:
@@ -35,7 +38,7 @@ def warn_if_connection_uncommitted(connection: Connection) -> None:
 
     vars(connection)["close"] = close
     for name in ("commit", "rollback"):
-        event.listen(connection, name, lambda _: warn_once.detach(), once=True)
+        event.listen(connection, name, lambda _: warn_once.detach(), once=True)  # cancels the warning
 
 
 def warn_if_session_uncommitted(session: Session) -> None:
@@ -44,10 +47,10 @@ def warn_if_session_uncommitted(session: Session) -> None:
 
     The references are weak, because the objects of a dropped session can join another only once it is freed.
     """
-    if isinstance(session.bind, Connection):  # its owner, such as a handler, may commit later
+    if isinstance(session.bind, Connection):  # the connection's owner, such as a handler, may commit later
         return
     current_close = vars(session).get("close")
-    # The program has replaced the method.
+    # Leave the method alone if the program has replaced it.
     if current_close is not None and getattr(current_close, "func", None) is not _close_with_warning:
         return
     if (transaction := session.get_transaction()) is not None:

@@ -1,30 +1,34 @@
 """Runs an app in several processes: starts them, restarts crashed ones, replaces them one by one, and drains them
 together.
 
-Theory of operation
-    Each *slot* keeps one worker process. The first one starts alone, and the others when it runs. So mistakes in the
-    app, its configuration or its credentials are reported once, not once per worker.
+This is the parent process of ``streamfw run --workers N``. To drain is to stop gracefully. A worker "runs" once it has
+told its parent that its app has started.
 
-        starting --RUNNING--> running --ends--> delay (growing, jittered) --> starting running --exit code
-        `REPLACE_EXIT_CODE`: a task was stuck--> starting
-        running --exit code `QUEUES_EMPTY_EXIT_CODE`: --until-empty has found the queues empty--> done; the whole ends
-        with the last slot starting, never ran --exit code above 0--> the whole ends, with 1
-        starting, has run before --exit code above 0--> delay --> starting; the whole ends if no other worker runs
-        starting --killed, or no process can be created--> delay --> starting
+A `Fleet` has one `_WorkerSlot` for each of the N workers, and each slot keeps one process alive. The first slot starts
+alone, and the others when its worker runs. So a mistake in the app, its configuration or its credentials is reported
+once, not once per worker.
 
-    A replacement goes from slot to slot:
+When a worker ends, its slot acts on the cause:
 
-        running --request--> a successor is started beside it --RUNNING, and alive `_PROBATION_SECONDS` s later--> the
-        old one drains
-                                                           --ends--> the replacement stops; the old one runs on
+- It ran and crashed, it was killed while starting, or no process could be created: start another after a growing,
+  jittered delay. If the very first process cannot be created, the fleet ends with exit code 1.
+- It exits with `REPLACE_EXIT_CODE`, because a task was stuck: start another at once.
+- It exits with `QUEUES_EMPTY_EXIT_CODE`, because ``--until-empty`` has found the queues empty: the slot is done. The
+  fleet ends with its last slot.
+- It exits with an error before it ran: the whole fleet ends with exit code 1. But if this slot has run before and
+  another worker still runs, start another after the delay.
 
-    So there are always as many workers as before, and broken new code stops at the first slot. If a slot waits to
-    restart its worker, its next start uses the new code. A second request restarts the replacement. Then a successor
-    that does not run yet is ended, because it may wait for a server for ever.
+A replacement (SIGHUP) is a rolling restart, one slot at a time. The slot starts a successor beside its worker. If the
+successor runs, and is still alive `_PROBATION_SECONDS` later, the old worker drains. If the successor ends before that,
+the replacement stops and the old worker runs on.
 
-    Workers are new processes, not forks, because a fork copies threads, locks and connections in any state. Each has
-    its own process group, so Ctrl-C in a terminal reaches only the parent. `lifeline` tells a worker to drain, also
-    when its parent dies.
+So there are always as many workers as before, and broken new code stops at the first slot. If a slot waits to restart
+its worker, its next start uses the new code. A second request restarts the replacement. Then a successor that does not
+run yet is ended, because it may wait for a server for ever.
+
+Workers are new processes, not forks, because a fork copies threads, locks and connections in any state. Each has its
+own process group, so Ctrl-C in a terminal reaches only the parent. A socket to the parent (see the module `lifeline`)
+tells a worker to drain, also when its parent dies.
 """
 
 from __future__ import annotations
@@ -79,7 +83,7 @@ class Fleet:
         finally:
             for worker in self._workers:  # only after an internal error
                 worker.kill()
-            await supervisor_of(self).close()
+            await supervisor_of(self).close()  # ends the replacement task, which `replace` has spawned there
         return self._exit_code
 
     def __len__(self) -> int:
@@ -117,6 +121,9 @@ class Fleet:
             self._replacement_task = supervisor_of(self).spawn("replacing the workers", self._run_replacement())
 
     async def _run_replacement(self) -> None:
+        """Replace all workers, and begin again at the first slot whenever another replacement is
+        requested meanwhile.
+        """
         while True:
             self._should_start_over = False
             logger.info("replacing %d workers, one by one", len(self._slots))
@@ -147,6 +154,7 @@ class Fleet:
 
     @staticmethod
     async def _request_report(worker: WorkerProcess) -> Report:
+        """Return a worker's report. If the worker fails to give one, return an unhealthy report with the error."""
         try:
             reply = await worker.request("report", "", _REPORT_TIMEOUT_SECONDS)
             error = reply.error
@@ -192,7 +200,12 @@ class Fleet:
 
 
 class _WorkerSlot:
-    """One position in the fleet, which keeps a worker process running: it restarts it, and replaces it on request."""
+    """One position in the fleet, which keeps a worker process running: it restarts it, and replaces it on request.
+
+    Only the task of `run` starts processes. The fleet's replacement task asks for a replacement through
+    `replace_worker`, which leaves a future in `_replace_request`. `run` picks the request up wherever it waits, and
+    resolves the future with the result.
+    """
 
     def __init__(self, fleet: Fleet, number: int) -> None:
         self._fleet = fleet
@@ -201,7 +214,8 @@ class _WorkerSlot:
         self._has_run = False  # the app has run in one of this slot's workers
         self._is_done = False  # its worker has found the queues empty, so no other is started
         self._successor: WorkerProcess | None = None  # the new worker, during a replacement
-        # A replacement that has not started; it gets whether that worked.
+        # The future of a requested replacement that has not started yet. Its result says whether the replacement
+        # worked.
         self._replace_request: asyncio.Future[bool] | None = None
         self._replace_requested = asyncio.Event()  # set while there is such a request
 
@@ -211,7 +225,7 @@ class _WorkerSlot:
         loop = asyncio.get_running_loop()
         if self.number > 1:
             await wait_for_first(fleet.first_worker_ran, fleet.draining)
-        crashes = 0
+        crashes = 0  # in a row; it sets the delay before the next start
         while not fleet.draining.is_set():
             started_at = loop.time()
             try:
@@ -221,7 +235,8 @@ class _WorkerSlot:
                 is_fatal = not fleet.first_worker_ran.is_set()
             else:
                 worker = await self._wait_for_exit(worker)
-                # Only the others know which messages they release.
+                # Only this slot ends. The other workers go on, because only they know which messages they will still
+                # give back to the queues.
                 if worker.has_run and worker.ended.result() == QUEUES_EMPTY_EXIT_CODE:
                     self.worker = None
                     self._is_done = True
@@ -244,6 +259,7 @@ class _WorkerSlot:
             crashes = 1 if loop.time() - started_at > _STABLE_SECONDS else crashes + 1
             delay = _RESTART_BACKOFF.pause(crashes)
             logger.warning("worker %d %s; starting another in %.1f s", self.number, failure, delay)
+            # A request for a replacement cuts the delay short, because the new code may have mended the crash.
             await wait_for_first(fleet.draining, self._replace_requested, timeout_seconds=delay)
 
     def _is_fatal(self, worker: WorkerProcess) -> bool:
@@ -252,7 +268,7 @@ class _WorkerSlot:
         It does if the worker has exited with an error before its app ran, unless this slot has run before and another
         worker still runs.
         """
-        if worker.has_run or worker.ended.result() <= 0:
+        if worker.has_run or worker.ended.result() <= 0:  # a negative code means that a signal has ended the process
             return False
         return not self._has_run or not self._fleet.is_any_running
 
@@ -270,6 +286,7 @@ class _WorkerSlot:
             self._successor.drain()
 
     def _take_replace_request(self) -> asyncio.Future[bool] | None:
+        """Remove the pending request for a replacement, and return it. The caller must resolve it."""
         request = self._replace_request
         self._replace_request = None
         self._replace_requested.clear()
@@ -302,7 +319,10 @@ class _WorkerSlot:
         return worker
 
     async def _switch_to_successor(self, predecessor: WorkerProcess) -> WorkerProcess:
-        """Start a successor of `predecessor`, and drain `predecessor` when it runs. Return the slot's worker."""
+        """Start a successor of `predecessor`, and drain `predecessor` when the successor has survived its probation.
+
+        Return the slot's worker: the successor, or `predecessor` if the replacement has failed.
+        """
         request = self._take_replace_request()
         is_complete = False
         try:
@@ -336,6 +356,7 @@ class _WorkerSlot:
         return not successor.ended.done()
 
     def _log_failed_replacement(self, predecessor: WorkerProcess, reason: str) -> None:
+        # A drain or a second request ends the successor on purpose, which is no failure.
         if not self._fleet.draining.is_set() and not self._fleet.should_start_over:
             consequence = "" if predecessor.ended.done() else f"; process {predecessor.pid} runs on"
             logger.error("worker %d cannot be replaced: %s%s", self.number, reason, consequence)
@@ -353,5 +374,6 @@ class _WorkerSlot:
 
 
 def _resolve_request(request: asyncio.Future[bool] | None, succeeded: bool) -> None:
+    """Tell the waiting `replace_worker`, if there is one, whether the replacement has worked."""
     if request is not None and not request.done():
         request.set_result(succeeded)

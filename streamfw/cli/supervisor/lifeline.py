@@ -1,4 +1,5 @@
-"""The link from a worker process to its supervisor, from the worker's side.
+"""The lifeline: the socket between a worker process and its parent, the supervisor. This is the worker's side, and the
+module `worker` is the parent's. To drain is to stop gracefully.
 
 Theory of operation
     The supervisor and each worker share a socket pair, with a line of JSON per message:
@@ -42,7 +43,7 @@ logger = logging.getLogger("streamfw")
 
 
 class ToWorker(msgspec.Struct, omit_defaults=True):
-    """A request to a worker."""
+    """A request to a worker. The reply repeats its `id`. `subscriber` names the subscriber to pause or resume."""
 
     id: int
     ask: Literal["report", "pause", "resume"]
@@ -50,8 +51,12 @@ class ToWorker(msgspec.Struct, omit_defaults=True):
 
 
 class FromWorker(msgspec.Struct, omit_defaults=True):
-    """The reply to the request `id`, or the notice that the app runs, with the seconds that it may need to end in
-    `running`. `unknown`: there is no such subscriber.
+    """A message from a worker: the reply to a request, or the notice that its app runs.
+
+    - `id`: the id of the request, or 0 in the notice.
+    - `running`: set only in the notice. The seconds that the worker may need to end.
+    - `report`, `error`: the requested report, or the reason why the request has failed.
+    - `unknown`: the request has failed because there is no such subscriber.
     """
 
     id: int = 0
@@ -62,7 +67,12 @@ class FromWorker(msgspec.Struct, omit_defaults=True):
 
 
 class Lifeline:
-    """Reads from file descriptor `fd` in a thread, so that a blocked event loop hides neither a request nor the end."""
+    """The worker's end of the socket, which is the file descriptor `fd`.
+
+    It reads in a thread, so that it notices requests and the socket's end even while the event loop is blocked.
+    ``streamfw run`` creates it before the app is imported, and then sets `app` and `drain_timeout`. The code that runs
+    the app calls `attach`, `started` and `ended`, in that order.
+    """
 
     def __init__(self, fd: int) -> None:
         os.set_inheritable(fd, False)
@@ -70,7 +80,7 @@ class Lifeline:
         self._lock = threading.Lock()  # guards `_loop` and `_stop`
         self._send_lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._stop: Callable[[str], None] = _ignore_stop
+        self._stop: Callable[[str], None] = _ignore_stop  # makes the app drain; its argument is the reason
         self.app: App | None = None
         self.drain_timeout = 0.0
         # A handler, not SIG_IGN, which child processes would inherit.
@@ -91,7 +101,7 @@ class Lifeline:
         self._send(FromWorker(running=self.drain_timeout + CLOSE_GRACE_SECONDS))
 
     def ended(self) -> None:
-        """Stop watching, because the process ends."""
+        """Record that the app has ended, so that the end of the socket no longer requests a drain."""
         with self._lock:
             self._stop = _ignore_stop
 
@@ -130,6 +140,7 @@ class Lifeline:
             future.add_done_callback(lambda done: self._send_result(request.id, done))
 
     def _send_result(self, request_id: int, done: Future[None]) -> None:
+        """Reply to a request to pause or resume. The app raises `ValueError` for an unknown subscriber."""
         error = None if done.cancelled() else done.exception()
         error_text = None if error is None else str(error) or repr(error)
         self._send(FromWorker(request_id, error=error_text, unknown=isinstance(error, ValueError)))

@@ -11,6 +11,9 @@ Theory of operation
 
     Watching begins before the first process, so changes during its import are noticed. Changes within a tenth of a
     second, such as those of an editor or a checkout, count as one.
+
+A generation is one `Fleet`, the class that keeps the worker processes running. `Reloader` offers the same methods as a
+fleet, so that the signal handlers and the HTTP port can control either.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ __all__ = ["Reloader"]
 
 logger = logging.getLogger("streamfw")
 
-_QUIET_MILLISECONDS = 100  # without a change until a group of changes is complete
+_QUIET_MILLISECONDS = 100  # a group of changes is complete after this long without a change
 _MAX_DEBOUNCE_MILLISECONDS = 2000  # the longest duration of a group of changes
 
 
@@ -93,14 +96,18 @@ class Reloader:
             await self._fleet.set_paused(subscriber, paused)
 
     async def _run_generation(self, watch: asyncio.Task[None]) -> int:
-        """Run one fleet until a change or a drain, and return its exit code. If it cannot start, wait for a change."""
+        """Run one fleet until a change or a drain, and return its exit code.
+
+        If the fleet cannot start, wait for a change. `watch` is the task that watches the files. It ends early only if
+        it fails.
+        """
         self._changed.clear()
         fleet = self._make_fleet()
         self._fleet = fleet
         running = supervisor_of(self).call("running the workers", fleet.run())
         try:
             await wait_for_first(running, self._changed, self._draining, watch)
-            if running.done() and not self._changed.is_set():
+            if running.done() and not self._changed.is_set():  # the fleet has ended by itself
                 logger.error("the app cannot run: waiting for a change in %s", self._source_files)
                 await wait_for_first(self._changed, self._draining, watch)
                 return 0
@@ -118,6 +125,7 @@ class Reloader:
                     self._source_files.watched_directories, started_events, strict=True
                 ):
                     watches.create_task(self._watch_directory(path, recursive, started))
+                # The first generation may start only when every directory is being watched.
                 for started in started_events:
                     await started.wait()
                 self._watching.set()
@@ -135,12 +143,15 @@ class Reloader:
             debounce=_MAX_DEBOUNCE_MILLISECONDS,
             step=_QUIET_MILLISECONDS,
             rust_timeout=_QUIET_MILLISECONDS,
+            # So `awatch` also yields an empty group while nothing changes. Its first yield proves that the watch is
+            # active.
             yield_on_timeout=True,
             stop_event=self._draining,
             recursive=recursive,
         )
         async for group in changes:
             started.set()
+            # `Source` is callable. It says whether a changed path belongs to the app.
             if sources := sorted({changed for change, changed in group if self._source_files(change, changed)}):
                 logger.info("changed: %s", ", ".join(sources[:5]))
                 self._changed.set()
@@ -175,7 +186,8 @@ class Source(DefaultFilter):
         if path == str(self._config):
             return True
         for directory in self._directories:
-            # The path of the directory itself does not matter, because it was requested.
+            # Apply the default filter only to the part of the path below the directory. The user has asked for the
+            # directory itself, even if it lies in one that the filter ignores.
             if path.startswith(f"{directory}{os.sep}") and path.endswith(".py"):
                 return super().__call__(change, os.path.relpath(path, directory))
         return False

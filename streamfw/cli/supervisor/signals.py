@@ -1,4 +1,4 @@
-"""Handles the signals of the parent of worker processes.
+"""Handles the signals that the parent of worker processes receives. To drain is to stop gracefully.
 
     SIGTERM, SIGINT    drain; a second one ends all at once, with exit code 130
     SIGHUP             replace the workers, or drain if the terminal was closed
@@ -59,6 +59,8 @@ def handling_signals(parent: Parent) -> Generator[None, None, None]:
 
 
 class _SignalHandlers:
+    """The handlers of the signals, which remember whether a drain has begun."""
+
     def __init__(self, parent: Parent) -> None:
         self._parent = parent
         self._had_terminal = _has_terminal()
@@ -68,17 +70,19 @@ class _SignalHandlers:
     def on_terminate(self, signal_name: str) -> None:
         """Drain at the first SIGINT or SIGTERM. At a second one, kill the workers and exit with 130."""
         if self._is_draining:
+            # A duplicate of the first signal is not a second request.
             if self._first_signal.is_repeated_by(signal_name):
                 return
             logger.warning("%s again: ending %d workers at once", signal_name, len(self._parent))
             self._parent.kill()
             logging.shutdown()
-            os._exit(130)
+            os._exit(130)  # 128 + SIGINT, as shells report Ctrl-C
         logger.info("%s: draining %d workers (a second signal ends at once)", signal_name, len(self._parent))
         self._first_signal.record(signal_name)
         self._drain()
 
     def on_hangup(self) -> None:
+        """Replace the workers at SIGHUP. A terminal that is closed also sends SIGHUP, and then the workers drain."""
         if self._is_draining:
             return
         if self._had_terminal and not _has_terminal():

@@ -1,4 +1,9 @@
-"""Runs an app in processes under a parent: `supervise` for a service, `reload` for development."""
+"""Runs an app in processes under a parent: `supervise` for a service, `reload` for development.
+
+``streamfw run`` calls them in the parent process. Each runs an event loop with three parts: the object that manages the
+worker processes (`Fleet` or `Reloader`), the signal handlers that control it, and an optional HTTP server for health
+and metrics. To drain is to stop gracefully.
+"""
 
 from __future__ import annotations
 

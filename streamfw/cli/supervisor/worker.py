@@ -1,6 +1,7 @@
 """One worker process, from its parent's side: starts it, sends it requests, and drains or kills it.
 
-They talk over the lifeline, a socket pair that the module `lifeline` describes. Closing it asks the worker to drain.
+They talk over the lifeline, a socket pair that the module `lifeline` describes. Closing the parent's sending side asks
+the worker to drain, which means to stop gracefully. A worker that overruns its time limit for the drain is killed.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class WorkerProcess:
         self._kill_timer: asyncio.TimerHandle | None = None
         self._pending_replies: dict[int, asyncio.Future[FromWorker]] = {}  # by the id of the request
         self._last_request_id = 0
-        tasks = Supervisor()
+        tasks = Supervisor()  # starts asyncio tasks; it is not the parent process, which is also called supervisor
         self._reader_task = tasks.spawn("listening to a worker", self._read_messages(reader))
         self.ended = tasks.call("waiting for a worker", self._wait_for_exit())
 
@@ -83,7 +84,7 @@ class WorkerProcess:
     ) -> FromWorker:
         """Send a request, and return the reply.
 
-        Raises `CommandError` if the worker has ended or does not reply in time.
+        Raises `CommandError` if the worker drains, has ended, or does not reply in time.
         """
         request_id = self._last_request_id + 1
         self._last_request_id = request_id
@@ -97,6 +98,7 @@ class WorkerProcess:
             raise CommandError(f"process {self.pid} has not answered in {timeout_seconds:g} s") from None
         finally:
             del self._pending_replies[request_id]
+        # The request was not sent, because the worker drains or has ended.
         raise CommandError(f"process {self.pid} ends")
 
     def drain(self) -> None:
@@ -115,7 +117,7 @@ class WorkerProcess:
     def _kill_when_overdue(self) -> None:
         """Kill the process if its time to drain is over. Otherwise call this again at that time."""
         assert self._drain_requested_at is not None
-        # The limit may have arrived meanwhile.
+        # Computed anew at each call, because a worker that was still starting may have sent its own limit meanwhile.
         kill_at = self._drain_requested_at + self._drain_limit_seconds + _KILL_MARGIN_SECONDS
         if self._loop.time() < kill_at:
             self._kill_timer = self._loop.call_at(kill_at, self._kill_when_overdue)
@@ -142,6 +144,7 @@ class WorkerProcess:
                 reply.set_exception(CommandError(f"process {self.pid} has ended"))
 
     async def _wait_for_exit(self) -> int:
+        """Wait for the process to end, read its last messages, close the lifeline, and return the exit code."""
         try:
             code = await self._process.wait()
             await asyncio.wait([self._reader_task], timeout=_KILL_MARGIN_SECONDS)  # it may have written before it died
@@ -166,7 +169,7 @@ async def wait_for_first(*awaited: asyncio.Event | asyncio.Future[Any], timeout_
 
 
 def describe_exit(code: int) -> str:
-    """Describe how a process ended."""
+    """Describe how a process ended. A negative `code` is the number of the signal that has ended it."""
     if code >= 0:
         return f"ended with exit code {code}"
     try:

@@ -1,6 +1,8 @@
 """The broker addresses under which a store keeps delayed and unique messages; see `streamfw.outbox.addresses`.
 
-A *relay* forwards an app's stored messages to their broker, which it knows by its address.
+Such messages wait in a database, the store, filed under the address (URL) of their broker. A *relay* forwards them when
+they are due. If the broker's URL changes, the app must still find the messages under its former address. So the store
+keeps a list of the addresses that apps have used.
 """
 
 from __future__ import annotations
@@ -11,7 +13,10 @@ from typing import NamedTuple
 
 
 class UsedAddress(NamedTuple):
-    """The address that an app has or had for its broker. `alive`: a relay with it runs."""
+    """The address that an app has or had for its broker.
+
+    `target` is that address. `alive` says that a relay for it runs.
+    """
 
     app: str
     target: str
@@ -19,20 +24,20 @@ class UsedAddress(NamedTuple):
 
 
 def address_list_name(queue: str) -> str:
-    """Return the name under which the table of relays has the addresses of apps without a relay."""
+    """Return the name under which the store's table of relays lists the addresses of the apps that have no relay."""
     return f"{queue} addresses"
 
 
 class StoredAddresses(ABC):
-    """A store's list of the broker addresses that apps have used. `queue` is the common queue of the relays. Every
-    method raises `BrokerError`.
+    """A store's list of the broker addresses that apps have used. `queue` is the outbox queue that the relays of all
+    apps share. Every method raises `BrokerError`.
 
     `BrokerRefused` means that a right or a table is missing. The caller's transaction goes on then.
     """
 
     @abstractmethod
     async def used(self, queue: str) -> Sequence[UsedAddress]:
-        """Return the addresses of all relays and those of `note`, the oldest first."""
+        """Return the addresses of all relays and the addresses that `note` has added, the oldest first."""
 
     @abstractmethod
     async def note(self, queue: str, app: str, target: str) -> None:

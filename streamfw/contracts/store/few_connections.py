@@ -1,4 +1,9 @@
-"""Saves database connections in a process that only publishes, because a service may have many such processes."""
+"""Saves database connections in a process that only publishes, because a service may have many such processes.
+
+An app without handlers, such as a web process, tells each connection that has the contract `FewConnections` what it is
+used for. The connection can then keep its pool small. streamfw's own short transactions go through `own_transaction`,
+so that they can take turns on few sessions.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +21,8 @@ __all__ = ["FewConnections", "Purpose", "own_transaction"]
 Purpose = Literal["publishing", "relaying", "twin"]
 """The use of a connection, in an app with `FewConnections`.
 
-A twin is the store under its second name, which is rarely used.
+``"relaying"`` is forwarding the messages of an outbox. A ``"twin"`` is a second name that the app has for its store's
+database. That connection is rarely used.
 """
 
 

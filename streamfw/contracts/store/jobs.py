@@ -1,4 +1,13 @@
-"""The contract of a store for the records of jobs; see `streamfw.jobs`."""
+"""The contract of a store for the records of jobs; see `streamfw.jobs`.
+
+A *job* is a message whose state, progress and result are kept in a row, its `Record`. Records expire `keep` seconds
+after their last write, unless they are *retained*.
+
+A *set* is a batch of jobs, its *members*, whose records have the set's key as their `tag`. A set has a record too, and
+all these records are retained while it runs. When every member has ended (`Records.complete`), the set's *final
+message* is published. Then the set is either *closed*, which starts the expiry at once, or *sealed* and later
+*released*, which keeps the records until the final message has ended too.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +29,8 @@ __all__ = ["OPEN", "SET", "JobState", "JobStore", "Position", "Record", "Records
 JobState: TypeAlias = Literal["waiting", "running", "retrying", "done", "dead", "dropped", "cancelled", "expired"]
 OPEN: Final = ("waiting", "running", "retrying")  # the states of a job that has not ended
 SET: Final = " set"  # the `Record.owner` of a set of jobs
-NOT_STORED: Final = "the record lacks the result: "  # begins the error of a job that is done
+# The start of the `error` of a job that is done, but whose result could not be stored.
+NOT_STORED: Final = "the record lacks the result: "
 Position: TypeAlias = tuple[int, str]
 """The position of a record in a list: `created` in microseconds, and the key."""
 
@@ -62,21 +72,25 @@ class Record(msgspec.Struct, gc=False):
 
     @property
     def is_job(self) -> bool:
-        """Whether this is the record of a job, and not that of a set or an auxiliary one, whose key begins with a
-        space.
+        """Whether this is the record of a job.
+
+        The alternatives are a set, and an auxiliary record, whose key begins with a space.
         """
         return self.key[0] != " " and self.owner != SET
 
     def replaces(self, old: Record) -> bool:
         """Return whether this may be written over `old`. Within a round, the first final state stays."""
+        # Another name never replaces it, and a later round always does.
         if self.name != old.name or self.round != old.round:
             return self.name == old.name and self.round > old.round
         return old.state in OPEN or old.state == self.state == "cancelled"
 
     def over(self, old: Record | None) -> Record:
-        """Return the record to store in the place of `old`.
+        """Return the record to store in the place of `old`: this one, with the stored history and input where it has
+        none.
 
-        If no handler has started for this one, the facts of the last attempt stay.
+        If this record has no `started`, no handler has run for it. Then the start time, the progress and the error of
+        the last attempt stay.
         """
         if old is None:
             return self
@@ -100,7 +114,7 @@ class Records(ABC):
     """Whether it has `seal` and `release`. Without them, a set's `keep` begins when its final message is published."""
 
     def detailed(self) -> Records:
-        """Return these records with two more fields.
+        """Return a view of these records that also stores the fields `history` and `input`.
 
         `add` and `put` store `history` and `input`, and `read` returns `history`. Their methods raise `BrokerRefused`,
         with the remedy, if the table lacks these columns.
@@ -112,8 +126,10 @@ class Records(ABC):
         return await self.read(keys)
 
     async def input_starts(self, keys: Sequence[str], size: int) -> Mapping[str, bytes]:
-        """Return the first `size` bytes of the input of those of these distinct keys that have one. Only for the result
-        of `detailed`. A store should not read the rest."""
+        """Return the first `size` bytes of each stored input, by key.
+
+        The keys are distinct. Only for the result of `detailed`. A store should not read the rest.
+        """
         return {record.key: record.input[:size] for record in await self.read_whole(keys) if record.input is not None}
 
     async def now(self) -> float:

@@ -4,6 +4,10 @@ A journal is a sequence of numbered rows. Each reader keeps a copy of its group'
 copy. A *snapshot* is that state after some row.
 
 All I/O raises `BrokerError`. Its subclass `Removed` is in `streamfw.contracts.logs`.
+
+A shared log is a log such as a Kafka topic whose single messages are claimed by the workers of many processes
+(`Shared`). Each process has a *reader*. A reader appends its claims and settlements as rows. All readers apply the same
+rows in the same order, so they reach the same state.
 """
 
 from __future__ import annotations
@@ -40,7 +44,10 @@ class Journal(ABC):
     poll: float
 
     def serve(self, term: float) -> None:  # noqa: B027 - optional
-        """Record that `exchange` renews leases that last `term` seconds, so that it must not hang for that long."""
+        """Tell the journal that the reader's leases last `term` seconds.
+
+        `exchange` renews them, so it must not hang for that long.
+        """
 
     @abstractmethod
     def watch(self, changed: Callable[[], None]) -> None:

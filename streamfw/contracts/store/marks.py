@@ -1,6 +1,15 @@
-"""The marks of handled messages, which a store keeps for the inbox.
+"""The marks of handled messages, which a store (a database) keeps for the inbox.
 
-A *mark* records that a consumer has handled a message, so that the inbox can skip a duplicate.
+The inbox deduplicates messages. A *mark* records that a consumer has handled a message, so that the inbox can skip a
+duplicate. A store supports two ways of working:
+
+- `Marks.add` writes the mark, usually in the handler's own transaction.
+- `Marks.claim` takes a lease on the message before its handler runs. `finish` then turns that claim into a mark, and
+  `release` removes it.
+
+One message id can belong to different messages, as when an id is made from an offset, and the topic is recreated. So a
+mark also has *tags*, which are hashes that tell those messages apart. `MarkId` has the rules, and
+`streamfw.inbox.mark_ids` computes the tags.
 """
 
 from __future__ import annotations
@@ -18,15 +27,21 @@ __all__ = ["MarkId", "MarkStore", "Marks", "owner_name"]
 
 
 class MarkId(str):
-    """A message id with the facts that tell its uses apart. Its text is unique among the messages of one subscriber.
+    """A message id with the hashes ("tags") that tell apart messages with the same id. Its text is unique among the
+    messages of one subscriber.
 
-    A store has one mark per consumer and `message_id`, with a set of tags. Marking adds `tag` and `content`. A message
-    is handled if the mark has its `tag` or its `copy_of`. For a message with `content`, `copy_of` has to be the mark's
-    only tag. A mark without tags is from an earlier release, and counts for every message, except one that was
-    `published` later. `keep`: seconds until the mark may be removed.
+    A store has one mark per consumer and `message_id`, with a set of tags.
 
-    `former` is the tag that an earlier release gives to this message, and perhaps to others. Marking adds it, and also
-    ``~former``. So a mark with only the first of the two is from that release, and says that the message is handled.
+    - `tag`: the message's own tag. Marking adds it. The message is handled if the mark has it.
+    - `content`: a further tag that marking adds, by which a copy of the message, such as its requeued dead letter, is
+      recognised.
+    - `copy_of`: the tag of a message of which this one may be a copy. The message is also handled if the mark has this
+      tag. For a message with `content`, it has to be the mark's only tag.
+    - `former`: the tag that an earlier release gives to this message, and perhaps to others. Marking adds it, and also
+      ``~former``. So a mark with only the first of the two is from that release, and says that the message is handled.
+    - `published`: the time of the publish. A mark without tags is from an earlier release, and counts for every message
+      that was not published later.
+    - `keep`: seconds until the mark may be removed.
     """
 
     message_id: str
@@ -44,6 +59,7 @@ class MarkId(str):
 
     def is_covered(self, tags: Collection[int]) -> bool:
         """Return whether a mark with these distinct tags says that the message is handled."""
+        # An earlier release has marked it.
         if self.former is not None and self.former in tags and ~self.former not in tags:
             return True
         return self.tag in tags or (self.copy_of in tags and (self.content is None or len(tags) == 1))
@@ -73,8 +89,11 @@ class Marks(ABC):
         """
 
     def early(self, consumer: str, ids: Sequence[str]) -> object:
-        """Return `Terms.marks` for a transaction in which `add` will probably be called with these messages, to save
-        its round trip. None: the store does not do that."""
+        """Prepare the marks of these messages, so that a transaction can write them as it begins.
+
+        That saves the round trip of `add`, which would probably follow. Return the value for `Terms.marks`, or None if
+        the store cannot do that.
+        """
         return None
 
     def keep_early(self, marks: object) -> bool:

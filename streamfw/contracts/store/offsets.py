@@ -1,11 +1,12 @@
-"""Stores for the offsets of groups that read streams.
+"""Stores for the offsets of consumer groups that read RabbitMQ streams.
 
 A `Stream` is configured with one `OffsetStore`. Each reader opens a `Bookmark` in it, for its stream and group. The
 stored offset is the next one to read.
 
-The server makes sure that only one process of a group reads, by an exclusive queue (see `reader`). But a process that
-has lost this lock may not know it yet. So a bookmark has to be *taken*. From then on, its former owner cannot store
-anything, and finds out when it tries. Taking the bookmark and reading the offset are one step.
+The server makes sure that only one process of a group reads, by an exclusive queue (see the module `reader` of the
+RabbitMQ back end). But a process that has lost this lock may not know it yet. So a bookmark has to be *taken*. From
+then on, its former owner cannot store anything, and finds out when it tries. Taking the bookmark and reading the offset
+are one step.
 
 For your own store, derive from both classes. `MemoryOffsets` is the shortest example. A database table works, and so
 does a key with compare-and-set.
@@ -85,6 +86,8 @@ class MemoryOffsets(OffsetStore):
 
 
 class _MemoryBookmark(Bookmark):
+    """A bookmark in `MemoryOffsets`. It is the owner while it is the entry of its place in `takers`."""
+
     def __init__(self, offsets: MemoryOffsets, place: Place) -> None:
         self._offsets = offsets
         self._place = place

@@ -1,4 +1,8 @@
-"""The contract of a store for pauses that apply to all processes of a group."""
+"""The contract of a store for pauses that apply to all processes of a group.
+
+``streamfw pause`` writes a `GroupPause` into a database, the store. Each process of the app polls these rows, and stops
+the subscribers of the paused consumer groups until the row is removed.
+"""
 
 from __future__ import annotations
 
@@ -28,17 +32,18 @@ class GroupPause(msgspec.Struct, frozen=True):
     address: str = ""
 
     def is_like(self, other: GroupPause) -> bool:
-        """Return whether both concern one group.
+        """Return whether both pauses concern the same group at the same broker.
 
-        The broker's name is enough, because a new URL must not end a pause, and an operator may reach the broker by
-        another URL than the app does.
+        The brokers are the same if their names or their addresses are. The name is enough, because a new URL must not
+        end a pause, and because an operator may reach the broker by another URL than the app does.
         """
         if (self.name, self.group) != (other.name, other.group):
             return False
         return self.broker == other.broker or same_broker(self.address, other.address)
 
     def stops(self, subscription: Subscription, own: GroupPause) -> bool:
-        """Return whether this pause applies to a subscription. `own` is the pause that would name that subscription.
+        """Return whether this pause applies to a subscription. `own` is the `GroupPause` that pausing this subscription
+        would store.
 
         A subscription to a pattern of names stops as a whole if one of them is paused.
         """
@@ -64,5 +69,8 @@ class PauseStore(Contract):
         """Remove a pause that `pauses` has returned."""
 
     def pauses_queue(self, subscription: Subscription) -> bool:
-        """Return whether `Pausing` can stop the claims of this subscription, whose source then reports ``paused``."""
+        """Return whether the broker itself can pause this subscription's queue, by the contract `Pausing`.
+
+        Its source then claims nothing, and reports ``paused``.
+        """
         return False

@@ -1,7 +1,15 @@
 """The contracts by which several relays share the outbox of one store.
 
-A *relay* forwards the rows of an outbox to their broker. It sets aside the rows that it cannot forward yet, and these
-are the *held* rows.
+An outbox holds messages as rows in a database, the store, until a *relay* forwards them to their broker. Several apps
+may share one store, and their brokers may differ. So each relay announces itself in the `RelayRegistry`, with the
+address of its broker, its *target*.
+
+The rows are in queues of three kinds:
+
+- The *common queue*, which the relays of all apps share.
+- ``<common queue>.to-<target>``, for the rows of one target.
+- ``<common queue>.to-<target>.<more>``, for the *held* rows. A relay sets these aside because it cannot forward them
+  yet, as when the broker refuses them. `HeldRows` reads them.
 """
 
 from __future__ import annotations
@@ -19,14 +27,16 @@ from .addresses import StoredAddresses
 
 __all__ = ["HeldRows", "KnownRelay", "RelayRegistry", "RelayStore"]
 
-ALL_ROWS: Final = 2**31 - 1  # as the limit of `HeldRows.oldest`
+ALL_ROWS: Final = 2**31 - 1  # as the `limit` of `HeldRows.oldest`, it means no limit
 
 
 class KnownRelay(msgspec.Struct, frozen=True):
     """The relay of one app for one broker.
 
-    - `target`: the address of the broker. `aliases`: other addresses of it, and names of apps that store for it.
-    - `group`: its group at the common queue, or with `emit` in the log.
+    - `target`: the address of the broker. `aliases`: other addresses of it, and the names of the apps whose stored
+      messages this relay also forwards.
+    - `group`: its consumer group at the common queue. With `emit`, it is the group that reads the database's
+      write-ahead log.
     - `since`: its group has a copy of each row from this time on, by the store's clock. None: it has no such group.
     - `alive`: a process has announced it lately.
     """
@@ -56,10 +66,10 @@ class HeldRows(ABC):
         The defaults of this method and the next two list all rows. A store overrides them so that their cost does not
         depend on the length of the queues.
         """
-        return [row for row in await self.listed(targets) if row[1] not in without]
+        return [row for row in await self.listed(targets) if row[1] not in without]  # a row is (id, queue, key)
 
     async def counted(self, queues: Sequence[str], after: int) -> Sequence[tuple[str, int, int]]:
-        """Return each queue that has rows with ids above `after`, with their number and the highest id."""
+        """Return each queue that has rows with ids above `after`, as (queue, number of those rows, highest id)."""
         ids: dict[str, list[int]] = {}
         for row_id, queue, _ in await self._rows_in(queues):
             if row_id > after:
@@ -67,7 +77,10 @@ class HeldRows(ABC):
         return [(queue, len(row_ids), max(row_ids)) for queue, row_ids in ids.items()]
 
     async def held_keys(self, queues: Sequence[str], keys: Sequence[str]) -> Sequence[str]:
-        """Return those keys that have rows in these queues. A store may add new rows to an index meanwhile."""
+        """Return the subset of `keys` that have rows in these queues.
+
+        A store may add new rows to an index meanwhile.
+        """
         held = {key for _, _, key in await self._rows_in(queues)}
         return [key for key in keys if key in held]
 
@@ -97,7 +110,10 @@ class HeldRows(ABC):
 
     @abstractmethod
     async def take_turn(self, name: str, token: int, seconds: float) -> bool:
-        """Take, extend or (with 0 seconds) release the lock `name`. Return False if another token has it."""
+        """Take or extend the lock `name` for `seconds`, as the owner `token`.
+
+        With 0 seconds, release it. Return False if another token has it.
+        """
 
 
 class RelayRegistry(ABC):
@@ -120,7 +136,7 @@ class RelayRegistry(ABC):
     async def move(self, source: str, destination: str) -> int:
         """Move the due messages of a queue to another one in their order, unless one is being handled.
 
-        Return their number. A delayed message stays, where its unique key leads to it.
+        Return their number. A delayed message stays in `source`, so that it can still be found by its unique key.
         """
 
     def held(self) -> HeldRows | None:

@@ -1,4 +1,8 @@
-"""The contract of a store for periodic work."""
+"""The contract of a store for periodic work.
+
+Every process of an app runs the same schedules, but each run, a *firing*, must be published only once. So a database
+stores the time of each schedule's last firing, and `fire` advances that time by compare-and-set.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,11 @@ class ScheduleStore(Contract):
 
     @abstractmethod
     async def define_schedule(self, schedule: str, rule: str, now: float) -> str | None:
-        """Store the rule of a schedule. If it had another one, return that, and count the schedule as fired `now`."""
+        """Store the rule of a schedule.
+
+        If the stored rule was different, return the old rule, and count the schedule as fired `now`. Otherwise return
+        None.
+        """
 
     @abstractmethod
     async def has_unfinished(self, name: str) -> bool:

@@ -1,4 +1,8 @@
-"""The contract of a broker that simulates a database without having one."""
+"""The contract of a broker that simulates a database without having one.
+
+The in-memory broker of tests is such a broker. The build of an app asks for this contract wherever it would otherwise
+refuse a broker that is no SQL database.
+"""
 
 from __future__ import annotations
 

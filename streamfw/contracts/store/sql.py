@@ -3,6 +3,10 @@
 A handler that uses an ORM has its transaction on the ORM's connection, so the engine's settings, events and types
 apply. The store begins and commits there, together with its own statements: the settlement, inbox marks and publishes.
 The ORM is the `Lender` of that connection, and the connection is a `Loan` while the transaction lasts.
+
+For each transaction, the store calls `Lender.lend`, and begins on `Loan.driver`. `Loan.call` runs the handler, once or
+several times. The store then commits or rolls back, and calls `Loan.close`, which gives the connection back to the ORM.
+If the ORM has no engine of its own, it connects through an `Origin`, which is the store's database.
 """
 
 from __future__ import annotations
@@ -26,7 +30,8 @@ __all__ = ["Lender", "Loan", "Origin", "SqlStore", "in_thread", "is_outdated_pla
 log = logging.getLogger("streamfw")
 T = TypeVar("T")
 Undo: TypeAlias = Callable[[], Awaitable[object]]  # rolls something back
-# Threads start on demand, one per transaction at most. With few, those that wait for a lock would block its commit.
+# The threads for the blocking calls of transactions. They start on demand, one per transaction at most. The limit is
+# high, because with few threads, all might wait for a lock whose holder needs a thread to commit.
 _THREADS: Final = ThreadPoolExecutor(10_000, "streamfw transaction")
 
 
@@ -53,7 +58,9 @@ class SqlStore(Contract):
 
     @abstractmethod
     def supplies(self, kind: type, pool: bool = False) -> bool:
-        """Return whether the connection of a transaction, or the pool, can be passed as `kind`. Called at build."""
+        """Return whether a handler's parameter of the class `kind` can get the connection of a transaction, or with
+        `pool` the pool. Called at build.
+        """
 
     async def lend_pool(self, blocking: bool) -> object:
         """Return the pool, if it `has_pool`. `blocking`: for a handler in a thread."""
@@ -66,21 +73,25 @@ class Origin(Protocol):
     size: int
 
     async def connect(self, blocking: bool) -> object:
-        """Open a connection of the driver in `SqlStore.engine_url`. One of asyncpg has `pooled`, which is true behind
-        a transaction pooler."""
+        """Open a connection of the driver in `SqlStore.engine_url`.
+
+        A connection of asyncpg gets the attribute `pooled`, which is true behind a transaction pooler such as
+        PgBouncer.
+        """
 
 
 class Loan(ABC):
-    """A connection of an ORM, for one transaction.
+    """A connection that an ORM lends to the store for one transaction. A "call" is one run of a handler in it.
 
     - `driver`: the driver's connection inside.
     - `isolation`: the engine's level, such as ``repeatable_read``, if the driver does not know it.
-    - `watch`: the loan reports the handler's statements to it.
-    - `lost`: the store may set it, so that the ORM discards the connection.
+    - `watch`: the `StatementWatch` to which the loan reports the handler's statements.
+    - `lost`: the store sets it if the connection must not be reused, so that the ORM discards it.
     """
 
     lost = False
-    _is_stale = False  # it was unresponsive or read-only, so the ORM should discard its idle connections too
+    # The connection was unresponsive or read-only, as after a failover, so the ORM should discard its idle ones too.
+    _is_stale = False
     calls = 0  # the calls of handlers on this connection, counted by the runtime
     driver: object
     watch: StatementWatch
@@ -95,7 +106,7 @@ class Loan(ABC):
         return self.driver
 
     def _covers(self, using: object) -> bool:
-        """Return whether a session or connection works on this connection."""
+        """Return whether `using`, the session or connection in a publish's ``using=``, is this loan's."""
         return using is self.driver or using is self.handle()
 
     def _hand_out(self, connection: object) -> None:  # noqa: B027 - only joined sessions depend on it
@@ -113,12 +124,13 @@ class Loan(ABC):
     async def join(self, for_step: bool = False) -> None:
         """Enter the handler's current savepoint; see `UnitOfWork.join`.
 
-        `for_step`: the ORM's objects may be read after the commit.
+        `for_step` says that the handler registers a step, which is work that runs after the transaction. The ORM's
+        objects may then be read after the commit.
         """
 
     @abstractmethod
     async def forget_call(self) -> None:
-        """Forget the last call that is not forgotten yet. The store is about to roll it back."""
+        """Drop the ORM's state of the latest call that still has some. The store is about to roll that call back."""
 
     async def keep_call(self) -> None:
         """Prepare the commit after the last call has failed. Raises `BrokerRefused` if the ORM has rolled back."""
@@ -149,10 +161,11 @@ class Loan(ABC):
         try:
             await self.end(committed)
         except BaseException as error:
-            if ends_app(error):
+            if ends_app(error):  # the error asks for the end of the program or of its test
                 raise
             if committed:
                 log.error("a hook of the ORM after the commit did not finish: %r", error, exc_info=error)
+            # After a rollback, only an error such as a cancellation is passed on.
             elif not isinstance(error, Exception):
                 raise
 
@@ -166,6 +179,7 @@ class Lender(Protocol):
 
 def is_outdated_plan(error: BaseException) -> bool:
     """Return whether Postgres has refused a prepared statement because its columns have changed. For both drivers."""
+    # The name of the server's C function that has raised the error, as asyncpg or as psycopg reports it.
     server_function = getattr(
         error, "server_source_function", getattr(getattr(error, "diag", None), "source_function", None)
     )

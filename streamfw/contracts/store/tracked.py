@@ -1,6 +1,9 @@
 """The contract of a store for tracked messages, which are kept until a consumer has acknowledged them.
 
 A message that is not acknowledged in time becomes *due*, so that `Tracked` can publish it again.
+
+`Tracked` gives at-least-once delivery on a broker that may lose messages. It stores a copy of each published message in
+a database, the store, and the consumer deletes the copy when it has handled the message.
 """
 
 from __future__ import annotations
@@ -36,7 +39,10 @@ class TrackedMessages(ABC):
 
     @abstractmethod
     async def add(self, broker: str, messages: Sequence[Outgoing], again: float) -> None:
-        """Store messages to `broker`. They are due in `again` seconds. A known id and receipt is left as it is."""
+        """Store copies of messages that are published to `broker`.
+
+        They are due in `again` seconds. A message whose id and receipt are already stored is left as it is.
+        """
 
     async def add_in(self, unit: StoreTransaction, broker: str, messages: Sequence[Outgoing], again: float) -> None:
         """Like `add`, in a transaction of this store. The default stores them at once."""

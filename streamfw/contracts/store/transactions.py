@@ -1,8 +1,9 @@
 """The contracts for transactions: that of a handler, and that of the code that calls ``publish(.., using=)``.
 
 A `UnitOfWork` is one transaction. A source opens it for a delivery, `Transactions` for a handler on another broker, and
-`CallerTransactions` wraps one that the user has opened. A joined session is a session of an ORM that runs inside a
-handler's transaction.
+`CallerTransactions` wraps one that the user has opened. To settle is to tell the broker the outcome of a message. A
+step is work that a handler registers to run after the transaction. A joined session is a session of an ORM that runs
+inside a handler's transaction.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ __all__ = ["LOCK_WAIT", "CallerTransactions", "Terms", "Transactions", "UnitOfWo
 class Terms(msgspec.Struct, frozen=True):
     """The options with which a transaction of an `SqlStore` begins.
 
-    - `marks`: from `Marks.early`, to be written at once.
+    - `marks`: the inbox's marks from `Marks.early`, which are written as the transaction begins.
     - `lender`: the ORM on whose connection it runs.
     - `shared`: several handlers run in it. The runtime may shorten the list of its deliveries until `finish`.
     - `internal`: it is a short transaction of streamfw itself, without a handler.
@@ -52,14 +53,14 @@ class UnitOfWork(ABC):
     connection: Any  # the driver's connection, for the handler's statements
     terms: Terms = Terms()
     """How it begins. Set before it is entered, if it is its own context manager."""
-    loan: Loan | None = None  # set while an ORM uses the connection
+    loan: Loan | None = None  # set if the transaction runs on a connection that an ORM has lent
     watch: StatementWatch | None = None
     """Watches the handler's statements. Set once it is entered, if the transaction has savepoints."""
     following: object = None
     """The next delivery of its worker, set before `finish`.
 
-    The commit may begin the transaction of that one, which must be rolled back unless it is entered before the next
-    iteration of the event loop.
+    To save a round trip, the commit may already begin that delivery's transaction. The new transaction must be rolled
+    back unless it is entered before the next iteration of the event loop.
     """
     following_marks: object = None
     """The `Terms.marks` that the transaction of `following` will probably have."""
@@ -70,7 +71,7 @@ class UnitOfWork(ABC):
     _cheap_savepoints: ClassVar[bool] = False
     """Whether savepoints cost nothing, which is so only in memory.
 
-    There and outside databases, middleware gets a savepoint from its first call on.
+    In memory, and on a broker that is no database, middleware gets a savepoint from its first call on.
     """
     _statements: ClassVar[tuple[str, ...]] = ("publish", "emit", "execute")
     """The methods that use the connection while a handler runs. They take turns with joined sessions."""
@@ -105,7 +106,10 @@ class UnitOfWork(ABC):
             await self.loan.join()
 
     async def execute(self, sql: str, values: Sequence[object]) -> None:
-        """Execute a statement of its own store, in turn with the handler's publishes. Raises `BrokerError`."""
+        """Execute a statement of streamfw's own, such as the insert of a tracked message.
+
+        It never overlaps with the handler's publishes. Raises `BrokerError`.
+        """
         raise Unsupported(f"{type(self).__name__} executes no statements")
 
     def at_commit(self, effect: Callable[[], None]) -> None:
@@ -113,7 +117,7 @@ class UnitOfWork(ABC):
         raise Unsupported(f"{type(self).__name__} keeps no effects")
 
     async def _add_commit_effect(self, effect: Callable[[], None]) -> None:
-        """Like `at_commit`, for a unit that may first have to wait."""
+        """Like `at_commit`, for a transaction that may first have to wait."""
         self.at_commit(effect)
 
     def _unit_of_session(self, using: object) -> UnitOfWork | None:

@@ -1,7 +1,16 @@
-"""Watches the statements that a handler runs, for the owner of its transaction.
+"""Tracks the SQL statements that a handler runs, for the code that owns the handler's transaction.
 
-Each driver and ORM reports them here. Whether a transaction is open, or may commit, is left to the database. Only
-savepoints and harmless commits are recognised by their text, because no driver reports them.
+streamfw begins and commits the transaction of a message, and the handler runs its own statements in between. Each
+driver and ORM reports those statements to the transaction's `StatementWatch`, which has three jobs:
+
+- It refuses a statement after the transaction or the handler has ended, because that statement would commit by itself
+  or join another message's transaction.
+- It follows the handler's savepoints, so that a rollback to one also undoes the publishes and *steps* made since. A
+  step is work that the handler has registered to run after the transaction.
+- It tells whether a statement waits for the server. `SilenceCheck` uses that to detect dead connections.
+
+Whether a transaction is open, or may commit, is left to the database. Only savepoints and harmless commits are
+recognised by their text, because no driver reports them.
 """
 
 from __future__ import annotations
@@ -19,10 +28,13 @@ from streamfw.errors import BrokerRefused
 from .commit_filter import without_commits, words_by_statement
 
 LOCK_WAIT: Final = 0.1
-"""Seconds that a shared transaction waits for a lock. Shared ones deadlock easily, and a server needs longer to
-notice."""
+"""Seconds that a transaction which several messages share waits for a lock.
+
+Such transactions deadlock easily, and the server's own deadlock detection takes longer.
+"""
 Step: TypeAlias = Callable[[], Awaitable[object] | object]  # work that waits for the end of a transaction; see `Steps`
-# Checks a long statement, given `still_waits`; see `SilenceCheck`.
+# Asks the server about a statement that has run for long. Its argument returns whether that statement still waits. See
+# `SilenceCheck`.
 Probe: TypeAlias = Callable[[Callable[[], bool]], Coroutine[object, None, None]]
 
 
@@ -43,7 +55,11 @@ def outlived_handler_error() -> BrokerRefused:
 
 
 class Savepoint(NamedTuple):
-    """A savepoint, with the numbers of the watch's `steps` and `uses` before it, and its monotonic time."""
+    """An open savepoint.
+
+    `steps` and `uses` are the numbers of the watch's steps and uses when it was set. `began` is that moment, by the
+    monotonic clock.
+    """
 
     name: str
     steps: int
@@ -54,11 +70,17 @@ class Savepoint(NamedTuple):
 class StatementWatch:
     """The statements of one transaction.
 
-    - `is_open`: queries the driver whether the transaction is open. `steps`: see `Steps.waiting`.
-    - `uses`, `running`: how many statements and publishes have begun, and how many statements are under way.
-    - `waited`: something was undone after `LOCK_WAIT`, so a handler may have caught the error of a lock.
-    - `cancelled`: a statement was cancelled. `error`: that of the last statement that has failed.
-    - `on_own_commit`: set by the runtime; see `cleaned`.
+    - `is_open`: asks the driver whether the transaction is open.
+    - `steps`: the work to run after the transaction; see `Steps.waiting`.
+    - `uses`: how many statements and publishes have begun. So each use has a number, by which a rollback to a savepoint
+      can name the uses that it has undone.
+    - `running`: how many statements are under way.
+    - `waited`: a statement has failed, or a savepoint was rolled back, after at least `LOCK_WAIT`. So the handler may
+      have caught the error of a lock timeout.
+    - `cancelled`: a statement was cancelled.
+    - `error`: the error of the last statement that has failed.
+    - `on_own_commit`: set by the runtime if the handler's own ``BEGIN`` and ``COMMIT`` are to be left out. `cleaned`
+      calls it when it has done so.
     - `driver_wait`: like `current_wait`, as the driver knows it. It includes the statements that are not reported here,
       such as those that a handler sends past its ORM.
     """
@@ -100,7 +122,7 @@ class StatementWatch:
     def current_wait(self) -> object:
         """Return a value that stays the same while one statement waits for the server. None if no statement waits."""
         if self.running:
-            return self.uses
+            return self.uses  # it changes when the next statement begins
         return None if self.driver_wait is None else self.driver_wait()
 
     def follow_driver(self, driver: object, method: str, blocking: bool) -> None:
@@ -124,6 +146,7 @@ class StatementWatch:
             finally:
                 current_call = None
 
+        # The wrapper is an attribute of this one connection, which hides the method of its class until it is removed.
         vars(driver)[method] = wait_in_thread if blocking else wait_in_task
         self._unwrap_driver = partial(vars(driver).pop, method, None)
         self.driver_wait = lambda: current_call
@@ -134,7 +157,10 @@ class StatementWatch:
             raise outlived_handler_error()
 
     def ungrouped(self, error: BaseException) -> BaseException:
-        """Return the error of a handler, or that of its statement if a task group has wrapped it."""
+        """Return a handler's `error`.
+
+        If it is the `ExceptionGroup` of a task group, return the error of the failed statement instead.
+        """
         if isinstance(error, ExceptionGroup) and self.error is not None:
             return self.error
         return error
@@ -147,12 +173,14 @@ class StatementWatch:
         return cleaned_sql
 
     def has_savepoint(self, name: str) -> bool:
-        """Return whether it was neither released nor undone by an earlier one."""
+        """Return whether a savepoint with this name is open: neither released, nor ended together with an earlier
+        savepoint.
+        """
         return any(savepoint.name == name for savepoint in self.savepoints)
 
     def point(self) -> Callable[[], bool]:
         """Return a function that returns True until a rollback to a savepoint has undone this moment."""
-        use = self.uses
+        use = self.uses  # the moment counts as a use of its own
         self.uses += 1
         return partial(self.stands, use)
 
@@ -162,14 +190,18 @@ class StatementWatch:
 
     @contextmanager
     def statement(self, sql: str = "") -> Generator[None, None, None]:
-        """Watch a statement or script. `sql` may be left out if it has values."""
+        """Wrap the execution of a statement or script.
+
+        `sql` is needed only to find savepoints, so it may be left out for a statement with parameters.
+        """
         self.use()
         started_at = time.monotonic()
         self.running += 1
         try:
             yield
         except BaseException as error:
-            if isinstance(error, Exception):  # a task group cancels the other statements
+            # Not a cancellation, which a task group sends to the other statements after one has failed.
+            if isinstance(error, Exception):
                 self.error = error
             self.cancelled |= isinstance(error, asyncio.CancelledError)
             self.waited |= time.monotonic() - started_at >= LOCK_WAIT
@@ -186,7 +218,7 @@ class StatementWatch:
         if "savepoint" not in script and not may_end_savepoint:
             return
         for words in words_by_statement(script):
-            name = words[-1].strip('"`')
+            name = words[-1].strip('"`')  # the last word, as in "rollback to savepoint x"
             if words[0] == "savepoint":
                 self.savepoints.append(Savepoint(name, len(self.steps), self.uses, time.monotonic()))
             elif words[0] in ("release", "rollback"):
@@ -199,26 +231,32 @@ class StatementWatch:
                 del self.savepoints[index + is_rollback :]  # a savepoint outlasts a rollback to it
                 if is_rollback:
                     self.undone.append(range(uses, self.uses))
+                    # The work of the later steps is rolled back. So their function for a rollback runs, however the
+                    # transaction ends.
                     self.steps[steps:] = [(otherwise, otherwise) for _, otherwise in self.steps[steps:]]
                     self.waited |= time.monotonic() - began >= LOCK_WAIT
                 return
 
 
 class _WaitReporter(Protocol):
+    """A `StatementWatch`, or another object that tells whether a statement waits for the server."""
+
     def current_wait(self) -> object: ...
 
 
 class SilenceCheck:
-    """Finds statements that run for `timeout` seconds, and calls their probe.
+    """Detects connections that have gone silent in the middle of a statement, as after a network partition.
 
-    Only the server can tell a long statement from a silent connection, so a probe queries it on another connection. The
-    probe's argument returns whether the same statement is still under way.
+    A timer fires every `timeout` seconds. If a connection waits for the same statement at two timer runs in a row, its
+    probe is called. Only the server can tell a long statement from a silent connection, so a probe queries it on
+    another connection. The probe's argument returns whether the same statement is still under way.
     """
 
     def __init__(self, timeout: float, owner: Supervisor) -> None:
         self._timeout = timeout
         self._probes: dict[_WaitReporter, Probe] = {}
-        self._last_waits: dict[_WaitReporter, object] = {}  # each watch's wait at the previous tick
+        # The result of each `current_wait` at the timer's previous run.
+        self._last_waits: dict[_WaitReporter, object] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._tasks = owner.child()
         self._running_keys: set[object] = set()  # the keys whose work is under way
@@ -234,10 +272,10 @@ class SilenceCheck:
         self._probes.pop(watch, None)
 
     def _tick(self) -> None:
-        """Probe each wait that has lasted since the previous tick, and plan the next tick `timeout` seconds later."""
+        """Probe each wait that has lasted since the previous call, and plan the next call `timeout` seconds later."""
         previous_waits = self._last_waits
         self._last_waits = {watch: watch.current_wait() for watch in self._probes}
-        for watch, wait in self._last_waits.items() & previous_waits.items():
+        for watch, wait in self._last_waits.items() & previous_waits.items():  # the waits that have not changed
             if wait is not None:
                 self._start_probe(watch, wait)
         self._timer = asyncio.get_running_loop().call_later(self._timeout, self._tick) if self._probes else None
@@ -255,7 +293,10 @@ class SilenceCheck:
         self.start(watch, probe_if_waiting)
 
     def start(self, key: object, work: Callable[[], Awaitable[object]]) -> None:
-        """Try work in the background until it succeeds or is refused, unless that of `key` still runs."""
+        """Try `work` in the background every `timeout` seconds, until it succeeds or is refused for good.
+
+        Do nothing if earlier work for `key` still runs.
+        """
 
         async def step() -> StepResult:
             try:
@@ -267,6 +308,7 @@ class SilenceCheck:
 
         if key not in self._running_keys:
             self._running_keys.add(key)
+            # A new child each time, because one supervisor repeats only one step of each name.
             task = self._tasks.child().repeat("checking a silent connection", step, retry=self._timeout)
             task.add_done_callback(lambda _: self._running_keys.remove(key))
 

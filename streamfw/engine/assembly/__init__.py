@@ -2,5 +2,6 @@
 
     selection -> resources/ and tables/ -> parameters/ -> calls/ -> subscribers/ -> built_app
 
-On that way, `checks/` reports mistakes to `findings`.
+A declaration is what ``@subscriber`` records about a handler. At each step, `checks/` looks for mistakes (errors in the
+code or the configuration), and `findings` collects them.
 """

@@ -4,6 +4,11 @@ The steps are in `AppBuilder.build`. The module `services` makes the parts that 
 `subscribers` builds each subscriber, and the module ``publishers`` builds each publisher. This module adds the checks
 that concern several subscribers or publishers. No step stops at a mistake: all report to one `Findings`, which raises
 the mistakes together at the end.
+
+A *declaration* is what ``@subscriber`` records about a handler. A *mistake* is an error in the code or the
+configuration. A *template* is a subscriber with placeholders in its name, whose subscriptions are added while the app
+runs. A *component* is an object that hooks into the app, such as an inbox. The *store* is the database that supplies
+the features that a broker lacks.
 """
 
 from __future__ import annotations
@@ -47,6 +52,7 @@ class AppBuilder:
     def build(self, declared: Sequence[Declaration], publishers: Sequence[Publisher[Any]]) -> Built:
         """Build the app. Raises one `ExceptionGroup` of `BuildError` and `ConfigError`."""
         findings = self._findings
+        # First the parts that all subscribers share: the settings, the brokers, the store and the builders.
         declared = list(mark_templates(declared, findings))
         selection = SubscriberSelection(self._app.settings, declared, findings)
         services = make_services(self._app, declared, selection, findings)
@@ -56,6 +62,7 @@ class AppBuilder:
         )
         _check_declarations(services, selection, findings)
 
+        # Then the subscribers that run in this process. One declaration can give several, as with `on_dead_letter=`.
         by_declaration = {
             id(declaration): list(subscriber_builder.build(declaration)) for declaration in services.running
         }
@@ -67,6 +74,7 @@ class AppBuilder:
             for declaration in services.declared
             if declaration.template
         ]
+        # Then what concerns all subscribers together: brokers, components, schedules and publishers.
         for name, broker in services.brokers.items():
             for mistake in broker.mistakes_of_all(subscriptions_at(name, subscribers)):
                 findings.add_mistake(f"broker {name!r}", mistake)
@@ -85,6 +93,7 @@ class AppBuilder:
         _record_routes(services, subscribers, findings)
 
         self._tables_in_doubt = services.tables.in_doubt
+        # Nothing below runs for an app with mistakes.
         findings.raise_errors()
         findings.warn(*unread_message_warnings(services.declared, subscribers, publishers, services.tables))
         not_running = [
@@ -94,6 +103,7 @@ class AppBuilder:
         ]
         return Built(
             brokers=services.brokers,
+            # A model only stands for a template.
             subscribers=[subscriber for subscriber in subscribers if not subscriber.is_model],
             templates=templates,
             publishers=publisher_builder.publishers,
@@ -116,7 +126,7 @@ class AppBuilder:
         )
 
     def tables_in_doubt(self) -> frozenset[str]:
-        """Return the tables that may be in the default broker's database or in the store.
+        """Return the user's own tables (`QueueTable`) that may be in the default broker's database or in the store.
 
         `build` cannot ask the servers, and has assumed the default broker.
         """
@@ -124,7 +134,8 @@ class AppBuilder:
 
 
 def _check_declarations(services: Services, selection: SubscriberSelection, findings: Findings) -> None:
-    """Check the subscribers against each other and against the configuration, and add the routes to their tables.
+    """Check the subscribers against each other and against the configuration, and add their routes. A route makes a
+    publish to a name write into the user's own table (`QueueTable`) that a subscriber reads.
 
     The routes, and the checks of jobs, cover all declared subscribers, including those that run in other processes.
     """
@@ -149,6 +160,7 @@ def _checked_components(
     Components come from ``components=``, from the middleware, and from the build itself.
     """
     app = services.app
+    # The build adds the store's components, the ORMs, the lender of pools, the outbox and the writer of job records.
     added_by_build: list[object] = [*services.store.added, *services.transactions.orms]
     if services.pools.borrowers:
         added_by_build.append(services.pools)

@@ -4,6 +4,9 @@
 
 A subscriber to a `Template` gets its subscriptions only while the app runs. The build makes a *model* for it: a
 subscriber that is checked like any other, but never opened.
+
+A *pump* is the loop that fetches and runs the messages of one subscriber. The *store* is the database that supplies the
+features that a broker lacks. A *switch* is a subscriber with one handler, or *case*, per message type.
 """
 
 from __future__ import annotations
@@ -47,7 +50,8 @@ class AppDeclaration(msgspec.Struct, kw_only=True):
     - `state_type`: what the lifespan yields, by its annotation.
     - `connection`, `inbox`: return a broker's open connection and its reply inbox, while the app runs.
     - `tables_in_store`: see `TableLocations`.
-    - `given_name`: the argument ``name`` before it became text. The marks of an inbox are made of its `repr`.
+    - `given_name`: the argument ``name`` before it became text. An inbox stores the ids of handled messages under its
+      `repr`.
     """
 
     settings: Settings
@@ -72,13 +76,13 @@ class BuiltSubscriber(msgspec.Struct, kw_only=True):
 
     - `paused_here`: `App.pause` has paused it in this process.
     - `paused_everywhere`: its group has a stored pause.
-    - `earlier`: the counters of its pumps before it was paused.
+    - `earlier`: the counters of its earlier pumps. Each pause ends a pump, and each resume starts a new one.
     - `from_store`: what the app's store supplies for it, of ``transaction``, ``schedule``, ``table``, ``limit``,
       ``rate`` and ``journal``.
     - `internal`: it is the relay of an outbox.
     - `letters_of`: the subscriber whose ``on_dead_letter=`` names this one's handler.
-    - `handlers`: its one handler, or its cases. For a switch, `compiled` has only the components and pools of all
-      cases.
+    - `handlers`: its one handler, or its cases. For a switch, `switching` chooses the case, and `compiled` has only the
+      components and pools of all cases.
     - `make_plan`: returns the plan for a pump, given a function that returns the open source.
     - `using`: what components may know about it.
 
@@ -122,7 +126,7 @@ class BuiltSubscriber(msgspec.Struct, kw_only=True):
 
     def is_paused_anywhere(self) -> bool:
         """Return whether it is `paused`, or its source reports a pause on the server."""
-        is_open = hasattr(self.pump, "source")
+        is_open = hasattr(self.pump, "source")  # `pump` is None while it does not run
         return self.paused or (is_open and self.source().health().state == "paused")
 
     def destination_of(self, target: str | QueueTable | PublishTarget) -> tuple[str, str]:
@@ -207,7 +211,7 @@ class Built(msgspec.Struct, kw_only=True):
         return [model for template in self.templates for model in template.models]
 
     def declared(self) -> list[BuiltSubscriber]:
-        """Return the subscribers as the code has them, with each template once."""
+        """Return the subscribers as the code declares them: the fixed ones, and the model of each template."""
         return [*self.fixed(), *self.models()]
 
     def handlers(self) -> list[Handler]:
@@ -219,7 +223,9 @@ class Built(msgspec.Struct, kw_only=True):
         return self.tables.broker_of(publisher.broker, publisher.name), publisher.name
 
     def schedule(self, wanted: str | Callable[..., Any]) -> ScheduleEntry:
-        """Return the schedule of a function, or with a name. Raises `ValueError` unless there is exactly one."""
+        """Return the schedule that `wanted` names: by its function, its full name, or the last part of its own or its
+        function's name. Raises `ValueError` unless there is exactly one.
+        """
         short_names = [
             (schedule.name.rpartition(".")[2], name_of(schedule.handler).rpartition(".")[2])
             for schedule in self.schedules
@@ -240,9 +246,13 @@ class Built(msgspec.Struct, kw_only=True):
 
 
 def subscriptions_at(broker: str, subscribers: Sequence[BuiltSubscriber]) -> list[Subscription]:
-    """Return the subscriptions of a broker, and those of others whose handlers run in its transactions."""
+    """Return all that uses the connections of a broker, for its check of all subscriptions together.
+
+    Those are its own subscriptions, and a stand-in (`elsewhere`) for each subscriber of another broker whose handlers
+    run in its transactions.
+    """
     subscriptions = [subscriber.subscription for subscriber in subscribers if subscriber.broker == broker]
-    # Transactions must leave them a connection.
+    # Handlers that borrow the broker's pool count as one more transaction, so that a connection is left for them.
     if any(broker in subscriber.compiled.borrows for subscriber in subscribers):
         subscriptions.append(Subscription("borrowed pool", transactional=True, elsewhere=True))
     return subscriptions + [

@@ -1,4 +1,10 @@
-"""The result of compiling a handler's signature."""
+"""The result of compiling a handler's signature.
+
+At build, streamfw generates one Python function per handler, which takes a message and calls the handler with the right
+arguments. `Compiled` holds that function, and all that the build has learned from the parameters. The function reads
+its fixed values from its own global variables, `Compiled.names`, so later steps of the build and the app's start can
+still set them.
+"""
 
 from __future__ import annotations
 
@@ -24,10 +30,11 @@ class Compiled(msgspec.Struct, kw_only=True):
     - `body`: the type of one message's body. It is None if no parameter takes the body.
     - `decode`: decodes one element of a batch.
     - `states`: the types of the lifespan's values, by parameter. Pass the values to `bind` before the first call.
-    - `publishers`: the target and the payload type of each publisher, by parameter. The parameters in `blocking` take
-      a `SyncPublisher`.
+    - `publishers`: the target and the payload type of each publisher, by parameter. The parameters in `blocking` take a
+      `SyncPublisher`.
     - `fields`: the field of the delivery that each parameter without a default takes.
-    - `units`: the class of each parameter that takes the transaction. `uses_unit` says that one of them is required.
+    - `units`: the class of each parameter that takes the transaction (the "unit of work"). `uses_unit` says that one of
+      them is required.
     - `pools`: the class and marker of each parameter that takes a pool. `borrows` names the brokers that lend them.
     - `arguments`: the source code of each argument, in the order of the parameters. It omits the parameters that a
       component fills. `components` lists the components that fill them.

@@ -11,6 +11,10 @@ Where such a subscriber has worked, the member stays in its declaration, so that
     Queue, Channel, and a RabbitQueue without bindings           its value, with a warning
     RabbitQueue or Stream whose Exchange has such a name too     its value
     any other                                                    stays
+
+In the table, "its value" means that the member is replaced by its value, and "stays" that it is not. A "member" in this
+module is always a member of such an enum, whose f-string differs from its value (`is_misformatted`). `exact_text`
+returns a member's value as a plain `str`.
 """
 
 from __future__ import annotations
@@ -59,12 +63,16 @@ def _plain_source(source: object, url: str) -> object:
         shared = copy(source)
         vars(shared)["log"] = log
         return shared
-    has_failed = type(source).__name__ == "Topic" and getattr(source, "pattern", None) is None
-    return with_plain_fields(source, keeps_name=not has_failed)
+    # A plain `Topic` never worked with a member, so it has no stored names to keep.
+    needs_value = type(source).__name__ == "Topic" and getattr(source, "pattern", None) is None
+    return with_plain_fields(source, keeps_name=not needs_value)
 
 
 def with_plain_fields(value: T, keeps_name: bool = False) -> T:
-    """Return a source object or an exchange with plain text in its fields. It is the same object if nothing changes."""
+    """Return a source object or an exchange with plain text in its fields.
+
+    It is the same object if nothing changes. With `keeps_name`, a member in the field ``name`` stays.
+    """
     if type(value) in (list, tuple):
         parts = cast("Sequence[object]", value)
         plain_parts = [with_plain_fields(part) for part in parts]
@@ -76,14 +84,16 @@ def with_plain_fields(value: T, keeps_name: bool = False) -> T:
     changes = {}
     for field, original in msgspec.structs.asdict(value).items():
         is_converted = field in _EXTRA_NAME_FIELDS or (field == "name" and not keeps_name)
-        plain = with_plain_fields(original) if is_converted else name_text(original)
+        plain = with_plain_fields(original) if is_converted else name_text(original)  # `name_text` lets a member stay
         if plain is not original:
             changes[field] = plain
     return msgspec.structs.replace(value, **changes) if changes else value
 
 
 def _source_warnings(converted: Declaration, url: str) -> Iterator[str]:
-    """Yield a warning if the source's name is such a member, and it now reads elsewhere or its stored names differ."""
+    """Yield a warning if a member has stayed as the source's name, so that its queue or its dead letters are named
+    ``Queues.ORDERS``, and not after its value.
+    """
     member = _name_in(converted.source)
     if not is_misformatted(member):
         return
@@ -101,8 +111,8 @@ def _source_warnings(converted: Declaration, url: str) -> Iterator[str]:
     elif converted.dead_letter == DEFAULT_DEAD_LETTER:
         yield (
             f"{cause}, so its dead letters go to {converted.listed_at!r}. A StrEnum gives '{value}.dead' instead, but "
-            "moves "
-            f"no letters and forgets the marks of an inbox. dead_letter={converted.listed_at!r} ends this warning too"
+            f"moves no letters and forgets the marks of an inbox. dead_letter={converted.listed_at!r} ends this "
+            "warning too"
         )
 
 

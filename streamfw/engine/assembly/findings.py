@@ -1,4 +1,8 @@
-"""Collects the mistakes and warnings of one build, so that the user sees all of them at once."""
+"""Collects the mistakes and warnings of one build, so that the user sees all of them at once.
+
+A mistake is an error in the app's code or configuration. Each step of the build reports its mistakes to one `Findings`,
+and goes on. `raise_errors` raises them together at the end.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +43,7 @@ class Findings:
     def is_misconfigured(self, broker: str) -> bool:
         """Return whether a mistake in the configuration of this broker has been recorded."""
         paths = (f"brokers.{broker}.", f"brokers.{broker}:")
+        # The colon marks the end of the path.
         return any(isinstance(error, ConfigError) and f"{error.path}:".startswith(paths) for error in self.errors)
 
     def warn(self, *texts: str) -> None:

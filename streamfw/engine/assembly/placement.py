@@ -36,8 +36,9 @@ from .compiled import Compiled
 
 
 def offload_mistakes(options: Mapping[str, object]) -> Iterator[tuple[str, str]]:
-    """Yield the option and the mistake for each wrong option of an app for threads, processes, the watchdog, stalls and
-    the drain.
+    """Check the app's options ``threads``, ``processes``, ``watchdog``, ``stall_timeout`` and ``drain_timeout``.
+
+    Yield (option, mistake) for each wrong one.
     """
     for option in ("threads", "processes"):
         limit = options.get(option, 1)
@@ -55,7 +56,7 @@ def offload_mistakes(options: Mapping[str, object]) -> Iterator[tuple[str, str]]
 def placement_mistakes(
     declaration: Declaration, is_transactional: bool, codec: Codec, settings: Settings
 ) -> Iterator[str]:
-    """Return the mistakes in where the handler of `declaration` runs."""
+    """Yield the reasons why the handler of `declaration` cannot run in its place, or with its options there."""
     place = run_location_of(declaration.handler, declaration.run_in)
     if declaration.jobs_per_process is not None and place != "process":
         yield 'jobs_per_process: it replaces child processes, so it needs a `def` function with run_in="process"'
@@ -77,8 +78,7 @@ def placement_mistakes(
         option = "threads" if place == "thread" else "processes"
         yield (
             f"workers: {declaration.workers} are more than the {limit} {option} that the app may have: raise {option}= "
-            "of the "
-            f"App (or `{option}` in the configuration), or ask for fewer workers"
+            f"of the App (or `{option}` in the configuration), or ask for fewer workers"
         )
     if place == "process":
         yield from _process_mistakes(declaration.handler, codec)
@@ -113,7 +113,7 @@ def actual_place(declaration: Declaration) -> RunLocation:
     """Return where the handler really runs, which in tests may be a thread instead of a process.
 
     A child process cannot see the transaction of a test. So Django's tests get a process only where a timeout has to
-    kill it, and other blocking tests get none.
+    kill it, and other synchronous tests never get one.
     """
     place = run_location_of(declaration.handler, declaration.run_in)
     if place != "process":
@@ -128,16 +128,19 @@ def place_handler(offload: Offload, declaration: Declaration, codec: Codec, comp
 
     `uses_orm` says that the handler uses an ORM's transaction.
     """
-    handler = compiled.provided or declaration.handler
+    handler = compiled.provided or declaration.handler  # with `Depends`, the function that first calls the providers
     place = actual_place(declaration)
+    # Check in the thread, just before the handler, that this process still owns the message. The function that calls
+    # providers makes that check itself.
     if place == "thread" and compiled.provided is None:
         handler = with_lease_check_in_thread(handler)
     if uses_orm:
-        handler = run_on_loan(handler)
+        handler = run_on_loan(handler)  # runs the handler on the ORM's connection of the transaction
     if place == "loop":
         compiled.call_instead(handler)
     elif place == "thread":
-        # A shared transaction must not wait for a thread, because all threads may be waiting for its locks.
+        # `limited` counts the call against the setting `threads`, so it may wait for a thread. A shared transaction
+        # must not wait, because all threads may be waiting for its locks.
         compiled.call_instead(offload.in_thread(handler, declaration.where, limited=declaration.commit is None))
     else:
         compiled.call_instead(offload.in_process(_process_target(declaration, codec, compiled), declaration.workers))
@@ -146,7 +149,7 @@ def place_handler(offload: Offload, declaration: Declaration, codec: Codec, comp
 def _process_target(declaration: Declaration, codec: Codec, compiled: Compiled) -> Target:
     """Return what a child process needs to import the handler and to decode its body."""
     body_parameter = compiled.raw_body
-    position = None
+    position = None  # of the body among the positional arguments; None if it is a keyword
     if (
         body_parameter is not None
         and signature_of(declaration.handler).parameters[body_parameter].kind is not inspect.Parameter.KEYWORD_ONLY
@@ -184,6 +187,7 @@ def import_mistake(handler: Callable[..., Any]) -> str | None:
 
 
 def _main_can_be_imported() -> bool:
+    """Return whether a child process can import `__main__`: it is a script or a module, and no package's `__main__`."""
     main = sys.modules["__main__"]
     spec: object = getattr(main, "__spec__", None)
     if spec is None:

@@ -1,4 +1,12 @@
-"""Applies the configuration to the declared subscribers: which of them run in this process, and with which options."""
+"""Applies the configuration to the declared subscribers: which of them run in this process, and with which options.
+
+The setting ``subscribers`` has a table per handler, by the name of its function, which overrides options or disables
+it. The setting ``only`` lists the handlers that run in this process. This module also reports wrong entries in both,
+and subscribers that collide.
+
+Two kinds of handlers cannot be selected by themselves: the *cases* of a switch (a subscriber with one handler per
+message type), and the function in ``on_dead_letter=``. The declaration of that function has `letters_of` set.
+"""
 
 from __future__ import annotations
 
@@ -59,6 +67,7 @@ class SubscriberSelection:
     """
 
     def __init__(self, settings: Settings, declared: Sequence[Declaration], findings: Findings) -> None:
+        # True if no handler is the user's: there is none, or only those that a command such as ``capture`` has made.
         self._ignores_unknown = all(declaration.handler in list(COMMAND_HANDLERS) for declaration in declared)
         self._settings = settings
         self._findings = findings
@@ -103,6 +112,7 @@ class SubscriberSelection:
         """Report each entry of the setting ``subscribers`` that names no handler."""
         names = [short_name(declaration) for declaration in declared]
         for name, settings in self._settings.subscribers.items():
+            # All that a handler of dead letters may set.
             only_tunes = settings.enabled and settings.group is None and settings.transactional is None
             if only_tunes and name in map(_letter_handler_name, declared):
                 continue
@@ -126,6 +136,7 @@ class SubscriberSelection:
         only = self._settings.only
         if only is None:
             return enabled
+        # `only` is meant for a service whose configuration this program merely reads.
         if only and self._ignores_unknown and not any(short_name(declaration) in only for declaration in declared):
             return enabled
         return [
@@ -143,7 +154,8 @@ class SubscriberSelection:
                 else declaration.name
             )
             if declaration.template is not None:
-                name = shape_of(declaration.template)
+                name = shape_of(declaration.template)  # equal for templates that give the same names
+            # A broadcast has no group.
             key = (declaration.broker, name, declaration.handler_name if is_broadcast(name) else group)
             if key in seen and is_broadcast(name):  # each handler gets a copy, but logs and metrics need its name
                 self._findings.add_for_subscriber(
@@ -155,7 +167,6 @@ class SubscriberSelection:
                     declaration,
                     f"{seen[key].where} subscribes to the same name in the same group {group!r}; each "
                     f"message would reach one of them by chance: give one a {option} of its own. Choose the one that "
-                    "you "
-                    "have added, because the other one keeps the waiting messages",
+                    "you have added, because the other one keeps the waiting messages",
                 )
             seen.setdefault(key, declaration)

@@ -2,6 +2,10 @@
 
 The app's *store* is the database that keeps state for subscribers on any broker. An *inbox* marks the ids of handled
 messages. A *stamp* identifies a publish that an outbox or `Tracked` may send twice.
+
+To *settle* a message is to acknowledge it at its broker. If the messages are rows in the handler's own database, one
+commit can store the handler's writes and settle the message. Otherwise a crash between the commit and the
+acknowledgement redelivers the message, and only an inbox can skip it then.
 """
 
 from __future__ import annotations
@@ -100,15 +104,17 @@ def plan_transaction(
     if database is None or is_broadcast(declaration.name):
         return TransactionPlan(setting=setting)
 
+    # Step 1: choose the database. A name in the code counts as it is, unless the setting overrides it.
     names_database = isinstance(declaration.transactional, str)
     overrides_name = names_database and declaration.transactional != database
     counts_as_true = not names_database or (overrides_name and declaration.transactional == store)
-    requires_inbox = declaration.letters_of is not None
+    requires_inbox = declaration.letters_of is not None  # this is the handler of `on_dead_letter=`
     if counts_as_true and store is not None and _belongs_in_store(declaration, capabilities, brokers, store):
         database = store
         requires_inbox = True
 
     orm = orm_in(database)
+    # Step 2: decide whether the commit also settles the message.
     if requires_inbox or database != declaration.broker:
         settles = False
     elif orm is not None and isinstance(brokers[database], SimulatedDatabase):
@@ -116,6 +122,7 @@ def plan_transaction(
     else:
         # `unsupported_options` refuses True if the source cannot settle.
         settles = counts_as_true or capabilities.transactions
+    # Step 3: decide how duplicates are skipped.
     settles_in_sql = settles and brokers[database].offers(SqlStore)
 
     deduplication: Literal["inbox", "stamps"] | None = None
@@ -153,7 +160,10 @@ def requested_database(declaration: Declaration, setting: bool | None) -> str | 
 
 
 def has_own_data(broker: str, brokers: Mapping[str, Broker]) -> bool:
-    """Return whether `broker` is a database that the code names. Its handlers' tables are there, not in the store."""
+    """Return whether `broker` is a database that the code names, and not the default broker.
+
+    The tables that its handlers write are then assumed to be there, and not in the store.
+    """
     return broker != "default" and broker in brokers and brokers[broker].offers(SqlStore)
 
 
@@ -162,6 +172,7 @@ def _belongs_in_store(
 ) -> bool:
     """Return whether ``transactional=True`` means the store, and not the broker that the subscriber reads from."""
     broker = brokers[declaration.broker]
+    # The in-memory broker of a test.
     lacks_connection = isinstance(broker, SimulatedDatabase) and not has_test_transaction(broker)
     if not capabilities.transactions or lacks_connection:
         return True
@@ -174,11 +185,13 @@ def _belongs_in_store(
 
 
 def _has_transactional_inbox(middleware: Sequence[object], database: str) -> bool:
+    """Return whether the middleware has an inbox that writes its marks in the transactions of `database`."""
     inboxes = [layer for layer in middleware if isinstance(layer, Inbox)]
     return any(inbox._mode_among(middleware, database, is_required=False) == "transactional" for inbox in inboxes)
 
 
 def _commit_mode(declaration: Declaration, can_chain: bool) -> Literal["separate", "shared", "chained"]:
+    """Return how the transactions commit; see `TransactionPlan.commits`."""
     if declaration.commit:
         return "shared"
     # With these options, the next message may not start at once, or the BEGIN of its transaction would count against

@@ -1,4 +1,8 @@
-"""The buffer of broadcast messages that one listener has not taken yet. A `BroadcastFeed` fills it."""
+"""The buffer of broadcast messages that one listener has not taken yet. A `BroadcastFeed` fills it.
+
+A broadcast reaches every listening process at most once. The feed must not wait for a slow listener, so a full buffer
+drops its oldest messages, and records that for its one reader.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ class ListenerBuffer:
         self._max_bytes = max_bytes
         self._messages: deque[tuple[Message, int]] = deque()  # each with the size of its body
         self._bytes = 0
-        self._changed = Signal()
+        self._changed = Signal()  # an event with at most one waiter
 
     def __len__(self) -> int:
         return len(self._messages)

@@ -3,6 +3,14 @@
 A feed acknowledges messages before it hands them on, so none arrives twice. After any sign of a loss, it replaces its
 source. It reports the *gap*, the possible loss, only when the new source is open, because a listener that reloaded its
 state earlier would miss further changes.
+
+A broadcast reaches every listening process at most once, and one feed serves all its listeners in this process. The
+feed's task goes through these states:
+
+- Starting: `add` waits. If the first source cannot be opened, the feed ends with `open_error`.
+- Reading: it fetches, acknowledges and distributes messages.
+- Interrupted: `_outage` is set, and it opens new sources with a backoff. When one is open, every buffer gets the gap.
+- Closed: after `close`, or after an error that is not transient. All listeners end.
 """
 
 from __future__ import annotations
@@ -24,7 +32,7 @@ from streamfw.util.quantities import counted
 from .buffer import ListenerBuffer
 
 logger = logging.getLogger("streamfw")
-_MAX_FETCH_MESSAGES: Final = 100  # listeners can run after each fetch
+_MAX_FETCH_MESSAGES: Final = 100  # small, so that listeners can run between two fetches
 _MAX_FETCH_BYTES: Final = 8 * 1024 * 1024
 _LOSS_WARNING_INTERVAL: Final = 60.0  # seconds between two warnings about lost messages
 _CLOSE_TIMEOUT: Final = 5.0  # seconds
@@ -86,7 +94,7 @@ class BroadcastFeed:
                 await sleep_or_wake(backoff(self._failures), self._closed)
                 self._failures += 1
         except Exception as error:
-            if self._started.is_set():
+            if self._started.is_set():  # a later failure goes to the supervisor
                 self._close_buffers()
                 raise
             self.open_error = error
@@ -94,7 +102,8 @@ class BroadcastFeed:
 
     async def _read_new_source(self) -> None:
         """Open a source, and read it until it fails. A failure to open the feed's first source is raised."""
-        # An outage is recorded before the source is closed, because it makes closing slow.
+        # The `try` is inside the stack, so that an outage is recorded before the source is closed. Closing is slow
+        # during an outage.
         async with AsyncExitStack() as stack:
             try:
                 await self._read(await stack.enter_async_context(self._open_source()))
@@ -125,9 +134,10 @@ class BroadcastFeed:
             """Replace a source that reports a possible loss of messages."""
             if source is self._source and error.transient:
                 self._record_outage(error)
+                # Makes the pending fetch return nothing.
                 self._tasks.spawn(f"replacing the source of {self.name!r}", source.stop())
 
-        source.forgot = on_gap
+        source.forgot = on_gap  # a source calls this if it may have missed messages
         self._source = source
         self._started.set()
         if self._outage is not None:
@@ -138,23 +148,23 @@ class BroadcastFeed:
 
         while not self._closed.is_set():
             deliveries = await source.fetch(_MAX_FETCH_MESSAGES, _MAX_FETCH_BYTES)
-            if not deliveries:
+            if not deliveries:  # only after `stop`: by `on_gap` or by `close`
                 raise self._outage or BrokerUnavailable("its source was stopped")
             if errors := await source.settle([Settlement(delivery, ACK) for delivery in deliveries]):
                 raise BrokerUnavailable(str(errors[0]))
             self._failures = 0
             self._distribute(deliveries)
-            await asyncio.sleep(0)
+            await asyncio.sleep(0)  # let the listeners run
 
     def _distribute(self, deliveries: Sequence[Delivery]) -> None:
         """Put each delivery into the buffers for its key and into those for all keys."""
         for delivery in deliveries:
             size = len(delivery.body) if isinstance(delivery.body, bytes) else 0
-            for key in {None, delivery.key}:
+            for key in {None, delivery.key}:  # a set, so that a message without a key is put once
                 for buffer in self._buffers.get(key, ()):
                     self.dropped += buffer.put(delivery, size)
         if self.dropped > self._dropped_logged:
-            self._tasks.repeat("logging lost broadcasts", self._log_losses)
+            self._tasks.repeat("logging lost broadcasts", self._log_losses)  # does nothing if that task runs already
 
     async def _log_losses(self) -> StepResult:
         """Log at once, and then log further losses once per minute, and at the end."""

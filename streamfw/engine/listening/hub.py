@@ -2,6 +2,9 @@
 
 Each broadcast has one `BroadcastFeed`, which reads it for all listeners in the process. On some brokers, each source of
 a feed has a consumer group of its own. A killed process leaves its groups behind, so a periodic *sweep* removes them.
+
+The app has one `BroadcastHub` per broker. A listener is either a block of `App.listen` (`listen`) or a subscriber's
+handler (`open`). Both get a `ListenerBuffer` that the feed fills.
 """
 
 from __future__ import annotations
@@ -29,7 +32,9 @@ from .readers import HandlerSource, Listener
 
 logger = logging.getLogger("streamfw")
 SWEEP_INTERVAL = 60.0  # seconds between two searches for the groups of killed processes
-ABANDONED_AFTER = 300.0  # seconds; a source records once per minute that its group is being read
+# Seconds without a reader after which a group is removed. A source records once per minute that its group is being
+# read.
+ABANDONED_AFTER = 300.0
 _CLEANUP_TIMEOUT: Final = 3.0  # seconds; the server may be unreachable
 _HANDLER_BUFFER_SIZE: Final = 10_000  # messages
 
@@ -58,7 +63,7 @@ class BroadcastHub:
         self._subscribed_names = subscribed
         self._on_failure = on_failure
         self._feeds: dict[str, BroadcastFeed] = {}  # by the name of the broadcast
-        # A subscription that is opened again was paused, and may have missed messages.
+        # The subscriptions that have been opened. One that is opened again was paused, and may have missed messages.
         self._opened_before: set[Subscription] = set()
         self._context = copy_context()  # a feed must not inherit the transaction of its first listener
         self._is_closed = False  # whether `close` was called
@@ -69,7 +74,7 @@ class BroadcastHub:
         self, name: str, body_type: object, key: object, buffer_size: int
     ) -> AsyncIterator[AsyncIterator[object]]:
         """Yield an iterator over the messages of a broadcast, from now until the block ends. See `App.listen`."""
-        key = id_text(key)
+        key = id_text(key)  # a number or a UUID stands for its text
         if key is not None and not isinstance(key, str):
             raise ValueError(f"key={key!r}: text, or None for all keys; write key=str(..)")
         if type(buffer_size) is not int or buffer_size < 1:
@@ -101,6 +106,7 @@ class BroadcastHub:
             return self._feeds[name]
         if unsupported := broadcast_refusal(self._broker):
             raise Unsupported(unsupported)
+        # A publish to the plain name is then probably meant for this broadcast, and gets a warning.
         if (plain_name := name.removeprefix(BROADCAST_PREFIX)) not in self._subscribed_names:
             self._published.namesakes.add(plain_name)
         self._feeds[name] = self._context.run(
@@ -112,7 +118,8 @@ class BroadcastHub:
     async def _open_source(self, name: str) -> AsyncIterator[Source]:
         """Open a source for a broadcast in a new group of its own, and remove that group afterwards."""
         group = f"listener-{os.urandom(8).hex()}"
-        # A first group would get the messages that another client has stored without a group.
+        # Sweep first. Otherwise this may be the name's first group, which would get the messages that another client
+        # has stored without a group.
         await self._remove_groups("")
         source = await cast(Broadcasts, self._connection()).open_broadcast(Subscription(name, group))
         supervisor_of(source).on_failure(self._on_failure)
@@ -138,6 +145,7 @@ class BroadcastHub:
             tasks.child().repeat("removing abandoned listeners", self._sweep, SWEEP_INTERVAL, first=SWEEP_INTERVAL)
 
     async def _sweep(self) -> None:
+        """Remove the groups of killed processes, if this app uses broadcasts on this broker at all."""
         if self._feeds or self._subscribed_names or self._published.has_published:
             await cast(ListenerGroups, self._connection()).remove_listeners("", ABANDONED_AFTER)
 

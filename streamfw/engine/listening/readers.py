@@ -1,4 +1,9 @@
-"""The two readers of a broadcast's buffer: the iterator of `App.listen`, and the source of a subscriber."""
+"""The two readers of a broadcast's buffer: the iterator of `App.listen`, and the source of a subscriber.
+
+A broadcast reaches every listening process at most once. Its feed puts the messages into a buffer per reader. The
+buffer's *gap* says that messages may be missing, because the buffer was full or the connection was interrupted.
+`Listener` raises an error at a gap, and `HandlerSource` logs it.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +48,7 @@ class Listener(AsyncIterator[object]):
         try:
             value: object = decoded(self._decode, message.body, message.key)
         except Exception as error:
-            raise undecoded(error, message.body) from error
+            raise undecoded(error, message.body) from error  # a `DecodeError` with a hint
         return value
 
 
@@ -62,6 +67,10 @@ class BroadcastDelivery(Delivery, gc=False, kw_only=True):
 
 
 def _copy_of(message: Message, lane: str | None) -> BroadcastDelivery:
+    """Return one reader's own copy of a message, which all buffers share.
+
+    Deliveries with the same `lane` run one after another. A broadcast neither asks for a reply nor expires.
+    """
     return BroadcastDelivery(
         name=message.name,
         body=message.body,
@@ -96,7 +105,7 @@ class HandlerSource(Source):
         while not buffer.is_closed:
             await buffer.wait()
             if buffer.gap:
-                if (log_suffix := self._log_throttle.record("gap")) is not None:
+                if (log_suffix := self._log_throttle.record("gap")) is not None:  # None if this was logged recently
                     logger.warning(
                         "a handler of %r may have missed messages: %s %s", self._feed.name, buffer.gap, log_suffix
                     )

@@ -1,4 +1,8 @@
-"""The rules for publishing to a broadcast, on any broker."""
+"""The rules for publishing to a broadcast, on any broker.
+
+A broadcast goes at once to every process that listens, and is stored for no other. So it has no delay, expiry or
+priority, and it is no error if no process listens.
+"""
 
 from __future__ import annotations
 
@@ -35,9 +39,10 @@ class PublishedBroadcasts:
         for option in ("delay", "expires", "priority"):
             if options.get(option):
                 raise queue_only_error(message.name, f"{option}=", message.message_id)
-        message.kept = False
+        message.kept = False  # not stored for a later subscriber
         message.allow_unroutable = True
-        message.is_reply = False  # see the outbox's `row_of`
+        # The outbox's `row_of` stores a broadcast with the flag of a reply, so clear that after it is read back.
+        message.is_reply = False
         self.has_published = True
         return message
 

@@ -1,4 +1,8 @@
-"""Cancels or reschedules a message that still waits, in the app's store or in the broker."""
+"""Cancels or reschedules a message that still waits, in the app's store or in the broker.
+
+A message can wait in two places. The store is a database that holds delayed and unique messages as rows, until they are
+forwarded (`Destination.waiting`). A broker with `UniqueMessages` can also change the messages in its own queues.
+"""
 
 from __future__ import annotations
 
@@ -51,14 +55,18 @@ async def cancel_or_reschedule(
     if waiting is None and not destination.has_unique:
         await targets.wait_for_connection()  # if the app does not run, that is the more useful error
         raise Unsupported(f"broker {destination.broker!r} cannot cancel or reschedule its messages{SET_STORE_HINT}")
+    # With ``using=``, only the database of that transaction can be changed.
     if unit is not None:
+        # The transaction itself, without the outbox around it.
         store = unit.store if isinstance(unit, OutboxUnit) else unit
+        # The transaction is in the store.
         if waiting is not None and (store is not unit or waiting.store == destination.broker):
             return await waiting.change_row(operation_on(store), name, message_id, unique_key, store)
-        if store is not unit:
+        if store is not unit:  # the transaction is the outbox's, but no message waits there
             raise Unsupported(
                 f"using=: the message waits in broker {destination.broker!r}, outside of this transaction"
             )
+        # The transaction is in the broker itself.
         return await operation_on(unit)(name, message_id=message_id, unique_key=unique_key)
     was_found = False
     if waiting is not None:

@@ -1,4 +1,9 @@
-"""Sends messages that were encoded earlier, such as those of an outbox. They bypass the publish middleware."""
+"""Sends messages that were encoded earlier, such as those of an outbox. They bypass the publish middleware.
+
+An outbox holds messages in a database, until its relay forwards them to their broker through a `Forwarder`. A unique
+message has a key, and the broker keeps only one waiting message per key. A job is a message whose state is recorded in
+a database.
+"""
 
 from __future__ import annotations
 
@@ -61,6 +66,7 @@ class Forwarder:
 
         results_by_index: dict[int, PublishError | None] = {}
         failed_keys: set[str] = set()
+        # Send in rounds with at most one message per key, so that a failure can stop the later messages of its key.
         for indices in _rounds_by_key(messages):
             sent = [index for index in indices if messages[index].key not in failed_keys]
             results = await self._send([messages[index] for index in sent])
@@ -77,10 +83,10 @@ class Forwarder:
     def _adapt_to_broker(self, messages: Sequence[Outgoing]) -> None:
         """Adjust messages that were stored earlier to what this broker and this app's settings need."""
         for message in messages:
-            if message.name[PREFIX_SLICE] == BROADCAST_PREFIX:
+            if message.name[PREFIX_SLICE] == BROADCAST_PREFIX:  # a broadcast
                 self._broadcasts.mark(message, {})
             if self._destination.strict_names:
-                message.kept = False
+                message.kept = False  # refuse it if no group would get it
             if not self._destination.has_unique:
                 message.unique = None
             if message.delay and DUE not in message.headers:
@@ -104,6 +110,7 @@ class Forwarder:
 
         Return the final result for the forwarded message.
         """
+        # `placed` says what the broker has done with it.
         if (unique := message.unique) is None or (placed := unique.placed) is None:
             return None
         try:
@@ -113,9 +120,10 @@ class Forwarder:
                 await self._foreign_jobs(message, placed)
         except BrokerError as failure:
             return OutcomeUnknown(f"its record: {failure}", name=message.name, message_id=message.message_id)
-        if unique.placed is placed:
+        if unique.placed is placed:  # otherwise `after_forward` has cleared it
             return None
         # The broker has kept the message of a cancelled job. This message is sent again, now to replace that one.
+        # An empty result means that it was accepted.
         return (await self._target.publish([message]) or [None])[0] or await self._end_discarded_job(message)
 
 
@@ -129,7 +137,7 @@ def _rounds_by_key(messages: Sequence[Outgoing]) -> list[list[int]]:
 
     Round n has the nth message of each key. The first round also has all messages without a key.
     """
-    if len({message.key for message in messages}) == len(messages):
+    if len({message.key for message in messages}) == len(messages):  # no key occurs twice: the common case
         return [list(range(len(messages)))]
     counts: Counter[str] = Counter()
     rounds: list[list[int]] = [[]]

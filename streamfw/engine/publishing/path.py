@@ -3,6 +3,12 @@
 A message is made by the `MessagePreparer`, passes the middleware in the `Transmitter`, and is handed to the
 transaction, outbox or connection that `TargetChooser` chooses. `PublishPath` joins these parts, and keeps the records
 of jobs in step with their messages.
+
+`App.publish` and each `Publisher` end up here. An app has one path per broker. A *job* is a message to a name in
+``Jobs(..)``, whose state is recorded in a database. A publish *escapes* if it is made inside a transaction but is no
+part of it, so that a rollback does not undo it. That gets a warning.
+
+This code runs for each message, so it avoids function calls where a comparison will do.
 """
 
 from __future__ import annotations
@@ -85,9 +91,9 @@ class PublishPath:
         self.refusals = RefusalLog(destination.broker)
 
         # The parts' bound methods become attributes here, because a method that only delegates would cost a call.
-        self.note_publish = targets.warn_if_outside_transaction
+        self.note_publish = targets.warn_if_outside_transaction  # warns if a publish escapes its transaction
         self.check = preparer.check
-        self.one_of_many = preparer.build_checked
+        self.one_of_many = preparer.build_checked  # builds and checks one message of `publish_many`
         self.send = self.transmitter.send
         self.send_all = self.transmitter.send_all
         requester = Requester(preparer, targets, reachability, self.send, codec, partial(inbox, destination.broker))
@@ -112,7 +118,7 @@ class PublishPath:
         With `allow_unroutable`, here and below, the broker may discard a message that no subscriber would get.
         """
         if type(name) is not str:  # saves a call
-            name = name_text(name)
+            name = name_text(name)  # such as a member of an enum
         if allow_unroutable:
             self._refuse_unroutable_job(name)
         using = options.pop("using") if "using" in options else None
@@ -122,12 +128,13 @@ class PublishPath:
         if using is not None:
             message.using = self.caller_transaction(using)
             if jobs is not None:
+                # The transaction may store the record and the message in one statement.
                 jobs.offer_record(self, message)
-            # With `using`, only a handler's publish can escape, that is, take effect outside of the surrounding
+            # With `using`, only a handler's publish can escape: the given connection may not be that of its
             # transaction.
             if CURRENT_UNIT.get(None) is not None:
                 self.note_publish(name, using, message.using)
-        elif may_escape():
+        elif may_escape():  # a quick test whether the caller may be in a transaction
             self.note_publish(name, using, message.using)
         started_at = 0.0 if jobs is None else time.monotonic()
         await self.send(message)
@@ -150,7 +157,7 @@ class PublishPath:
             name = name_text(name)
         if isinstance(name, str) and is_broadcast(name):
             raise queue_only_error(name, "unique keys")
-        key = exact_text(id_text(key))
+        key = exact_text(id_text(key))  # a number or a UUID stands for its text
         window = seconds_of(window)
         if not key or not isinstance(key, str):
             raise ValueError(f"unique_key={key!r}: text is needed, and it is not empty")
@@ -163,7 +170,7 @@ class PublishPath:
         using = options.pop("using", None)
         message = self.preparer.build_message(name, payload, options)
         message.using = None if using is None else self.caller_transaction(using)
-        unique = Unique(key, if_waiting, window)
+        unique = Unique(key, if_waiting, window)  # the broker or the store writes its decision into `unique.placed`
         message.unique = unique
         message.allow_unroutable |= allow_unroutable
         check_sizes(message)
@@ -200,6 +207,7 @@ class PublishPath:
         results: list[str | PublishError] = []
         messages: list[Outgoing] = []
         indices: list[int] = []  # for each message, the index of its result
+        # Build all messages first. Each id stands in `results` until an error of the sending replaces it.
         for payload in payloads:
             if key_of is not None:
                 options["key"] = key_of(payload)
@@ -223,6 +231,7 @@ class PublishPath:
                 has_errors = True
         if has_errors:
             self.refusals.log_errors("publish_many", name, results)
+        # Record the jobs of the accepted messages.
         if messages and self._jobs is not None and name in self._jobs.names:
             accepted = [
                 message for message, index in zip(messages, indices, strict=True) if isinstance(results[index], str)
@@ -250,9 +259,10 @@ class PublishPath:
         description = f"a call of {'cancel' if delay is None else 'reschedule'}({name!r})"
         unit = None
         if using is None:
-            check_effect(description)
+            check_effect(description)  # warns if the call escapes a transaction
         else:
-            check_using(description, using)
+            check_using(description, using)  # warns if `using` is not the handler's transaction
+            # None means the handler's own transaction.
             unit = self.caller_transaction(using) or self._targets.handler_unit()
             if unit is None:
                 raise Unsupported(f"using=: the messages of {self.broker!r} wait outside of the handler's database")

@@ -1,4 +1,10 @@
-"""Turns a payload and its options into a message, and refuses a message that the broker can never take."""
+"""Turns a payload and its options into a message, and refuses a message that the broker can never take.
+
+It is the first step of a `PublishPath`. `build_message` has separate ways for a broadcast, for a row of an *own table*
+(a table of the user's that serves as a queue), and for the usual message. `check` compares a message with the broker's
+capabilities, and with what the app's store can supply (`Destination.waiting`). This code runs for each message, so it
+avoids function calls.
+"""
 
 from __future__ import annotations
 
@@ -39,10 +45,10 @@ class MessagePreparer:
         if has_routing_key and not self._destination.capabilities.routing_keys:
             reason = f"routing_key=: broker {self._destination.broker!r} routes only by name: use a name for each route"
             raise Rejected(reason, name=name)
-        if type(name) is str or isinstance(name, str):
-            if name[PREFIX_SLICE] == BROADCAST_PREFIX:  # `PREFIX_SLICE` is a slice
+        if type(name) is str or isinstance(name, str):  # the first test saves a call
+            if name[PREFIX_SLICE] == BROADCAST_PREFIX:  # `startswith` without a call
                 return self.broadcasts.mark(self._build_with_content_type(name, payload, options), options)
-            if name in self.broadcasts.namesakes:
+            if name in self.broadcasts.namesakes:  # the app listens only to the broadcast of this name
                 self.broadcasts.warn_of_namesake(name)
             if self._routes.has_tables and (table := self._routes.table_of(name)) is not None:
                 return self._build_row(table, name, payload, options)
@@ -53,6 +59,7 @@ class MessagePreparer:
             message = outgoing(self._codec, name, payload, **options)
             message.headers = with_json_type(message.headers)
             return message
+        # `outgoing` checks and applies all options.
         if not is_plain or type(name) is not str or not name or name[LONGEST:]:
             return outgoing(self._codec, name, payload, **options)
         # Most messages have at most a key. This gives them the result of `outgoing` with fewer calls.
@@ -66,7 +73,8 @@ class MessagePreparer:
     def _build_row(self, table: QueueTable, name: str, payload: object, options: PublishOptions) -> Outgoing:
         """Build the message for a row of an own table.
 
-        Without a column for the payload, the payload's fields are the columns. They are JSON with any codec.
+        Without a column for the payload, the payload's fields are the columns. They are encoded as JSON, whatever codec
+        the app has.
         """
         message = outgoing(self._codec if table.payload else ROW_CODEC, name, payload, **options)
         if table.message_id is None and options.get("message_id"):
@@ -82,11 +90,13 @@ class MessagePreparer:
 
     def build_checked(self, name: str, payload: object, options: PublishOptions, using: UnitOfWork | None) -> Outgoing:
         """Return an encoded and checked message for `Transmitter.send_all`, which may hand it straight to the broker.
-        `using` is the caller's transaction. Raises what `message` and `check` raise."""
+
+        `using` is the caller's transaction. Raises what `build_message` and `check` raise.
+        """
         message = self.build_message(name, payload, options)
         self.check(message)
         message.using = using
-        message.kept &= not self._destination.strict_names
+        message.kept &= not self._destination.strict_names  # with `strict_names`, it must not wait for a first group
         return message
 
     def check(self, message: Outgoing) -> None:
@@ -124,8 +134,9 @@ class MessagePreparer:
         result fills that column itself.
         """
         table = self._routes.table_of(name)
-        if table is None or (table.key and table.payload):
+        if table is None or (table.key and table.payload):  # no table, or one with columns for the key and the payload
             return key
+        # The result's fields are the columns, and it leaves the key empty.
         if table.key and fields_of(table, outgoing(ROW_CODEC, name, result)).get(table.key) is None:
             return key
         return None

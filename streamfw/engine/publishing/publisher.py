@@ -1,4 +1,8 @@
-"""A publisher for one type of payload and one name."""
+"""`Publisher`: a typed handle that publishes one type of payload to one queue or topic.
+
+It holds only the name and a few options. When the app is built, it binds the publisher to the `PublishPath` of its
+broker, which does all the work.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +55,7 @@ class Publisher(Generic[T]):
     # While a `TestApp` runs, this function may return the test app's path for a publisher.
     _path_in_tests: ClassVar[Callable[[Publisher[Any]], PublishPath | None] | None] = None
 
-    # `typing` sets ``__orig_class__``.
+    # `typing` sets ``__orig_class__`` on the result of ``Publisher[T](..)``, so it needs a slot.
     __slots__ = (
         "__orig_class__",
         "_declared",
@@ -71,7 +75,7 @@ class Publisher(Generic[T]):
         requests: bool = False,
         allow_unroutable: bool = False,
     ) -> None:
-        self._declared: DeclaredTarget | None = None
+        self._declared: DeclaredTarget | None = None  # an object that the broker must declare, such as an exchange
         if isinstance(name, DeclaredTarget):
             self._declared = name
             name = name._published_name
@@ -82,6 +86,7 @@ class Publisher(Generic[T]):
         self.allow_unroutable = allow_unroutable
         self._publish_path: PublishPath | None = None
 
+    # The decorator keeps the argument's name of earlier releases working.
     @renamed_argument("outlet", "path")
     def bind(self, path: PublishPath) -> None:
         """Set the path on which this publisher publishes. The app does that at build."""

@@ -15,7 +15,9 @@ logger = logging.getLogger("streamfw")
 
 
 class RefusalLog:
-    """Logs the refusals on one broker, with few lines for each subscriber, name and type of error."""
+    """Logs the refusals on one broker, throttled for each subscriber, name and type of error, so that a steady failure
+    does not flood the log.
+    """
 
     def __init__(self, broker: str) -> None:
         self._broker = broker
@@ -28,9 +30,10 @@ class RefusalLog:
         shown_name = f"{name!r:.300}"
         by_type: dict[str, list[PublishError]] = {}
         for result in results:
-            if result is not None and not isinstance(result, str):
+            if result is not None and not isinstance(result, str):  # a text is the id of an accepted message
                 by_type.setdefault(type(result).__qualname__, []).append(result)
         for error_type, errors in by_type.items():
+            # `record` returns None while this kind of error is throttled, and otherwise a text to append to the line.
             if (suffix := self._throttle.record((subscriber, method, shown_name, error_type), len(errors))) is None:
                 continue
             fields = {"error_type": error_type}

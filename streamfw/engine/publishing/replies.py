@@ -1,4 +1,5 @@
-"""The inbox in which an app receives replies, and the layer that sends a handler's result as a reply.
+"""Request and reply: the inbox in which an app receives replies, and the layer that sends a handler's result as a
+reply. This inbox is a reply queue, and has nothing to do with the `Inbox` that skips duplicates.
 
 Theory of operation
     For its first request on a broker, an app opens an inbox: an ordinary subscription with a unique name. A request is
@@ -56,6 +57,9 @@ class ReplyInbox:
 
     `member` is unique to this inbox, and is part of its address. `on_failure` gets the error that ends the inbox's
     subscription.
+
+    The inbox is opened by the first request. It then runs a `Pump` of its own, the loop that fetches messages as for
+    any subscriber, with `_on_reply` as the handler.
     """
 
     def __init__(
@@ -96,6 +100,8 @@ class ReplyInbox:
         replies."""
         if is_broadcast(message.name):
             raise queue_only_error(message.name, "replies", message.message_id)
+        # A message that may crash the process runs while all other subscribers are paused. If it makes this request, it
+        # may need one of them for the reply.
         self._solo.note_request()
         await self._ensure_open()
         correlation_id = message.headers.get(CORRELATION_ID) or new_message_id()
@@ -133,7 +139,8 @@ class ReplyInbox:
                     f"request(): broker {self.broker!r} has no replies; publish the answer to a name of its own, "
                     "or send requests over another broker"
                 )
-            # Ordered if possible, because the inbox then has an owner, whose lease shows others that it is alive.
+            # Ordered if possible. The broker then gives the inbox an owner with a lease, which shows other processes
+            # that the inbox is alive.
             order: Order | None = "key" if "key" in self._capabilities.ordered_by else None
             subscription = Subscription(self.address, REPLY_GROUP, ordered_by=order, dead_letter=None)
             pump = Pump(
@@ -142,13 +149,13 @@ class ReplyInbox:
                     subscription=subscription,
                     capabilities=self._capabilities,
                     call=self._on_reply,
-                    policy=Policy(1, dead_letter=False),
+                    policy=Policy(1, dead_letter=False),  # one attempt
                     reachability=self._reachability,
                 ),
                 self._on_failure,
             )
             await pump.open(self._connection)
-            pump.source.forgot = self._on_replies_lost
+            pump.source.forgot = self._on_replies_lost  # the source calls this if replies may have been lost
             if isinstance(pump.source, SharedAddress):
                 self._reply_headers = {REPLY_TO: pump.source.reply_address, INBOX_HEADER: self._inbox_id.decode()}
             pump.start()
@@ -156,13 +163,15 @@ class ReplyInbox:
 
     async def _on_reply(self, message: Message) -> None:
         """Pass a reply to its request. A reply for another process's inbox is ignored."""
+        # On a shared address, the header names the inbox, and None means that the replier has not repeated it. On a
+        # private address, every reply is for this inbox.
         inbox = message.headers.raw(INBOX_HEADER) if INBOX_HEADER in self._reply_headers else self._inbox_id
         if inbox not in (None, self._inbox_id):
             return
         reply = self._pending_replies.get(message.correlation_id or "")
         if reply is not None and not reply.done():
             reply.set_result(message)
-        elif inbox is not None:
+        elif inbox is not None:  # without the header, it may be another process's reply
             self.late_replies += 1
 
     def _on_replies_lost(self, error: BrokerError) -> None:
@@ -179,8 +188,9 @@ class ReplyInbox:
             if not reply.done():
                 reply.set_exception(NotRunning("the app ended before the reply came"))
         if self._pump is not None:
-            await self._pump.drain(asyncio.get_running_loop().time() + 1.0)
+            await self._pump.drain(asyncio.get_running_loop().time() + 1.0)  # a deadline of one second
             with suppress(BrokerError, Unsupported):
+                # Removes the reply queue from the broker.
                 await Administration.of(self._connection).withdraw(self.address, REPLY_GROUP)
 
 
@@ -189,15 +199,16 @@ def is_allowed_address(address: str, patterns: tuple[str, ...]) -> bool:
     return any(fnmatchcase(address, pattern) for pattern in patterns)
 
 
-# Takes a message and its running handler, and returns the result.
+# Takes a message and the awaitable of its handler. Returns an awaitable that gives the handler's result, and replies
+# with it.
 Replier = Callable[[Any, Awaitable[Any]], Awaitable[Any]]
 
 
 def make_replier(send_reply: Callable[[str, object, Headers], Any], patterns: tuple[str, ...], where: str) -> Replier:
     """Return a function that replies with a handler's result. It takes a message and its running handler.
 
-    If the message asks for a reply and its address is allowed, the result is sent there. If the result can never be
-    sent, the message has failed.
+    If the message asks for a reply and its address is allowed, the result is sent there. If the broker rejects the
+    result for good, that error is raised, and the message becomes a dead letter.
     """
     throttle = LogThrottle()
 
@@ -211,7 +222,7 @@ def make_replier(send_reply: Callable[[str, object, Headers], Any], patterns: tu
             name: value for name in (CORRELATION_ID, INBOX_HEADER) if (value := message.headers.raw(name)) is not None
         }
         result = await running
-        if not is_value(result):
+        if not is_value(result):  # an outcome such as `Retry` is no reply
             return result
         if not is_allowed_address(address, patterns):
             warn("forbidden", message, address, f"which replies_to= {patterns!r} does not allow")
@@ -222,12 +233,12 @@ def make_replier(send_reply: Callable[[str, object, Headers], Any], patterns: tu
             if not address.startswith(_TEMPORARY_PREFIXES):  # otherwise the requester is gone
                 warn("unroutable", message, address, "because no queue takes it: create one, or correct the requester")
         except Rejected as error:
-            error.was_returned = True
+            error.was_returned = True  # running the handler again cannot help
             raise
         return result
 
     def reply_if_asked(message: Any, running: Awaitable[Any]) -> Awaitable[Any]:
-        if message.raw_headers is NO_HEADERS or message.raw_headers is None:
+        if message.raw_headers is NO_HEADERS or message.raw_headers is None:  # no headers, so no reply address
             return running
         try:
             address = message.headers.get(REPLY_TO)

@@ -1,4 +1,8 @@
-"""Publishes requests and replies. The module `replies` explains how a reply finds its request."""
+"""Publishes requests and replies. The module `replies` explains how a reply finds its request.
+
+A request is a message whose sender waits for the return value of its handler. `Requester.request` is the sender's side,
+and `Requester.reply` the handler's. Both go through the publish middleware.
+"""
 
 from __future__ import annotations
 
@@ -53,9 +57,11 @@ class Requester:
         if type(timeout) not in (int, float) and not hasattr(timeout, "__float__"):
             raise not_seconds_error(f"the timeout of the request to {name!r}", timeout)
         # Waiting for a broker that is unreachable counts towards the timeout.
+        # Set while the broker has been unreachable since the app started.
         if self._reachability.startup_gate is not None:
+            # `wait` returns the seconds that it has waited.
             timeout -= await self._reachability.startup_gate.wait(timeout)
-        await self._targets.wait_for_connection(wait=False)
+        await self._targets.wait_for_connection(wait=False)  # raises if the broker is still unreachable
         decode = self._decoders.get(reply)
         if decode is None:
             decode = self._codec.decoder(reply)
@@ -74,12 +80,14 @@ class Requester:
             raise
         except Exception as error:
             reason = f"{error}{double_encoding_hint(describe_decode_error(error), response.body)}"
+            # The decoder's text may be very long.
             raise DecodeError(f"the reply to the request to {name!r} cannot be decoded: {reason}"[:1024]) from error
         return value
 
     async def reply(self, address: str, value: object, headers: Headers) -> None:
         """Send a reply to `address`. If the address is an inbox that is gone, the broker does not keep the reply."""
         message = self._preparer.build_message(address, value, {"headers": headers})
+        # Only a message to a permanent queue may wait for a first group.
         message.kept = not address.startswith(REPLY_PREFIX)
         message.is_reply = True
         await self._send(message)

@@ -1,4 +1,9 @@
-"""Publishing from handlers that are not async."""
+"""`SyncPublisher`: publishing from `def` handlers, which run in threads.
+
+Each method makes the coroutine of the wrapped `Publisher`, and blocks until it has ended. Usually the coroutine runs in
+the app's event loop. With ``using=`` on the caller's own blocking connection it runs in the calling thread, because
+that connection belongs to this thread.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +40,7 @@ def with_thread_connection(options: PublishOptions) -> PublishOptions:
     Inside an event loop, the proxy would stand for another connection.
     """
     using: Any = options.get("using")
-    if type(using).__module__ == "django.utils.connection":
+    if type(using).__module__ == "django.utils.connection":  # by its module, to avoid importing Django
         from django.db import connections
 
         options["using"] = connections[using.alias]
@@ -55,6 +60,8 @@ def read_in_this_thread(
     payload_list = list(payloads)
     if key_of is None:
         return payload_list, None
+    # Called with a payload, this is `next(keys, payload)`. It returns the next key, and the payload is only an unused
+    # default.
     return payload_list, partial(next, iter([key_of(payload) for payload in payload_list]))
 
 
@@ -133,7 +140,8 @@ class SyncPublisher(Generic[T]):
         It runs in the app's event loop, unless ``using=`` names the caller's own connection.
         """
         loop = self._loop
-        # Then the loop is not needed.
+        # A publish on the caller's own connection does not need the loop. A `HandlerTransaction` is not such a
+        # connection.
         is_on_own_connection = not isinstance(options.get("using"), HandlerTransaction | None)
         error: Exception | None = None
         if not is_on_own_connection and (loop is None or loop.is_closed()):
@@ -141,9 +149,9 @@ class SyncPublisher(Generic[T]):
         elif asyncio._get_running_loop() is not None:
             error = RuntimeError(f"{self!r} would block the event loop that this runs in: await a Publisher instead")
         if error is not None:
-            publishing.close()
+            publishing.close()  # or Python would warn that it was never awaited
             raise error
-        with expose_caller_stack():
+        with expose_caller_stack():  # so that a warning can name the caller's line
             if is_on_own_connection:
                 return run_in_this_thread(publishing)
             assert loop is not None

@@ -1,4 +1,13 @@
-"""Chooses the target of each published message: a transaction, the outbox, or the connection to the broker."""
+"""Chooses the target of each published message: a transaction, the outbox, or the connection to the broker.
+
+A publish inside a handler should take effect with the handler's transaction (its "unit" of work), or not at all. If
+that transaction is on this broker, it takes the message itself. If it is in the app's *store*, a database, the message
+becomes a row of the *outbox* there, which a relay forwards after the commit. Delayed and unique messages may have to
+wait in the store too.
+
+`Reachability.startup_gate` is set while the broker has been unreachable since the app started. A publish that is no
+part of the surrounding transaction *escapes* it.
+"""
 
 from __future__ import annotations
 
@@ -72,6 +81,7 @@ class TargetChooser:
             caller_unit: UnitOfWork = message.using
             return caller_unit
         connection = self._connection_if_any()
+        # A request (`at_once`) must leave before the transaction ends.
         unit = CURRENT_UNIT.get(None) if self.joins_handlers and not message.at_once else None
         if unit is not None and connection is not None and unit.belongs_to(connection):
             if message.delay or message.unique:
@@ -106,12 +116,14 @@ class TargetChooser:
         """Warn if a publish escapes the transaction around it. `caller_unit`: the transaction of `using`."""
         description = f"a publish to {name!r}"
         unit = CURRENT_UNIT.get(None)
-        if isinstance(using, HandlerTransaction) and caller_unit is None:  # the handler's own app ignores it
+        # The handler's own app ignores ``using=current_transaction()``, because its publishes join the transaction
+        # anyway.
+        if isinstance(using, HandlerTransaction) and caller_unit is None:
             using = None
         if using is not None:
-            check_using(description, using)
+            check_using(description, using)  # warns if `using` is not the handler's transaction
         elif unit is None or not (self.handler_unit() or self._is_tracked_in(unit, name)):
-            check_effect(description, _HOW_TO_JOIN)
+            check_effect(description, _HOW_TO_JOIN)  # warns if the caller is in any transaction
 
     def _is_tracked_in(self, unit: UnitOfWork, name: str) -> bool:
         """Return whether a `Tracked` stores messages to `name` in this transaction."""
@@ -133,7 +145,7 @@ class TargetChooser:
         if destination.outbox is None or (message.at_once and not must_wait):
             return None
         store = self.connection(destination.outbox.store)
-        if unit is not None and unit.belongs_to(store):
+        if unit is not None and unit.belongs_to(store):  # the row is written in the handler's transaction
             return OutboxUnit(
                 destination.outbox,
                 unit,
@@ -144,7 +156,7 @@ class TargetChooser:
             )
         waits_in_store = must_wait and not self._broker_decides(message)
         takes_all = destination.outbox.always and message.unique is None
-        if waits_in_store or takes_all:
+        if waits_in_store or takes_all:  # the row is written by itself, on the store's connection
             return OutboxUnit(
                 destination.outbox,
                 store,

@@ -9,6 +9,10 @@ Publish middleware is composed once, like the middleware of handlers:
     app = App(ship, publish_middleware=[stamp])
 
 The middleware sees everything that handlers and the app publish, including requests and replies, but no dead letters.
+
+`_send` is the innermost layer. It limits the messages in flight, asks `TargetChooser` for the *target* (a transaction,
+the outbox or the connection), and publishes there. It reports each result to two objects: `Reachability` knows whether
+the broker can be reached, and `Blockages` knows the names that refuse messages now, such as a full queue.
 """
 
 from __future__ import annotations
@@ -74,6 +78,7 @@ class Transmitter:
         self._broker = destination.broker
         self._routes = destination.routes
         self._strict_names = destination.strict_names
+        # A store takes all its messages, so the app may run without it.
         self._may_be_away = destination.may_be_unreachable
         self._targets = targets
         self._reachability = reachability
@@ -87,6 +92,7 @@ class Transmitter:
         self.has_middleware = bool(middleware)
         # Middleware may store a message to send it later, so the check must come before the middleware. Without
         # middleware, `_send` does the check, which saves a call.
+        # After each of the user's layers, `_convert_headers` repairs headers that it has replaced.
         layers = [layer for user_layer in middleware for layer in (user_layer, _convert_headers)]
         send = self._with_check(compose_publish(self._send, layers)) if middleware else self._send
         self.send: NextPublish = around(send)
@@ -107,11 +113,11 @@ class Transmitter:
     async def _send(self, message: Outgoing) -> None:
         """Send one message to its target, and record the result for the counters and for health.
 
-        The innermost layer.
+        This is the innermost layer, inside all middleware.
         """
         started_at = time.monotonic() if self._timed else None
         size = 0
-        refusals_before = self._blockages.refusals
+        refusals_before = self._blockages.refusals  # a success must not end a blockage that began after it was sent
         self._in_flight += 1
         try:
             if self._in_flight > FEW_MESSAGES:
@@ -120,6 +126,7 @@ class Transmitter:
                 self._refuse_if_congested(message)
             target = self._check_and_route(message)
             results = await target.publish((message,))
+            # None if the publisher allows an unroutable message.
             if results and results[0] is not None and resolve_unroutable(message, results[0]) is not None:
                 raise results[0]
         except Exception as error:
@@ -128,7 +135,7 @@ class Transmitter:
             self._blockages.record_error(error)
             self._blame_broker_if_slow(message, started_at)
             raise
-        except asyncio.CancelledError:
+        except asyncio.CancelledError:  # perhaps by the handler's timeout
             self._blame_broker_if_slow(message, started_at)
             raise
         finally:
@@ -137,6 +144,7 @@ class Transmitter:
         self.published += 1
         if self._blockages:
             self._record_accepted(message, target, refusals_before)
+        # The broker has failed before, and works again.
         if self._reachability.publish_error is not None and message.using is None:
             self._reachability.record_publish_success()
 
@@ -166,6 +174,7 @@ class Transmitter:
         if may_be_refused and not self.has_middleware:
             self._check(message)
 
+        # The quick way through `TargetChooser.target_of`: it is asked only if the target may not be the connection.
         if message.using is not None:
             caller_unit: PublishTarget = message.using
             return caller_unit
@@ -186,7 +195,8 @@ class Transmitter:
         started_at = time.monotonic() if self._timed and len(messages) <= FEW_MESSAGES else None
         refusals_before = self._blockages.refusals
         try:
-            target = self._targets.target_of(messages[0])
+            target = self._targets.target_of(messages[0])  # all have the same name and options, and so the same target
+            # An empty result means that all were accepted.
             results = await target.publish(messages) or [None] * len(messages)
         finally:
             self._blame_broker_if_slow(messages[0], started_at)

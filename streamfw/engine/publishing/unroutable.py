@@ -1,4 +1,8 @@
-"""Decides the result for a message that no subscriber would get, on any broker."""
+"""Decides the result for a message that no subscriber would get, on any broker.
+
+A broker answers `Unroutable` if a name has no consumer group and the message cannot wait for one. Whether that is an
+error depends on the publisher's option `allow_unroutable`.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +19,7 @@ def resolve_unroutable(message: Outgoing, error: PublishError | None, in_code: b
     Requests and replies need a receiver, so their errors stay as they are. `in_code` is False for a command, which
     lacks the option ``allow_unroutable=``.
     """
+    # `at_once` marks a request.
     if not isinstance(error, Unroutable) or not error.lacks_subscriber or message.is_reply or message.at_once:
         return error
     if message.allow_unroutable:

@@ -1,7 +1,8 @@
 """The runtime: the way of a message from its source to its handler, and of its outcome back to the source.
 
-Each subscriber has one `Pump` (in `pump`), which connects the parts below, starts them and drains them. Start there. A
-delivery takes five steps:
+A *delivery* is a message as a source hands it over. To *settle* it is to tell the broker its outcome, and to *release*
+it is to give it back without counting an attempt. Each subscriber has one `Pump` (in `pump`), the loop that moves its
+deliveries. The pump connects the parts below, starts them and drains them. Start there. A delivery takes five steps:
 
 1. Fetch. `Fetcher` (`fetcher`) fetches while `FetchBudget` (`fetch_budget`) allows it, and `prefetch_size` adapts that
    budget. `prefetch_release` and `start_failure_breaker` release what this process cannot start soon.
@@ -18,7 +19,8 @@ delivery takes five steps:
 
 Beside these steps:
 
-- State of a pump: `pump_plan` (its settings and counters), `pump_lifecycle` (its phase) and `troubles`.
+- State of a pump: `pump_plan` (its settings and counters), `pump_lifecycle` (its phase) and `troubles` (its current
+  problems, which health reports).
 - Control by the source: `pump_controller`, which pauses the workers by `worker_pauses`, and cancels their handlers by
   `key_handover`.
 - Health of one pump: `pump_diagnosis` reads `failure_streak`, `blocked_messages` (with `publish_blockages`),

@@ -1,8 +1,16 @@
-"""Counts the deliveries that are in flight in a pump, and decides how many more its fetcher may fetch.
+"""Decides how many messages a subscriber may fetch next. This is its backpressure.
 
-A *held* delivery waits in the process for a retry or a limit, or behind one that does. Held deliveries have a limit of
-their own (``held=``), and do not count against the prefetch. A *template* is a subscriber with many subscriptions,
-which share one quota of workers.
+A *pump* is the loop of one subscriber: its fetcher fetches deliveries, its workers run their handlers, and its settler
+reports the outcomes to the source. A delivery is *in flight* from its fetch until it is settled. Basically, the fetcher
+may fetch the size of the prefetch minus the deliveries in flight. With a prefetch of 100 and 40 in flight, that is 60.
+There are three refinements:
+
+- A *held* delivery waits in the process for a retry or a limit, or behind a delivery of its key that does. `Lanes`,
+  which keeps the deliveries of each key in order, counts them. Held deliveries have a limit of their own (`held=`), and
+  do not count against the prefetch. So one failing key does not stop the others.
+- The fetcher usually waits until half of the capacity is free, so that fetches are few and large.
+- A *template* is a subscriber with many subscriptions, whose pumps share one quota of workers. That quota limits their
+  fetches too.
 """
 
 from __future__ import annotations
@@ -29,12 +37,28 @@ MIN_FREE_SHARE: Final = 0.25  # the share of the capacity that must be free for 
 BlockReason: TypeAlias = Literal["standing aside", "releasing lanes", "paused", "stranded"]
 """A reason to fetch nothing although there is capacity.
 
-`WorkerPauses`, `PrefetchRelease` and `StartFailureBreaker` give these reasons.
+- "standing aside": another subscriber runs a message alone, because that message may have crashed the process
+  (`WorkerPauses`).
+- "releasing lanes": ordered messages are being given back to the broker, and later messages of their keys must not
+  overtake them (`PrefetchRelease`).
+- "paused": an operator has paused the group (`WorkerPauses`).
+- "stranded": this process cannot start any handler, so it leaves the messages to other processes
+  (`StartFailureBreaker`).
 """
 
 
 class FetchBudget:
-    """The capacity of one pump for deliveries. The fetcher calls `messages_to_fetch` before each fetch."""
+    """Counts the deliveries in flight in one pump. The fetcher calls `messages_to_fetch` before each fetch.
+
+    It reads these other parts of the pump:
+
+    - `lanes`: how many deliveries are held, or wait behind a running delivery of their key.
+    - `worker_pool`: whether a worker is idle.
+    - `settler`: whether a settlement runs, and how many dead letters cannot be published at present.
+    - `retry_queue`: whether due retries keep new messages out.
+
+    It also updates the pump's `counters`, and its `troubles`, which are the current problems that health reports.
+    """
 
     def __init__(
         self,
@@ -56,15 +80,16 @@ class FetchBudget:
         self._log = log
         self._retry_queue = retry_queue
         capabilities = plan.capabilities
-        concurrency = plan.workers * (plan.batch.size if plan.batch else 1)
+        concurrency = plan.workers * (plan.batch.size if plan.batch else 1)  # messages that all workers run at once
         initial_size = max(capabilities.prefetch, 2 * concurrency)
         self.prefetch = PrefetchSize(
             concurrency, initial_size, plan.subscription.prefetch, plan.max_bytes, plan.prefetch
         )
         # Whether the source can take back a delivery whose handler has not started.
         self.can_release = capabilities.release and (capabilities.release_keys or not plan.subscription.ordered_by)
-        # Set if the pump shares the budget of its template. An explicit prefetch is per subscription. A source that
-        # takes nothing back has its messages anyway.
+        # Set if the pump's fetches are limited by the quota of its template. They are not if the user has set
+        # `prefetch=`, which applies to each subscription. Nor are they if the source cannot take deliveries back,
+        # because such a source has its messages anyway.
         self.quota_member = worker_pool.quota_member if self.can_release and plan.prefetch is None else None
         self.in_flight = 0  # deliveries that were fetched and are not settled yet
         self.capacity_signal = Signal()  # the fetcher waits on it while it may fetch nothing
@@ -72,7 +97,11 @@ class FetchBudget:
         # The next fetch will raise, so it needs no capacity; see `PumpControl.fetch_failure`.
         self.expects_failure = False
         self.is_probing = False  # one message at a time is fetched; see `StartFailureBreaker`
+        # The deliveries that were still in flight when the probing began, because they could not be released. Retries
+        # with a long delay are an example.
         self.in_flight_before_probe = 0  # deliveries that could not be released, such as retries with a long delay
+        # Asks the source to store the held deliveries, which frees capacity. None if the source cannot do that. See
+        # `PumpControl.on_crowded`.
         self.on_crowded: Callable[[], None] | None = None  # the source's `PumpControl.on_crowded`
         self._warned_at = -math.inf  # when `_warn_of_waiting` last logged
 
@@ -85,7 +114,7 @@ class FetchBudget:
         """Count deliveries that have left the pump, and wake the fetcher if it may fetch now."""
         self.in_flight -= count
         if not self.in_flight and STARTING_HANDLERS in self._troubles and not self.is_probing:
-            del self._troubles[STARTING_HANDLERS]  # No message is left that could show a recovery.
+            del self._troubles[STARTING_HANDLERS]  # No message is left that could show that handlers start again.
         self.wake_fetcher()
 
     def wake_fetcher(self) -> None:
@@ -110,28 +139,32 @@ class FetchBudget:
             return 0
         if self.expects_failure:
             return 1
-        if self.is_probing:
+        if self.is_probing:  # One probe at a time: 1 if no probe is in flight, and otherwise 0.
             return int(self.in_flight <= self.in_flight_before_probe)
+        # Due retries run first. If they fill the prefetch, they keep new messages out for as long as they fail. So
+        # fetch one new message beyond the prefetch, if the limits on held messages and on bytes allow it.
         if (
             self._retry_queue.needs_backlog_message
             and self.in_flight < self._plan.held
             and self.prefetch.free_capacity(0, self.in_flight) > 0
         ):
-            return 1  # Due retries fill the prefetch, and would keep the backlog out for as long as they fail.
+            return 1  # The fetcher lets this message join the retry queue.
         plan = self._plan
         lanes = self._lanes
         if plan.batch and self.can_release and self.prefetch.is_minimal and self._are_all_workers_busy:
             # All workers are busy with slow batches. If those batches are not full, there seems to be capacity, but a
             # further message would find no worker and be released.
             return 0
+        # The usual case: fill the free part of the prefetch, unless too many deliveries are held.
         held = lanes.held
         fetch_count = 0 if held >= plan.held else self._fetch_count_beside(held)
         if not fetch_count and lanes.active and self._pool.has_idle_worker and not self._pool.ready:
-            # Messages behind a busy key do not count against the prefetch now, so that idle workers get other keys.
+            # A worker is idle, although the prefetch is full: the fetched messages wait behind running messages of
+            # their keys. Count them as held instead of against the prefetch, so that the idle worker gets other keys.
             held += lanes.parked_behind_running
             fetch_count = 0 if held >= plan.held else self._fetch_count_beside(held)
         if not fetch_count and lanes.held and self.on_crowded is not None and self.is_full_of_held:
-            self.on_crowded()
+            self.on_crowded()  # Ask the source to store the held deliveries.
         elif held >= plan.held:
             self._warn_of_waiting(held)
         if fetch_count and self.quota_member is not None:
@@ -149,12 +182,14 @@ class FetchBudget:
         return held > 0 and (held >= self._plan.held or self.prefetch.free_capacity(0, held) <= 0)
 
     def _fetch_count_beside(self, held: int) -> int:
-        """Return how many messages to fetch while `held` messages wait.
+        """Return how many messages to fetch, if `held` of the deliveries in flight do not count against the prefetch.
 
         To keep fetches few and large, half of the capacity must be free. If a worker is idle, any free capacity is
         enough. But while a settlement runs, `MIN_FREE_SHARE` must be free even then, because more will be free in a
         moment.
         """
+        # `stuck_letters` counts the deliveries whose dead letters cannot be published at present. Like held deliveries,
+        # they count only against the limit on bytes.
         free = self.prefetch.free_capacity(
             self.in_flight - held - self._settler.stuck_letters, held + self._settler.stuck_letters
         )
@@ -169,10 +204,10 @@ class FetchBudget:
         return min(free, self.prefetch.max_per_fetch)
 
     def has_room_after(self, count: int) -> bool:
-        """Return whether another fetch could start after one of `count` deliveries, even while a settlement runs.
+        """Return whether, after a fetch of `count` deliveries, another fetch could start even while a settlement runs.
 
-        Implements `PumpControl.has_room_after`. The capacity is that which `messages_to_fetch` finds once a worker is
-        idle.
+        Implements `PumpControl.has_room_after`. It computes the free capacity as `messages_to_fetch` does when a worker
+        is idle.
         """
         held = self._lanes.held + self._lanes.parked_behind_running
         return (

@@ -1,6 +1,15 @@
 """Fetches deliveries for the workers, adapts the prefetch to the speed of the handlers, and reopens a failed source.
 
-This is the first step of a pump. `FetchBudget` decides how many messages each fetch may bring.
+A *pump* is the loop of one subscriber, and fetching is its first step. `Fetcher.run` repeats these steps:
+
+- Wait until `FetchBudget` allows some number of messages.
+- Fetch them from the *source*, which is the subscription's reader at the broker. After a transient error,
+  `SourceReopener` opens the source again.
+- Put the deliveries into the queue of the workers.
+- Measure the bodies and the speed of the handlers, from which `PrefetchSize` computes how many messages to fetch ahead.
+
+A *lane* is the fetched deliveries of one key or partition, which run in order. A *tick* is a run of the fetcher's
+periodic timer.
 """
 
 from __future__ import annotations
@@ -38,9 +47,9 @@ class SourceReopener:
         self._lifecycle = lifecycle
         self._pauses = pauses
         self._counters = dispatcher.counters
-        self._troubles = dispatcher.troubles
+        self._troubles = dispatcher.troubles  # the current problems that health reports
         self._stop_signal = Signal()
-        self._attempts = 0
+        self._attempts = 0  # the tries to reopen, which determine the backoff
         self._fetched_before = 0  # the count of fetched messages at the last reopening
         self._reopened_at = -math.inf
 
@@ -55,6 +64,7 @@ class SourceReopener:
         if self._counters.fetched > self._fetched_before or plan.clock() - self._reopened_at > STABLE_AFTER_SECONDS:
             self._attempts = 0
         while not self._lifecycle.is_stopping:
+            # The wait ends early if the pump stops, or if another part of the app reaches the broker.
             await plan.reachability.back_off(self._stop_signal, backoff(self._attempts))
             self._attempts += 1
             if lifecycle.is_stopping:
@@ -64,13 +74,14 @@ class SourceReopener:
             except BrokerError as reopen_error:
                 if not reopen_error.transient:
                     raise
-                self._troubles["fetching"] = reopen_error
+                self._troubles["fetching"] = reopen_error  # Update the error without logging it again.
                 continue
-            self._troubles.record("fetching", None)
+            self._troubles.record("fetching", None)  # None means that fetching works again.
             plan.reachability.record_reached()
             self._counters.reopened += 1
             self._fetched_before = self._counters.fetched
             self._reopened_at = plan.clock()
+            # Discard the deliveries that the source has lost by its failure. The broker delivers them again.
             self._pauses.drop_deliveries(lambda delivery: delivery.lost)
             return
 
@@ -82,7 +93,16 @@ class SourceReopener:
 class Fetcher:
     """The task that fetches for one pump, and its two timers.
 
-    The prefetch is adapted after each fetch. Slow handlers cause few fetches, so the timers adapt it too.
+    The prefetch is adapted after each fetch. Slow handlers cause few fetches, so the timers adapt it too, and release
+    the surplus. The tick timer fires every `TICK_SECONDS` while the pump has messages. The early timer fires shortly
+    after a fetch whose messages may have to wait for a worker.
+
+    - `lifecycle`: has the source, and tells when the pump stops.
+    - `dispatcher`: owns the budget, the workers and the retries.
+    - `prefetch_release`: gives fetched messages back to the broker, so that other processes can start them.
+    - `reopener`: reopens the source after an error.
+    - `handover`: cancels ordered handlers whose keys go to another process. It needs to know of a blocked event loop,
+      which it detects by a late tick.
     """
 
     def __init__(
@@ -104,6 +124,8 @@ class Fetcher:
         self._pool = dispatcher.worker_pool
         self._counters = dispatcher.counters
         self._last_seen = (0, plan.clock())  # the count of fetched messages, and the time when a tick first saw it
+        # Whether retries wait, and a worker was idle until the current fetch returned. The prefetch does not shrink
+        # then.
         self._was_starved = False  # Retries wait, and workers were idle until the current fetch returned.
         self._tick_timer: asyncio.TimerHandle | None = None  # runs while the pump has messages
         self._early_timer: asyncio.TimerHandle | None = None  # set while an early check is scheduled
@@ -124,9 +146,9 @@ class Fetcher:
             if not fetch_count:
                 await budget.capacity_signal.wait()
                 continue
-            if prefetch_release.released_lanes:
+            if prefetch_release.released_lanes:  # This fetch cannot overtake releases that are already settled.
                 prefetch_release.forget_released_lanes()
-            budget.expects_failure = False
+            budget.expects_failure = False  # A source sets this to get one call of `fetch`, which now follows.
             try:
                 batch = await fetch(fetch_count, prefetch.bytes_left(budget.in_flight))
             except BrokerError as error:
@@ -139,29 +161,33 @@ class Fetcher:
                 continue
             if lifecycle.is_stopping:
                 return  # Closing the source releases the fetched messages.
-            if not batch:
+            if not batch:  # `fetch` returns nothing only after the source was stopped.
                 raise BrokerClosed(f"{self._plan.where}: its source was stopped by somebody else")
+            # Start the tick timer and the detection of a blocked event loop, which both rest while the pump is idle.
             if self._tick_timer is None:
                 self._tick_timer = asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick)
                 handover.record_tick(TICK_SECONDS)
             if handover.needs_probing:
                 handover.start_probing()
-            if watches := self._plan.watches:
-                watches[:] = [watch for watch in watches if watch(batch)]
+            # Show the deliveries to the observers (`FetchObserver`), and keep the observers that want to see more.
+            if observers := self._plan.watches:
+                observers[:] = [watch for watch in observers if watch(batch)]
             count = len(batch)
             budget.add_in_flight(count)
             if known_retries.by_id:
                 # A fetch is slow if the broker must skip many keys that wait for a retry. A smaller fetch would be
                 # just as slow, so the prefetch must not shrink.
                 self._was_starved = pool.has_idle_worker and not pool.ready
+                # Forget the retries that have come back, except those whose delay is not over.
                 known_retries.forget([delivery for delivery in batch if not self._dispatcher.delay_left(delivery)])
+            # Lanes were released during this fetch, so release their later messages too.
             if prefetch_release.released_lanes:
                 pool.enqueue(prefetch_release.release_overtakers(batch))
             else:
                 pool.enqueue(batch)
-            if self._dispatcher.retry_queue.needs_backlog_message:
+            if self._dispatcher.retry_queue.needs_backlog_message:  # Let one new message run among the due retries.
                 self._dispatcher.retry_queue.admit_fetched()
-            if pool.quota_member is not None:
+            if pool.quota_member is not None:  # The pump shares its workers with other subscriptions.
                 pool.quota_member.record_fetch()
                 self._schedule_early_check()  # The workers may be busy with other subscriptions.
             if count > workers:
@@ -169,6 +195,7 @@ class Fetcher:
             else:
                 # Let the handlers begin before the next fetch, which may take as long as many handler calls.
                 await asyncio.sleep(0)
+            # Measure a sample of the bodies for the limit on bytes. A body that is no buffer counts as one byte.
             sample = batch[:: prefetch.sample_step]
             sizes = [
                 len(delivery.body) if type(delivery.body) is bytes else getattr(delivery.body, "nbytes", 1)
@@ -183,7 +210,7 @@ class Fetcher:
         for timer in (self._tick_timer, self._early_timer):
             if timer is not None:
                 timer.cancel()
-        self._handover.record_tick(math.inf)
+        self._handover.record_tick(math.inf)  # No further tick is due.
         self._budget.capacity_signal.set()
         self._reopener.wake()
 
@@ -199,7 +226,7 @@ class Fetcher:
         self._handover.record_tick(TICK_SECONDS if in_flight else math.inf)
         if self._counters.fetched != self._last_seen[0]:
             self._last_seen = self._counters.fetched, self._plan.clock()
-        self._pool.postponed.prune()
+        self._pool.postponed.prune()  # Forget the postponed deliveries that are due or lost.
         self._adapt_prefetch()
         self._prefetch_release.release_excess()
         self._budget.wake_fetcher()
@@ -210,14 +237,14 @@ class Fetcher:
             self._early_timer = asyncio.get_running_loop().call_later(EARLY_CHECK_SECONDS, self._look)
 
     def _look(self) -> None:  # `TestApp` recognizes this timer and `_tick` by their names
-        """Adapt the prefetch, and release the surplus.
+        """Run the early check: adapt the prefetch, and release the surplus.
 
-        This is repeated while ready messages could still be released.
+        The check is repeated while ready messages could still be released.
         """
         self._early_timer = None
         self._adapt_prefetch()
         self._prefetch_release.release_excess()
-        # The next handler may be slow.
+        # Check again while messages wait for a worker, because the next handler may be slow.
         if self._budget.can_release and self._pool.ready and not self._lifecycle.is_stopping:
             self._schedule_early_check()
 
@@ -226,6 +253,8 @@ class Fetcher:
         now = self._plan.clock()
         pool = self._pool
         prefetch = self._budget.prefetch
+        # Finished messages are not counted directly. The workers have taken all fetched messages that were not released
+        # and do not wait. Of those, all have finished that do not run now.
         waiting = len(pool.ready) + len(pool.paused_buffer or ()) + self._dispatcher.lanes.parked_count
         taken = self._counters.fetched - self._prefetch_release.released_count - waiting
         if prefetch.should_adapt(taken, now):

@@ -1,4 +1,15 @@
-"""The layer that runs a handler in a transaction, which may also settle its message."""
+"""Runs a transactional handler inside a database transaction, which may also settle the handler's message.
+
+`TransactionLayer` is one of the wrappers around a handler. It begins a transaction, calls the handler, and commits if
+the handler succeeds. It also decides whether an error is the handler's fault and uses an attempt, or is the server's
+fault and does not.
+
+- A *unit* (`UnitOfWork`) is the handler's transaction. Its `watch` observes the handler's SQL statements. Its `loan` is
+  set while an ORM uses its connection.
+- *Marks* are the records by which an inbox remembers that a message was handled.
+- *Steps* are functions that wait for the end of the transaction, such as those given to `after_commit`.
+- The worker's *clock* is the time that counts towards the handler's timeout.
+"""
 
 from __future__ import annotations
 
@@ -42,10 +53,9 @@ _OWN_COMMIT_WARNING = (
 class TransactionLayer:
     """Runs `inner` in the transaction that `begin` returns for some deliveries.
 
-    If the verdict keeps the writes, the transaction commits, and the result is `commit_outcome`. Otherwise the result
-    of `inner` is passed on after a rollback. The steps of `after_commit` run when the transaction has been left. For
-    `marks`, `lender` and `shared`, see `Terms`. With `chains`, a commit may begin the transaction of the worker's next
-    message; see `UnitOfWork.following`.
+    If the handler's result is a success that keeps its writes, the transaction commits, and the result is
+    `commit_outcome`. Otherwise the result of `inner` is passed on after a rollback. The steps of `after_commit` run
+    when the transaction has been left.
 
     Only errors that the handler raised or caused are failures of the message:
 
@@ -56,6 +66,15 @@ class TransactionLayer:
       committed after all, the retry finds that the message is gone.
     - The same holds after a serialization failure, and after a cached statement was outdated by a migration.
     - If a deferred constraint refuses the commit, the handler has failed with the error of its ORM or driver.
+
+    The options:
+
+    - `marks`: returns the inbox's marks for some deliveries, so that the transaction writes them as it begins.
+    - `lender`: the ORM on whose connection the transaction runs.
+    - `shared`: the handlers of several messages run in one transaction.
+    - `chains`: a commit may also begin the transaction of the worker's next message, which saves a round trip. See
+      `UnitOfWork.following`.
+    - `where`: names the subscriber in logs.
     """
 
     def __init__(
@@ -79,6 +98,7 @@ class TransactionLayer:
         self._where = where
         self._breaks = _FailureCounter(MAX_BROKEN_TRANSACTIONS)
         self._conflicts = _FailureCounter(MAX_CONFLICTS)
+        # `cache` makes this warning appear only once.
         self._warn_of_own_commit = cache(partial(logger.warning, _OWN_COMMIT_WARNING, where))
 
     async def call(self, message: Delivery | MessageBatch) -> object:
@@ -94,35 +114,43 @@ class TransactionLayer:
                 raise
             return outcome
         finally:
-            run.failure = None  # no cycle through this frame
+            run.failure = None  # The error's traceback refers to this frame, which would be a reference cycle.
             run.steps.committed = run.committed
             if run.steps.waiting:
+                # The steps of a shared transaction belong to different messages, so the timeout restarts for them.
                 await run.steps.run(run.worker.restart_clock if self._shared and run.committed else None)
 
     async def _run_in_transaction(self, run: _TransactionRun, message: Delivery | MessageBatch) -> object:
         """Begin a transaction, call the handler, and commit if its writes are kept."""
         worker = run.worker
-        worker.stop_clock()
+        worker.stop_clock()  # The wait for the transaction does not count towards the timeout.
         async with self._new_transaction(run) as unit:
             run.unit = unit
             if worker.deadline and worker.is_past_deadline():
-                return NotYet(0.0)
+                return NotYet(0.0)  # A message has expired during that wait. The worker settles it as expired.
             worker.start_clock(in_thread=False)
+            # The steps so far come from `marks`, and never suspend. Any further step comes from the handler.
             own_steps = len(run.steps.waiting)  # those of `marks`, which never suspend
             result = await self._call_inside(run, unit, message)
             if result is not ACK:
                 return result  # leaving without finish rolls back
             worker.mark_committing()
+            # Chain only if the handler has added no step, which would run while the next transaction is open, and only
+            # if the subscriber has no order (no `lane`).
             if self._chains and len(run.steps.waiting) == own_steps and run.deliveries[0].lane is None:
                 self._chain_next_message(worker, unit)
             await unit.finish(ACK)
-        if run.failure is not None:  # the transaction has swallowed it
+        if run.failure is not None:  # Leaving the transaction has suppressed the handler's error.
             raise run.failure
         run.committed = True  # some transactions commit only when they are left
         return self._commit_outcome
 
     def _chain_next_message(self, worker: WorkerState, unit: UnitOfWork) -> None:
-        """Let the commit begin the next transaction. With an inbox, that saves a round trip only with its marks."""
+        """Reserve the worker's next message, so that the commit can begin the transaction of that message.
+
+        With an inbox, that saves a round trip only if the next message's marks are sent along. Otherwise nothing is
+        chained.
+        """
         if self._marks is None:
             unit.following = worker.pool.reserve(worker)
         elif unit.terms.marks is not None and (following := worker.pool.reserve(worker)) is not None:
@@ -160,38 +188,46 @@ class TransactionLayer:
     async def _call_handler(self, message: Delivery | MessageBatch) -> object:
         """Call the handler. Return `ACK` if its writes are kept, and otherwise its result.
 
-        An error that was caught and returned is raised again, because a conflict may be its cause.
+        An error that inner code has caught and returned is raised again. Its cause may be a conflict with another
+        transaction, which `_outcome_for_error` must see.
         """
         try:
             result = await self._inner(message)
-        except DELIBERATE as raised:
+        except DELIBERATE as raised:  # an `Outcome` or a `PartialFailure`, which a handler may raise as its result
             result = raised
         if result is None:
             return ACK
         if keeps_writes(message, result):
-            warn_of_unused_work(result)
+            warn_of_unused_work(result)  # The result may be an awaitable that the handler forgot to await.
             return ACK
         if isinstance(result, Exception) and not isinstance(result, Outcome) and result.__traceback__ is not None:
             raise result
         return result
 
     def _outcome_for_error(self, run: _TransactionRun, error: Exception) -> Outcome | None:
-        """Return the outcome after an error that is no failure of the messages, and otherwise None."""
+        """Return the outcome after an error for which the messages are not to blame.
+
+        Return None if the error is a failure of the messages. The caller then raises it.
+        """
+        # The commit found that a message no longer belongs to this process.
         if isinstance(error, SettleError) and error is not run.failure:
             logger.warning("%s; its transaction was rolled back", error, extra=about(error.delivery))
             error.delivery.lost = True
             return RELEASE  # the other messages of a batch still belong to this process
-        if self._shared:  # its messages run again anyway
+        if self._shared:  # The worker runs the messages of a failed shared transaction again anyway.
             return None
-        if is_conflict(error):
+        if is_conflict(error):  # for example a serialization failure
             return self._after_conflict(run.deliveries[0])
+        # The handler has raised the error, or it is no error of the server.
         if error is run.failure or not isinstance(error, BrokerError):
             return None
-        if run.unit is None:
+        if run.unit is None:  # The transaction could not be opened.
             return NotBegun(error)
-        if error.of_data:
+        if error.of_data:  # A constraint or a trigger has refused the commit.
             handler_error = as_handler_error(error, run.unit.loan.own_error if run.unit.loan else None)
             raise handler_error from handler_error.__cause__
+        # The server has refused, so the connection is not broken. The second test is for `UnknownRefusal`, which is
+        # both transient and a refusal.
         if not error.transient or isinstance(error, BrokerRefused):  # an unknown refusal is both
             return None
         return self._after_break(run.deliveries[0], error)
@@ -230,8 +266,8 @@ class _FailureCounter:
         self._counts: dict[str, int] = {}
 
     def add_and_check(self, message_id: str) -> bool:
-        """Count a failure. Return whether there were too many to blame the server, and start again from 0 if so."""
-        if len(self._counts) > 1000:  # a server outage breaks many, once each
+        """Count a failure of a message, and return whether it has reached the limit. If so, start again from 0."""
+        if len(self._counts) > 1000:  # Bound the memory: an outage fails many messages, once each.
             self._counts.clear()
         count = self._counts.get(message_id, 0) + 1
         if count >= self._limit:

@@ -1,24 +1,29 @@
 """Ends the handlers of an ordered subscriber before another process gets their keys.
 
-Theory of operation
-    With an order, a handler must not run beside the next owner of its key, and must not end after it. So it is
-    cancelled as soon as its source loses the delivery, or can no longer be sure of it. A source that gives keys away by
-    choice (an *orderly* handover) also waits until the handler has ended. The cancellation is no failure and costs no
-    attempt. If this process turns out to own the delivery after all, it runs again here. The next orderly handover then
-    waits for that run as long as it can. Otherwise another process that keeps restarting would never let a slow handler
-    end.
+Suppose that message 1 of a key still runs here when the key moves to another process, as in a Kafka rebalance. That
+process would run messages 1 and 2, and our handler of message 1 might end last. To keep the order, a handler is
+cancelled in two cases:
 
-    Three kinds of handlers go on:
+- Its source has lost the delivery, or can no longer be sure of it (`Handover.cancel`).
+- Its source gives keys away by choice, in an *orderly* handover (`Handover.hand_over`). The source then also waits
+  until the handler has ended.
 
-    - A thread cannot be cancelled. Its worker waits for it, and its result counts.
-    - A handler whose transaction is being committed has ended. A cancellation would lose its `after_commit` steps.
-    - If the event loop was blocked, the loss is noticed too late anyway. The handler may be the cause. It would then be
-      cancelled at every delivery, and never end. A block does not count if it ends within the time for which the source
-      has declared its claims valid (`PumpControl.claims_valid_for`).
+The cancellation is no failure and costs no attempt. If this process turns out to own the delivery after all, the
+delivery runs again here. The next orderly handover then waits for that run as long as it can. Otherwise another process
+that keeps restarting would never let a slow handler end.
 
-That time is by default 8 s with leases (a quarter of ``lease``), up to 9 s on the write-ahead log, 90 % of Kafka's
-``session_timeout``, and one ``heartbeat`` on RabbitMQ. A source that declares no such time is affected by a block of
-about a second.
+Three kinds of handlers go on:
+
+- A thread cannot be cancelled. Its worker waits for it, and its result counts.
+- A handler whose transaction is being committed has ended. A cancellation would lose its `after_commit` steps.
+- A handler whose delivery was lost while the event loop was blocked. The loss is noticed too late anyway. The handler
+  may itself have blocked the loop. It would then be cancelled at every delivery, and never end.
+
+A block of the event loop is detected by a timer that fires late. There are two such timers: the fetcher's periodic
+*tick*, and a faster *probe* while handlers run. A block does not count if it ends within the time for which the source
+has declared its claims valid (`PumpControl.claims_valid_for`). That time is by default 8 s with leases (a quarter of
+`lease`), up to 9 s on the write-ahead log, 90 % of Kafka's `session_timeout`, and one `heartbeat` on RabbitMQ. A source
+that declares no such time is affected by a block of about a second.
 """
 
 from __future__ import annotations
@@ -47,8 +52,9 @@ def _message_ids(workers: Iterable[WorkerState]) -> set[str]:
 class Handover:
     """Cancels the handlers of `workers` whose keys go to another process, and detects blocks of the event loop.
 
-    It does so only if the subscriber is `ordered`. With `by_key`, it also cancels those of messages with a key if there
-    is no order.
+    Handlers are cancelled only if the subscriber is `ordered`, or with `by_key`. `by_key` is for a subscriber without
+    an order whose limit per key relies on owning the key's partition. It makes the handlers of all messages with a key
+    subject to cancellation.
     """
 
     def __init__(
@@ -62,12 +68,15 @@ class Handover:
         self._probe_due_at = math.inf  # the same for the timer of `start_probing`
         self._unblocked_at = -math.inf  # when a block was last noticed
         self._claims_valid_until = -math.inf  # a block that ends earlier cannot cause a loss
-        self._exempt_ids: set[str] = set()  # of the messages whose loss was noticed after a block
+        self._exempt_ids: set[str] = set()  # the messages that may go on, because a block caused their loss
         self._interrupted_ids: set[str] = set()  # of the messages that the last orderly handover found running
         self.needs_probing = ordered or by_key
         """Whether `start_probing` has to be called when messages arrive."""
         self.waits_for_handlers = False
-        """Whether an orderly handover waits as long as it can. In the pause of a group, nobody waits for the keys."""
+        """Whether an orderly handover lets all handlers run as long as it can.
+
+        It is set while an operator has paused the group, because no other process waits for the keys then.
+        """
 
     def record_tick(self, next_in: float) -> None:
         """Record that the fetcher's timer has fired or was set, and that it fires next in `next_in` seconds."""
@@ -111,8 +120,9 @@ class Handover:
         Implements `PumpControl.cancel_ordered`.
         """
         running = self._affected_workers(is_gone)
-        if self._exempt_ids:
+        if self._exempt_ids:  # Forget the exempt messages that no longer run.
             self._exempt_ids &= _message_ids(self._workers)
+        # The event loop was blocked a moment ago.
         if self._check_for_block() < self._unblocked_at + AFTER_BLOCK_SECONDS:
             self._exempt_ids |= _message_ids(running)
         for worker in running:
@@ -122,8 +132,8 @@ class Handover:
     async def hand_over(self, seconds: float, is_gone: Callable[[Delivery], bool]) -> bool:
         """Cancel the handlers of the matching deliveries, and return whether they end within `seconds`.
 
-        Implements `PumpControl.hand_over`. A handler that the last handover has interrupted gets most of that time to
-        finish by itself. So do all handlers with `waits_for_handlers`.
+        Implements `PumpControl.hand_over`. A handler whose message the last handover has interrupted gets most of that
+        time to finish by itself. So does every handler if `waits_for_handlers` is set.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + seconds
@@ -143,7 +153,7 @@ class Handover:
     def _affected_workers(self, is_gone: Callable[[Delivery], bool]) -> list[WorkerState]:
         """Return the workers that run a matching message whose key must not run in two processes.
 
-        A handler that causes the loss by a seek is left out.
+        The calling worker is left out, because a handler may cause the loss itself by a seek.
         """
         if not self._ordered and not self._by_key:
             return []
@@ -156,10 +166,11 @@ class Handover:
 
     def _is_exclusive(self, delivery: Delivery) -> bool:
         """Return whether only one process at a time may handle this delivery's key."""
+        # A delivery has a `lane` if it must run in order with the others of its key or partition.
         return delivery.lane is not None or (self._by_key and delivery.key is not None)
 
     def _start_cancelling(self, worker: WorkerState) -> None:
-        if not worker.is_drained:
+        if not worker.is_drained:  # `is_drained`: a drain or a handover already cancels this handler.
             self._keep_cancelling(worker)
 
     def _keep_cancelling(self, worker: WorkerState) -> None:
@@ -169,5 +180,5 @@ class Handover:
         """
         if worker.task.done() or worker.phase == "committing":
             return
-        worker.cancel("drain", CANCELLED_BY_HANDOVER)
+        worker.cancel("drain", CANCELLED_BY_HANDOVER)  # With the reason "drain", no attempt is counted.
         asyncio.get_running_loop().call_later(CANCEL_INTERVAL, self._keep_cancelling, worker)

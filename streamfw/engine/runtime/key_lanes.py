@@ -1,19 +1,21 @@
 """Keeps the deliveries of one key in order, and keeps deliveries during the delay before their next attempt.
 
-A *lane* is the fetched deliveries of one key or partition (`Delivery.lane`), which run one after another. A delivery is
-*parked* while an earlier one has its lane, and *delayed* while it waits for a timer, because of a retry or a limit.
+A *lane* is the fetched deliveries of one key or partition (`Delivery.lane`), which run one after another. Only the
+first of them *has* the lane. The later ones are *parked* behind it. A delivery is *delayed* while it waits for a timer,
+because of a retry or a limit. Each *pump*, the loop of one subscriber, has one `Lanes` object, which its workers use.
 
-Theory of operation
-    A lane is active while one of its messages is running, parked or delayed. ``active[lane]`` is None, or the deque of
-    the messages parked behind. A worker takes a lane only when it takes the message. So a key with one message costs
-    one dict entry and no queue. While messages are parked, the lane stays with its worker. A message that waits for a
-    retry keeps its lane until its timer ends.
+For example, a1 and a2 have the key "a". A worker takes a1, so `active["a"]` becomes None. Another worker finds the lane
+taken and parks a2, so `active["a"]` becomes `deque([a2])`. When a1 is finished, its worker continues with a2. If a1
+fails instead, it is delayed, and keeps the lane until its timer ends.
 
-    The same timers serve sources that cannot take back a single message. Then there may be no lane. A message may also
-    give up its lane while it is delayed, so that later ones pass it.
+So a lane is in `active` while one of its messages is running, parked or delayed. A worker takes a lane only when it
+takes the message. A key with one message thus costs one dict entry and no queue.
 
-    `Lanes.held` counts the delayed messages, and those parked behind them. They do not use up the prefetch, but have a
-    limit of their own.
+The same timers serve sources that cannot take back a single message. Such a message may have no lane. A message may
+also give up its lane while it is delayed, so that later messages pass it.
+
+`Lanes.held` counts the delayed messages, and the messages parked behind them. They do not use up the prefetch, but have
+a limit of their own.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ class Lanes:
         self._clock = clock
 
     def park(self, lane: Hashable, delivery: Delivery) -> None:
-        """Put a delivery behind those of its lane."""
+        """Put a delivery at the end of a lane that another delivery has."""
         parked = self.active[lane]
         if parked is None:
             parked = self.active[lane] = deque()
@@ -67,7 +69,8 @@ class Lanes:
     def delay(self, delivery: Delivery, seconds: float, keeps_lane: bool = True, retry: bool = True) -> None:
         """Keep `delivery` for `seconds`, and then pass it to `on_due`.
 
-        Without `keeps_lane`, its worker gives up the lane. `retry` is false if it does not wait because of a failure.
+        If `keeps_lane` is false, later messages of the lane may pass the delivery, and the caller must give up the
+        lane. `retry` is false if the delivery waits for another reason than a failure, such as a limit.
         """
         lane = delivery.lane
         self.held += 1
@@ -97,7 +100,7 @@ class Lanes:
 
     def end_delay(self, delivery: Delivery) -> bool:
         """End the delay of `delivery` now, and pass it to `on_due`. Return False if it is not delayed any more."""
-        entry = self._timers.pop(id(delivery), None)
+        entry = self._timers.pop(id(delivery), None)  # (timer, delivery, due time)
         if entry is None or entry[1] is not delivery:
             return False
         entry[0].cancel()
@@ -109,6 +112,7 @@ class Lanes:
         """Return the seconds until a waiting retry is due, or 0."""
         if id(delivery) not in self.retry_ids:
             return 0.0
+        # Index 2 of a timer's entry is the due time.
         return max(0.0, self._timers[id(delivery)][2] - self._clock())
 
     def delayed_by_id(self) -> dict[int, Delivery]:
@@ -116,7 +120,10 @@ class Lanes:
         return {key: delivery for key, (_, delivery, _) in self._timers.items()}
 
     def delayed_deliveries(self, with_retries: bool) -> list[Delivery]:
-        """Return the deliveries that wait for a limit, and `with_retries` the others too. Thread-safe."""
+        """Return the deliveries that wait for a limit. With `with_retries`, add those that wait for a retry.
+
+        Thread-safe.
+        """
         timers = list(self._timers.values())
         return [delivery for _, delivery, _ in timers if with_retries or id(delivery) not in self.retry_ids]
 
@@ -125,7 +132,7 @@ class Lanes:
         counts: Counter[Hashable] = Counter()
         first: dict[Hashable, Delivery] = {}
         for _, delivery, _ in list(self._timers.values()):
-            key = id(delivery) if delivery.key is None else delivery.key
+            key = id(delivery) if delivery.key is None else delivery.key  # Without a key, a delivery counts alone.
             first.setdefault(key, delivery)
             counts[key] += 1
             if id(delivery) not in self._ids_without_lane:
@@ -136,7 +143,10 @@ class Lanes:
         return first[largest], count
 
     def pop_has_lane(self, delivery: Delivery) -> bool:
-        """Return whether a delivery whose delay has ended still has its lane. It tells so only once for each delay."""
+        """Return whether a delivery whose delay has ended still has its lane, and forget that fact.
+
+        So call it only once for each delay.
+        """
         gave_up_lane = id(delivery) in self._ids_without_lane
         self._ids_without_lane.discard(id(delivery))
         return not gave_up_lane
@@ -150,12 +160,12 @@ class Lanes:
             self.held -= len(self.active.get(delivery.lane) or ())
 
     def free_lanes(self, deliveries: Sequence[Delivery]) -> list[Delivery]:
-        """Give up the lanes of `deliveries`, none of which is delayed. Return the parked messages in order."""
+        """Give up the lanes of `deliveries`, which must not be delayed. Return the parked messages in order."""
         lanes = dict.fromkeys(delivery.lane for delivery in deliveries)
         return [parked for lane in lanes if lane is not None for parked in self.active.pop(lane, None) or ()]
 
     def take_parked(self) -> list[Delivery]:
-        """Empty the queue of every lane. The lanes keep their owners. The order within each lane is kept."""
+        """Remove and return all parked messages, in order within each lane. The lanes stay taken."""
         parked: list[Delivery] = []
         for lane, queue in self.active.items():
             if queue:
@@ -172,7 +182,7 @@ class Lanes:
         """
         dropped = [delivery for _, delivery, _ in self._timers.values() if drop(delivery)]
         for delivery in dropped:
-            self._timers.pop(id(delivery))[0].cancel()
+            self._timers.pop(id(delivery))[0].cancel()  # Index 0 of the entry is the timer.
             self._uncount_held(delivery)
         return dropped, self.free_lanes([delivery for delivery in dropped if self.pop_has_lane(delivery)])
 
@@ -181,14 +191,14 @@ class Lanes:
     ) -> list[Waiting]:
         """Cancel the delays of matching deliveries, and return them with the rest of their delays.
 
-        Call `take_parked` first. `delay_for_limit` returns the delay of one that waits for a limit, which does not end
-        by its timer.
+        Call `take_parked` first. A delivery that waits for a limit is not due when its timer ends, so `delay_for_limit`
+        supplies its delay instead.
         """
         taken = {
             key: Waiting(
                 delivery,
                 self.delay_left(delivery) if key in self.retry_ids else delay_for_limit(delivery),
-                delivery.lane is not None and key not in self._ids_without_lane,
+                delivery.lane is not None and key not in self._ids_without_lane,  # `Waiting.holds_key`
             )
             for key, (_, delivery, _) in self._timers.items()
             if not delivery.lost and wanted(delivery)
@@ -207,5 +217,5 @@ class Lanes:
 
     @property
     def parked_count(self) -> int:
-        """The number of parked messages. Counted on request, so messages do not pay for it."""
+        """The number of parked messages. It is computed on request, so that parking needs no counter."""
         return sum(len(queue) for queue in self.active.values() if queue)

@@ -1,4 +1,8 @@
-"""Remembers the retries that wait, so that the diagnosis can name them.
+"""Remembers the retries that wait, so that a subscriber's diagnosis can say which messages fail, and why.
+
+The diagnosis is the state that health reports, with its reason. The subscriber adds each retry that it makes
+(`KnownRetries.add`). Where a broker can list its retries, `KnownRetries.merge_stored` adds those of other processes.
+The record is not used to schedule anything.
 
 With the retry queues of RabbitMQ and the retry topics of Kafka, a process knows only the retries that it has made
 itself. On RabbitMQ with an order or with delayed messages, the diagnosis may go on naming a retry that was purged,
@@ -31,15 +35,19 @@ class KnownRetries:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self.by_id: dict[str, WaitingRetry] = {}  # Each `due` is a time of `clock`.
-        # The latest list lacked a retry, which its source may have stored just after that.
+        # Whether the last `merge_stored` has forgotten a retry that the broker's list lacked. That may have been
+        # premature, because the source may have stored the retry just after the list was read.
         self.has_dropped_missing = False
         self._listed: set[str] = set()  # the message ids in the broker's latest list of retries
         # The number of each message's next attempt, and its last error. An entry stays while that attempt runs.
         self._errors: dict[str, tuple[int, str]] = {}
 
     def add(self, delivery: Delivery, attempt: int, seconds: float, holds_key: bool) -> None:
-        """Record that attempt number `attempt` of a delivery is due in `seconds`."""
-        self.by_id.pop(delivery.message_id, None)
+        """Record that attempt number `attempt` of a delivery is due in `seconds`.
+
+        `holds_key` is true if the later messages of the delivery's key wait for that attempt.
+        """
+        self.by_id.pop(delivery.message_id, None)  # The new entry must come last, because the first is evicted.
         self.by_id[delivery.message_id] = WaitingRetry(
             message_id=delivery.message_id,
             key=delivery.key,
@@ -59,9 +67,11 @@ class KnownRetries:
         """Return the error of the attempt before this one, if the broker or this process knows it."""
         if delivery.last_error:
             return delivery.last_error
+        # A row of a database queue keeps its last error in its column of headers.
         if isinstance(delivery, LeasedDelivery) and (stored := header_column.last_error(delivery.stored_headers)):
             return one_line(stored)
         attempt, error = self._errors.get(delivery.message_id, (0, ""))
+        # The remembered error applies only to the retry that it was recorded for, and never to a first attempt.
         return error if attempt == delivery.attempt > 1 else ""
 
     def has_retried(self, delivery: Delivery) -> bool:
@@ -69,10 +79,7 @@ class KnownRetries:
         return delivery.message_id in self._errors
 
     def expected_in_broker(self, in_process: Iterable[Delivery]) -> list[WaitingRetry]:
-        """Return the retries that the broker must have by now.
-
-        The deliveries in `in_process` are still in this process.
-        """
+        """Return the retries that the broker must have by now: all but those of the deliveries `in_process`."""
         local_ids = {delivery.message_id for delivery in in_process}
         return [retry for retry in self.by_id.values() if retry.message_id not in local_ids]
 
@@ -89,13 +96,13 @@ class KnownRetries:
         self.has_dropped_missing = False
         for retry in expected:
             is_missing = retry.message_id not in self._listed and (complete or retry.message_id in previous)
-            if is_missing and self.by_id.get(retry.message_id) is retry:
+            if is_missing and self.by_id.get(retry.message_id) is retry:  # It was not replaced during the query.
                 del self.by_id[retry.message_id]
                 self.has_dropped_missing = True
         for message in stored:
             known_retry = self.by_id.get(message.message_id)
             if known_retry is None or known_retry.attempt < message.attempt:
-                due = self._clock() + message.due - time.time()
+                due = self._clock() + message.due - time.time()  # Convert the Unix time to a time of `clock`.
                 self.by_id[message.message_id] = msgspec.structs.replace(WaitingRetry.of(message), due=due)
 
     def forget(self, fetched: Sequence[Delivery]) -> None:

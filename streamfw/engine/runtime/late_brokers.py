@@ -1,7 +1,12 @@
-"""Connects to brokers that may be unreachable when the app starts, because a store takes their messages meanwhile.
+"""Lets an app start although a broker is unreachable, if a store takes that broker's messages meanwhile.
 
-As at any start, nothing is published to such a broker before the app's own groups exist there. Only the lifespan can,
-because it comes before the subscribers.
+An example is an app that publishes to Kafka through an outbox in Postgres. It can work while Kafka is down. The app's
+start calls `LateBrokers.connect` for such a broker, which goes on trying in the background. Later it calls
+`LateBrokers.on_app_started`. A broker that connects after that *joins*: its subscribers are started then.
+
+As at any start, nothing is published to such a broker before the app's own groups exist there. So a `StartupGate` makes
+publishes wait until the broker's subscribers have started. Only the app's lifespan function can publish earlier,
+because it runs before the subscribers start.
 """
 
 from __future__ import annotations
@@ -44,7 +49,7 @@ class LateBrokers:
         self._connections = connections
         self._join = join
         self._on_failure = on_failure
-        self._troubles: dict[str, Trouble] = {}
+        self._troubles: dict[str, Trouble] = {}  # Each logs a broker's outage, and keeps its text.
         self._connecting: dict[str, asyncio.Task[None]] = {}  # the tasks that try to connect, also the finished ones
         self._is_joining = False  # the app has started without some broker, whose subscribers start later
         self._tasks = Supervisor()
@@ -66,7 +71,7 @@ class LateBrokers:
         self._troubles[name] = trouble
         first_try_failed: asyncio.Future[None] = loop.create_future()
         self._reachabilities[name] = reachability
-        reachability.startup_gate = None  # of an earlier run
+        reachability.startup_gate = None  # Discard the gate of an earlier run of the app.
         self._block_publishes(name)
 
         async def keep_trying() -> None:
@@ -81,28 +86,31 @@ class LateBrokers:
                     reachability.record_publish_error(error)
                 if not tries:
                     first_try_failed.set_result(None)
-                await asyncio.sleep(min(backoff(tries), 5.0))
+                await asyncio.sleep(min(backoff(tries), 5.0))  # at most 5 seconds between two tries
             trouble.worked()
             reachability.record_publish_success()
 
         task = self._tasks.call(f"connecting to {description}", keep_trying())
         self._connecting[name] = task
+        # While the app still starts, the connection alone opens the gate, so that the lifespan can publish. After the
+        # start, `_join_when_connected` opens it.
         task.add_done_callback(lambda _: None if self._is_joining else self._unblock_publishes(name))
         seconds = None if deadline is None else max(0.0, deadline - loop.time()) / 2
         await asyncio.wait([task, first_try_failed], timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
         if task.done():
-            task.result()
+            task.result()  # Raises an error that is not transient.
 
     def _block_publishes(self, name: str) -> None:
-        """Let publishes to a broker wait, unless they do already."""
+        """Make publishes to a broker wait, unless they wait already."""
         self._reachabilities[name].startup_gate = self._reachabilities[name].startup_gate or StartupGate(
             partial(self._describe_wait, name), self._publish_wait_seconds
         )
 
     def _unblock_publishes(self, name: str) -> None:
-        if (arrival := self._reachabilities[name].startup_gate) is not None:
+        """Remove the gate of a broker, and let the waiting publishes continue."""
+        if (gate := self._reachabilities[name].startup_gate) is not None:
             self._reachabilities[name].startup_gate = None
-            arrival.wait_over.set()
+            gate.wait_over.set()
 
     def _describe_wait(self, name: str) -> str:
         """Return why nothing can be published to a broker yet."""
@@ -120,7 +128,7 @@ class LateBrokers:
     async def wait_for_all(self, deadline: float | None) -> bool:
         """Wait for the brokers that are unreachable.
 
-        Return whether there was one, and all have come before `deadline`.
+        Return True if at least one broker was unreachable, and all tries to connect have ended before `deadline`.
         """
         connecting = [task for task in self._connecting.values() if not task.done()]
         if not connecting:
@@ -146,14 +154,14 @@ class LateBrokers:
             await self._connecting[name]
             await self._join(name)
             self._unblock_publishes(name)
-        except Exception as error:  # it would have ended the start
+        except Exception as error:  # During the start, this error would have ended the app. So it does now.
             self._fail_publishes(name)
             self._on_failure(error)
 
     def _fail_publishes(self, name: str) -> None:
-        """End the wait of the publishes to a broker, which still counts as unreachable."""
-        if (arrival := self._reachabilities[name].startup_gate) is not None:
-            arrival.wait_over.set()
+        """Wake the publishes that wait for a broker, but leave its gate in place, so that they fail."""
+        if (gate := self._reachabilities[name].startup_gate) is not None:
+            gate.wait_over.set()
 
     async def stop(self) -> None:
         """Give up the brokers that are still unreachable."""

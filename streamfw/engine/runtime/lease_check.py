@@ -1,15 +1,18 @@
 """Checks once more, just before a handler is called, that this process still owns its message.
 
-Theory of operation
-    A worker checks a message when it takes it. Middleware, an inbox, a limit, a transaction, providers and the wait for
-    a thread or a child process come after that, and the process may be suspended in any of them. Its lease may expire
-    meanwhile. So a subscriber with such a step checks a second time, as the last step before each call of its handler.
-    Other subscribers do not.
+A process owns a message by a claim, such as a lease that expires. A worker checks the claim when it takes the message.
+But middleware, an inbox, a limit, a transaction, providers and the wait for a thread or a child process come after
+that, and the process may be suspended in any of them. The lease may expire meanwhile, and another process may then run
+the message too. So a subscriber with such a step checks a second time, as the last step before each call of its
+handler. Other subscribers do not.
 
-    A failed check raises `Refused` through the middleware. It is no `Exception`, so middleware that catches or repeats
-    failures lets it pass, and providers roll back. The worker's state also records the refusal. So whatever middleware
-    returns or raises instead, `catch_refusals` makes `NotYet` of it, which uses no attempt and commits nothing. A lost
-    message is then forgotten. Any other message, such as the rest of a batch, starts again from the outermost layer.
+Two wrappers work together. `with_lease_check` lies directly around the handler, and `catch_refusals` lies outside the
+middleware. Between them, the worker's `phase` is "preparing". The check changes it to "handling" or to "refused".
+
+A failed check raises `Refused` through the middleware. `Refused` is no `Exception`, so middleware that catches or
+repeats failures lets it pass, and providers roll back. Whatever middleware returns or raises instead, `catch_refusals`
+sees the phase "refused" and returns `NotYet`. That outcome uses no attempt and commits nothing. A lost message is then
+forgotten. Any other message, such as the rest of a batch, starts again from the outermost layer.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ def check_lease() -> None:
     """Raise `Refused` unless the handler of the current worker may start. Call it in the event loop."""
     if (worker := CURRENT_WORKER.get(None)) is not None:
         if worker.pool.needs_claim_check(worker):
-            worker.pool.run_claim_check(worker)
+            worker.pool.run_claim_check(worker)  # The source sets `lost` on the deliveries whose claims have ended.
         _admit_or_refuse(worker)
 
 
@@ -46,7 +49,7 @@ def check_lease_from_thread() -> None:
     A source is not thread-safe, so the event loop checks the claims.
     """
     if (worker := CURRENT_WORKER.get(None)) is not None:
-        if worker.pool.needs_claim_check(worker) and not _check_in_loop(worker):
+        if worker.pool.needs_claim_check(worker) and not _check_in_loop(worker):  # Without an answer, assume the worst.
             worker.mark_refused()
         _admit_or_refuse(worker)
 
@@ -86,7 +89,9 @@ def with_lease_check(handler: Callable[..., Awaitable[object]]) -> Callable[...,
     @wraps(handler, updated=())
     async def call(*args: object, **kwargs: object) -> object:
         if (worker := CURRENT_WORKER.get(None)) is not None:
-            # The common case of `check_lease` for a single message, without its four calls.
+            # Inline the common case of `check_lease`, which saves its four calls: the workers are not paused, the
+            # source's claims are still valid, and the single message is not lost. A batch has no attribute `lost`, so
+            # it gets the full check.
             pool = worker.pool
             is_current = pool.paused_buffer is None and worker.clock() <= pool.skip_checks_until
             if is_current and worker.phase == "preparing" and not getattr(worker.message, "lost", True):
@@ -110,7 +115,7 @@ def with_lease_check_in_thread(handler: Callable[..., object]) -> Callable[..., 
 
 
 def catch_refusals(call: Call) -> Call:
-    """Return `call`, a handler in its middleware, so that it returns `NotYet` after a refusal."""
+    """Wrap `call`, which is a handler with its middleware, so that it returns `NotYet` if the check has failed."""
 
     async def call_unless_refused(message: object) -> object:
         worker = CURRENT_WORKER.get(None)
@@ -120,6 +125,7 @@ def catch_refusals(call: Call) -> Call:
         try:
             result = await call(message)
         except BaseException as error:
+            # After a refusal, any error becomes `NotYet`, except a cancellation and an error that ends the app.
             if (
                 worker.phase != "refused"
                 or isinstance(error, asyncio.CancelledError | GeneratorExit)
@@ -128,7 +134,7 @@ def catch_refusals(call: Call) -> Call:
                 raise
             return NotYet(0.0)
         finally:
-            worker.mark_handling()
+            worker.mark_handling()  # A refused call keeps the phase "refused".
         return NotYet(0.0) if worker.phase == "refused" else result
 
     return call_unless_refused

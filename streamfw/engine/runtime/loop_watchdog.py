@@ -1,13 +1,12 @@
-"""Finds handlers that block the event loop.
+"""Finds handlers that block the event loop, such as an `async def` handler that calls `time.sleep`.
 
-Theory of operation
-    A thread pings the loop at regular intervals. If the loop does not respond within the threshold, it has run one
-    piece of code since then. The thread reads the stack of the loop's thread and logs it once. When the response comes,
-    it logs how long the block took. There are two pings per threshold, so a block is found after at most one and a half
-    thresholds. Messages do not pay for it.
+A thread pings the loop at regular intervals. If the loop does not respond within the threshold, it has run one piece of
+code since the ping. The thread then reads the stack of the loop's thread and logs it once. When the response comes, the
+thread logs how long the block took. There are two pings per threshold, so a block is found after at most one and a half
+thresholds. The watchdog adds no work per message.
 
-    C code that never releases the interpreter also stops this thread. Such a block is reported afterwards, with only
-    the handler that ran at that time.
+C code that never releases the GIL also stops the watchdog's thread. Such a block is reported afterwards, without a
+stack. The report only names the handlers that run at that time.
 """
 
 from __future__ import annotations
@@ -30,13 +29,18 @@ __all__ = ["Watchdog", "name_and_stack", "stack_of"]
 logger = logging.getLogger("streamfw")
 MAX_LOGGED_FRAMES = 12  # the innermost ones of a stack
 MAX_LOGGED_IDS = 5
-# A logged stack ends where these begin.
+# A logged stack leaves out the frames of these modules, which call the handler, and all frames further out.
 _RUNTIME_MODULES = ("streamfw.engine.runtime.", "streamfw.features.limits.", "asyncio.", "uvloop.")
 
 
 class Watchdog:
-    """Watches the running event loop from `start` to `stop`. `threshold` is in seconds. `pumps` is called only for a
-    report. `blocks` counts the blocks."""
+    """Watches the running event loop from `start` to `stop`.
+
+    - `threshold`: the seconds after which the loop counts as blocked.
+    - `pumps`: returns the app's pumps, each of which runs one subscriber. It is called only for a report, to find the
+      running handlers.
+    - `blocks`: the number of blocks so far.
+    """
 
     def __init__(self, threshold: float, pumps: Callable[[], Sequence[Pump]]) -> None:
         self._threshold = threshold
@@ -70,6 +74,7 @@ class Watchdog:
         slept_at = time.monotonic()
         while not self._stopped.wait(interval):
             pinged_at = time.monotonic()
+            # If this thread has slept far too long, it was stopped too, and the block is already over.
             if (overslept := pinged_at - slept_at - interval) > self._threshold:
                 self._log_past_block(overslept)
             self._responded.clear()
@@ -79,6 +84,7 @@ class Watchdog:
                 return
             if self._stopped.is_set():
                 return
+            # Wait for the response. If it is late, log the stack while the block lasts, and go on waiting.
             culprit = None
             if not self._responded.wait(self._threshold):
                 culprit = self._log_block()
@@ -88,7 +94,7 @@ class Watchdog:
             seconds = self._responded_at - pinged_at
             if culprit is not None:
                 logger.warning("%s: the event loop goes on, after at least %.1f s", culprit, seconds)
-            elif seconds > self._threshold:
+            elif seconds > self._threshold:  # The response was late, but this thread could not run to see that.
                 self._log_past_block(seconds)
             slept_at = time.monotonic()
 
@@ -149,7 +155,7 @@ def name_and_stack(thread: threading.Thread) -> str:
 
 
 def _user_stack(frame: FrameType) -> traceback.StackSummary:
-    """Return the stack below the loop, innermost frame last."""
+    """Return the innermost frames of a stack, up to the runtime code that called them. The innermost comes last."""
     frames: list[tuple[FrameType, int]] = []
     inner: FrameType | None = frame
     while inner is not None and len(frames) < MAX_LOGGED_FRAMES:

@@ -1,16 +1,16 @@
-"""Finds the messages whose deadline from ``expires=`` or ``max_age=`` has passed.
+"""Finds the messages whose deadline has passed, so that they are dropped or become dead letters without being handled.
 
-Theory of operation
-    Both count from the due time: the header `DUE`, or else the broker's timestamp. A worker compares the deadline with
-    its own clock before each attempt, outside of all layers. So an expired message takes no permit and no transaction.
-    A layer that waits afterwards returns the message as `NotYet` if `WorkerState.deadline` has passed. A worker then
-    settles it as expired.
+A message's lifetime is the publisher's `expires=` (the header `EXPIRES`) or the subscriber's `max_age=`, whichever is
+shorter. It counts from the message's due time: the header `DUE`, or else the broker's timestamp. A message without a
+due time never expires. AMQP's `expiration` counts from the message's timestamp, or from its arrival if the queue has
+delivered it after that deadline. Clients of the SQS server ignore deadlines.
 
-The deadline is also checked after a wait for a thread or a child process. Only then does middleware see an expired
-message. AMQP's ``expiration`` counts from the message's timestamp, or from its arrival if the queue has delivered it
-after that deadline.
+A worker compares the deadline with its own clock before each attempt, outside of all *layers* (the wrappers around the
+handler). So an expired message takes no permit of a limit and no transaction.
 
-A message without a due time never expires. Clients of the SQS server ignore deadlines.
+A message may also expire while a layer waits. Such a layer then finds that `WorkerState.deadline` has passed, and
+returns the outcome `NotYet`. The message goes back to a worker, which settles it as expired. The deadline is checked in
+the same way after a wait for a thread or a child process. Only in that case does middleware see an expired message.
 """
 
 from __future__ import annotations
@@ -32,24 +32,28 @@ from streamfw.util.printable import one_line
 from .pump_plan import PumpPlan
 
 _WARNING_INTERVAL: Final = 60.0  # seconds between two log records of one kind
-# Seconds that a checked message has to start; otherwise a batch of a steadily expiring backlog never would.
+# A message that has passed the check gets at least this many seconds to start. Otherwise, in a backlog that expires
+# steadily, some message of each batch would expire in a layer, and no batch would ever start.
 _MIN_START_SECONDS: Final = 0.1
 _EXPIRES_BYTES: Final = EXPIRES.encode()  # to search stored headers without parsing them
 
 
 class Expiry:
-    """Finds the expired messages of one pump. Unless `checks_all`, only those with `Delivery.may_expire` need a
-    check."""
+    """Finds the expired messages of one subscriber.
+
+    With `max_age=`, `checks_all` is true, and every message needs a check. Otherwise only the messages with
+    `Delivery.may_expire` do.
+    """
 
     def __init__(self, plan: PumpPlan) -> None:
         self._plan = plan
         self._log = SubscriberLog(plan.where, plan.subscription)
         self.checks_all = plan.max_age is not None
-        self._quiet_until: dict[str, float] = {}  # by the text of a warning, as are the counts
-        self._counts: dict[str, int] = {}
+        self._quiet_until: dict[str, float] = {}  # by the text of a warning: when it may be logged again
+        self._counts: dict[str, int] = {}  # by the text of a warning: how often its problem has occurred
 
     def candidates(self, messages: list[Delivery]) -> list[Delivery]:
-        """Return the messages that need a check, without a call for each."""
+        """Return the messages that may have a deadline. This filter is cheaper than a call of `deadline` for each."""
         if self.checks_all:
             return messages
         return [
@@ -62,16 +66,18 @@ class Expiry:
         """Return when a message expires, in seconds since 1970. Infinite if it never does."""
         raw_headers = message.raw_headers
         lifetime = self._plan.max_age or math.inf
+        # Avoid parsing the headers if they cannot contain `EXPIRES`.
         lacks_expires = (
             raw_headers is None
             or raw_headers is NO_HEADERS
             or (type(raw_headers) is bytes and _EXPIRES_BYTES not in raw_headers)
         )
+        # The first test: nothing ever expires.
         if self._plan.expired is None or (lacks_expires and not self.checks_all):
             return math.inf
         try:
             headers = message.headers
-        except ArgumentError:  # reported if the handler needs them
+        except ArgumentError:  # Malformed headers are reported only if the handler needs them.
             headers = NO_HEADERS
         if (expires := headers.raw(EXPIRES)) is not None:
             lifetime = min(lifetime, self._parse_seconds(message, EXPIRES, expires))
@@ -82,12 +88,13 @@ class Expiry:
         if (timestamp := message.timestamp) <= 0:
             self._warn(message, "has no timestamp, so it cannot expire: let its publisher set one")
             return math.inf
+        # A timestamp in whole seconds was rounded down, so add one second to it.
         return timestamp + lifetime + (timestamp % 1 == 0)  # a time in whole seconds was rounded down
 
     def outcome_if_expired(self, worker: WorkerState, message: Delivery) -> Outcome | None:
-        """Return the outcome of a message if it has expired. The policy still has to be applied to it.
+        """Return the outcome of a message if it has expired. The caller must still pass it through the `Policy`.
 
-        Otherwise lower `WorkerState.deadline` to the message's own, and return None.
+        If the message has not expired, return None, and record its deadline in the worker for the layers that may wait.
         """
         if (deadline := self.deadline(message)) == math.inf:
             return None
@@ -110,7 +117,7 @@ class Expiry:
     def _parse_seconds(self, message: Delivery, header: str, value: bytes) -> float:
         """Return the value of a header as seconds. If it is malformed, warn and return infinity."""
         try:
-            if 0 <= (seconds := float(value)) < 10**11:
+            if 0 <= (seconds := float(value)) < 10**11:  # The range also excludes NaN and infinity.
                 return seconds
         except ValueError:
             pass

@@ -1,6 +1,8 @@
 """Undoes what middleware or a handler has replaced in a message, before its retry or its dead letter.
 
-A worker takes a snapshot of the message's content before each call, and restores it unless the call succeeds.
+For example, middleware may replace the body with its decrypted form. A retry in the same process must get the original
+body again, and so must a dead letter. So a worker takes a snapshot of the message's content before each call, and
+restores it unless the call succeeds.
 """
 
 from __future__ import annotations
@@ -18,7 +20,8 @@ MessageSnapshot: TypeAlias = tuple[object, ...]
 class MessageSnapshots:
     """Takes and restores snapshots of messages. `take` returns the snapshot of one message.
 
-    A source may compute keys and ids only when they are read. So only a subscriber with middleware pays for them.
+    A source may compute keys and ids only when they are read. To avoid that cost, a snapshot includes the key and the
+    id only if the subscriber has middleware.
     """
 
     def __init__(self, has_middleware: bool) -> None:
@@ -30,7 +33,7 @@ class MessageSnapshots:
     def restore(self, message: Message, snapshot: MessageSnapshot) -> None:
         """Give `message` the content that it had before its call."""
         for field, value in zip(self._fields, snapshot, strict=True):
-            if not isinstance(getattr(type(message), field), property):
+            if not isinstance(getattr(type(message), field), property):  # Skip what the source computes on demand.
                 setattr(message, field, value)
 
     def restore_all(self, messages: Sequence[Message], snapshots: Sequence[MessageSnapshot]) -> None:
@@ -40,9 +43,10 @@ class MessageSnapshots:
 
 
 def with_restore(call: Call) -> Call:
-    """Return `call` so that it restores its message after a success too.
+    """Wrap `call` so that its message is restored afterwards, even after a success.
 
-    That is for a message that goes on afterwards, as that of ``on_dead_letter=`` does.
+    This is for a message that is still needed after a successful call. The message of an `on_dead_letter=` handler is
+    an example, because it is kept as a dead letter.
     """
     snapshots = MessageSnapshots(has_middleware=True)
 

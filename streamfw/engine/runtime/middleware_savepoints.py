@@ -1,11 +1,18 @@
-"""Undoes a failed call when middleware calls ``call_next`` again in the same transaction.
+"""Undoes the writes of a failed call when middleware calls `call_next` again in the same transaction.
 
-That needs a savepoint, which would cost every message a round trip. So each middleware starts without them. When it
-first repeats a failed call that has used the transaction, all is rolled back and the message is handled again, from
-then on with savepoints.
+For example, a retrying middleware calls a handler, which inserts a row and raises. The second call succeeds. Without an
+undo, the transaction would commit the row twice.
+
+The undo needs a savepoint before each call, which would cost every message a round trip. So each middleware starts
+without savepoints. When it first repeats a failed call that has used the transaction, the whole transaction is rolled
+back by raising `Refused`, and the message is handled again. From then on, the calls of that middleware get savepoints.
 
 A savepoint cannot undo just one of several calls that overlap. So the message is handled again in that case too, and
 from then on the calls of that middleware run one at a time.
+
+A `_SavepointGuard` puts one layer before and one behind each middleware, and so sees all its calls. A *unit*
+(`UnitOfWork`) is the handler's transaction. Its `watch` counts the uses of the transaction and tracks its savepoints.
+Its `loan` is set while an ORM uses the connection, and keeps the ORM's own state in step with a rollback.
 """
 
 from __future__ import annotations
@@ -48,8 +55,8 @@ class _FailedCall(NamedTuple):
     """A failed call that has used the transaction.
 
     - `savepoint`: the savepoint before the call, or None if it had none.
-    - `calls_of_orm`: how many handlers it has called through the ORM.
-    - `successes`: the messages that it has not failed.
+    - `calls_of_orm`: how many handlers ran with the ORM during the call. The ORM must forget each of them.
+    - `successes`: the messages of a batch that succeeded in the call, although others failed.
     - `before_undo`: what must run before it is rolled back.
     """
 
@@ -72,12 +79,17 @@ class _MiddlewareCalls:
         self.are_aborted = False  # further calls are refused
 
     async def call(self, message: Message | MessageBatch, call_next: Next, with_savepoint: bool) -> object:
-        """Undo the previous call if it has failed, and make the next one. Record that in `failure` if it fails too."""
+        """Undo the previous call if it has failed, and make the next call.
+
+        If this call fails too and may have written something, record it in `failure`.
+        """
         if self.failure is not None:
             await self._undo(self.failure)
-        clear_undone(messages_of(message))
+        clear_undone(messages_of(message))  # Their writes are made again, so they no longer count as undone.
         savepoint = None
+        # A transaction in memory, or of a broker that is no database, always gets a savepoint.
         if with_savepoint or self._unit._cheap_savepoints or not self._unit._is_of_database:
+            # The count of uses makes the name differ from earlier ones.
             savepoint = f"streamfw_call_{self._watch.uses}"
             await self._execute(f"savepoint {savepoint}")
         before_undo = None if self._unit.loan is None else self._unit.loan._begin_call()
@@ -88,29 +100,30 @@ class _MiddlewareCalls:
             result = await call_next(message)
             succeeded = own_successes(message, without_plain_value(message, result))
             return result
-        except MAY_SUCCEED as raised:
+        except MAY_SUCCEED as raised:  # `Ack` or `PartialFailure`, with which messages can still succeed
             succeeded = own_successes(message, raised)
             raise
         finally:
             if savepoint is not None:
-                self._unit._end_call()
+                self._unit._end_call()  # The call that this savepoint belongs to is over.
             may_have_written = savepoint is not None or any(succeeded) or self._use_counts() != uses_before
             if not all(succeeded) and may_have_written:
                 successes = list(compress(messages_of(message), succeeded))
                 self.failure = _FailedCall(savepoint, self._orm_call_count() - calls_before, successes, before_undo)
 
     async def keep_writes(self) -> None:
-        """Prepare the commit, although the middleware may have swallowed a failure."""
+        """Prepare the ORM for the commit if the last call has failed, and the middleware has swallowed that failure."""
         loan = self._unit.loan
         if self.failure is None or not self.failure.calls_of_orm or loan is None:
             return
-        await loan.keep_call()
+        await loan.keep_call()  # Raises if the ORM has rolled back because of the failure.
         if self.failure.successes:
-            await loan.flush_call()
+            await loan.flush_call()  # Send the ORM's pending writes for the messages that succeeded.
 
     async def abort(self) -> None:
-        """Refuse further calls, and wait for the calls that `gather` has left running, or they would write after the
-        rollback.
+        """Refuse further calls, and wait until the running calls have ended.
+
+        When one call fails, `asyncio.gather` leaves the others running. They must not write after the rollback.
         """
         self.are_aborted = True
         while self.running:  # noqa: ASYNC110 - rarely, and an event would cost every message
@@ -119,7 +132,7 @@ class _MiddlewareCalls:
     async def _undo(self, failure: _FailedCall) -> None:
         """Roll back to the savepoint of a failed call, and let the ORM forget that call."""
         self.failure = None
-        record_undone(failure.successes)
+        record_undone(failure.successes)  # These messages have not failed, but lose their writes too.
         if failure.before_undo is not None:
             await failure.before_undo()
         if failure.savepoint is None or not self._watch.has_savepoint(failure.savepoint):
@@ -131,7 +144,7 @@ class _MiddlewareCalls:
         await self._execute(f"rollback to savepoint {failure.savepoint}")
 
     async def _execute(self, sql: str) -> None:
-        """Run a statement about a savepoint, and report it to the transaction's watch."""
+        """Run a statement about a savepoint, and report it to the watch, which tracks the existing savepoints."""
         await self._unit.execute(sql, ())
         self._watch.note(sql)
 
@@ -144,7 +157,11 @@ class _MiddlewareCalls:
 
 
 class _SavepointGuard:
-    """The two layers, `outside` and `inside`, around one middleware of one subscriber."""
+    """The two layers around one middleware of one subscriber: `outside` -> middleware -> `inside` -> handler.
+
+    `outside` runs once for each message, and `inside` for each call of `call_next`. They share a `_MiddlewareCalls`
+    through a context variable. `outer` is the guard of the next middleware further out, if there is one.
+    """
 
     def __init__(self, outer: _SavepointGuard | None) -> None:
         self._self_and_outer: list[_SavepointGuard] = [self] if outer is None else [self, *outer._self_and_outer]
@@ -162,6 +179,7 @@ class _SavepointGuard:
         try:
             result = await call_next(message)
         except (Exception, Refused) as raised:
+            # A raised `Ack` is a success, so a commit follows. Otherwise no call may outlast the rollback.
             if isinstance(raised, MAY_SUCCEED) and all(own_successes(message, raised)):
                 await calls.keep_writes()
             elif calls.have_overlapped or calls.lock is not None:
@@ -194,15 +212,19 @@ class _SavepointGuard:
                 calls.lock.release()
 
     def _refuse_unless_undoable(self, failure: _FailedCall) -> None:
-        """Raise `Refused` if a failed call cannot be undone alone, and make sure that it can be at the next run.
+        """Raise `Refused` if a failed call cannot be undone alone. The message is then rolled back and handled again.
 
-        It cannot if it had no savepoint, or if calls of this or an outer middleware have overlapped.
+        A call cannot be undone alone if it had no savepoint, or if calls of this or an outer middleware have
+        overlapped. Before raising, turn on savepoints and, if needed, serial calls, so that the next run can undo the
+        call.
         """
         is_undoable = failure.savepoint is not None
         for guard in self._self_and_outer:
             calls = guard._calls.get(None)
             if calls is None or not calls.have_overlapped:
                 continue
+            # Another call has already refused. Do not call `refuse`, which marks the worker's current call, because the
+            # worker may have another message by now.
             if calls.are_aborted:  # the worker may have another message by now
                 raise Refused(_ABORTED)
             calls.are_aborted = True

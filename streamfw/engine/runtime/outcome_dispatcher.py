@@ -1,9 +1,19 @@
-"""Carries each delivery from its outcome to its settlement, or to its next attempt in this process.
+"""Acts on the outcome of each delivery: has it settled at its source, or keeps it here for another attempt.
 
-A worker passes an acknowledgement straight to the settler. Every other outcome comes to `OutcomeDispatcher.dispatch`.
+A *pump* is the loop of one subscriber. Its workers run the handlers, and its *settler* sends the outcomes to the
+source. A worker passes an acknowledgement straight to the settler. Every other outcome comes to
+`OutcomeDispatcher.dispatch`:
+
+- `Retry`: the source delivers the message again later. If the source cannot do that, the delivery waits for a timer in
+  this process.
+- `DeadLetter`: the source moves the message. If the source cannot do that, the settler publishes a copy.
+- `Release`: the attempt does not count. The delivery usually runs again here after a short delay.
+- `Drop`: the settler has the source remove the message.
+- `SETTLED`: the handler's transaction has already settled the message, so it is only counted.
 
 A *lane* is the fetched deliveries of one key or partition, which run one after another. A delivery that waits here for
-another attempt may keep its lane, so that the later ones wait too.
+another attempt may keep its lane, so that the later deliveries wait too. A delivery is *lost* if this process's claim
+on it has ended.
 """
 
 from __future__ import annotations
@@ -45,9 +55,17 @@ def _pool_type(plan: PumpPlan) -> type[WorkerPool]:
 
 
 class OutcomeDispatcher:
-    """Creates the lanes, the workers, the settler and the fetch budget of a pump, and acts on what they report.
+    """Creates the central parts of a pump, and acts on what they report through their callbacks.
 
-    The other parts of the pump reach these through its attributes.
+    The other parts of the pump reach them through these attributes:
+
+    - `worker_pool`: runs the handlers.
+    - `settler`: sends the settlements in `settle_queue` to the source.
+    - `lanes`: keeps the order of each key, and has the timers of the deliveries that wait here.
+    - `retry_queue`: lets due retries run before new messages.
+    - `budget`: counts the deliveries in flight, and limits the fetches.
+    - `counters`, `known_retries`, `troubles`: the statistics, the waiting retries and the current errors, for health
+      and metrics.
     """
 
     def __init__(self, plan: PumpPlan, lifecycle: Lifecycle, log: SubscriberLog) -> None:
@@ -61,8 +79,8 @@ class OutcomeDispatcher:
         self.on_idle: Callable[[], object] | None = None  # the source's `PumpControl.on_idle`; called once
         self._settle_signal = Signal()  # wakes the settler
         self._frozen_retries: dict[int, Delivery] = {}  # by their `id`; see `freeze_retries`
-        # A retry with a shorter delay than this waits in the process. A delay that is too long for the process goes to
-        # the source, even if it is below `retry_after`.
+        # A retry with a shorter delay than this waits in the process. The source asks for at least `retry_after`. But a
+        # delivery may wait in the process only for `longest_pause`, so a longer delay goes to the source anyway.
         self._min_delay_at_source = min(plan.capabilities.retry_after, plan.capabilities.longest_pause or math.inf)
         self._has_warned_of_delay = False  # whether `_cap_delay` has logged its warning
         self.lanes = Lanes(self._requeue, plan.clock)
@@ -89,7 +107,7 @@ class OutcomeDispatcher:
             max_stuck=plan.held,
             recorder=plan.recorder,
             on_stuck=lambda: self.budget.wake_fetcher(),
-            passes_on=plan.subscription.letters_of is not None,
+            passes_on=plan.subscription.letters_of is not None,  # the subscription of `on_dead_letter=`
             source_moves_letters=plan.capabilities.dead_letter,
             ready=self.worker_pool.ready if plan.capabilities.settlement == "sent" else None,
         )
@@ -102,7 +120,7 @@ class OutcomeDispatcher:
     def _may_delay_settling(self, count: int) -> bool:
         """Return whether the settler may delay `count` settlements to collect a larger group.
 
-        It may if they are few and no worker lacks work.
+        It may if they are less than a quarter of the prefetch, and no worker lacks work.
         """
         pool = self.worker_pool
         return count * 4 < self.budget.prefetch.size and bool(pool.ready or not pool.has_idle_worker)
@@ -112,13 +130,15 @@ class OutcomeDispatcher:
         self.counters.settled += count
         self.counters.acked += count - not_acked
         if count > not_acked and STARTING_HANDLERS in self.troubles:
-            self.troubles.record(STARTING_HANDLERS, None)
+            self.troubles.record(STARTING_HANDLERS, None)  # A message has succeeded, so handlers start again.
+        # Fetching was blocked while ordered messages were being released, so that no later message overtakes them.
         if "releasing lanes" in self.budget.block_reasons and not self.settler.has_pending_release:
             self.budget.unblock("releasing lanes")
         self.budget.remove_in_flight(count)
 
     def _on_settle_errors(self, errors: Sequence[SettleError], acknowledgements: int) -> None:
-        """Count and log settlements that came too late. `acknowledgements` of them were acknowledgements.
+        """Count and log the settlements that failed because their claims had ended. `acknowledgements` is the number of
+        acknowledgements among them.
 
         `_on_settled` counts the whole group, so they are subtracted here.
         """
@@ -149,16 +169,18 @@ class OutcomeDispatcher:
 
         Return True if the delivery stays here and keeps its lane, so that later messages of its key must wait.
         """
+        # `Reject` is a kind of `DeadLetter` that leaves the message to the server's own rules. If neither those rules
+        # nor a destination for dead letters apply, the message is dropped.
         server_rejects = isinstance(outcome, Reject) and self._can_server_reject(delivery)
         if isinstance(outcome, Reject) and not server_rejects and self._plan.subscription.dead_letter is None:
             outcome = Drop(outcome.reason)
-        if self._plan.recorder is not None:
+        if self._plan.recorder is not None:  # A subscriber of jobs also stores each outcome in the job's record.
             outcome = self._plan.recorder.record(delivery, outcome)
         if isinstance(outcome, Release):
             return self._dispatch_release(delivery, outcome)
 
         if STARTING_HANDLERS in self.troubles:
-            self.troubles.record(STARTING_HANDLERS, None)
+            self.troubles.record(STARTING_HANDLERS, None)  # This delivery has an outcome, so the problem is over.
         if outcome is SETTLED:  # The handler's transaction has settled the delivery.
             self.counters.settled += 1
             self.counters.acked += 1
@@ -177,6 +199,7 @@ class OutcomeDispatcher:
 
     def _dispatch_dead_letter(self, delivery: Delivery, outcome: DeadLetter, server_rejects: bool) -> None:
         """Leave a dead letter to the broker if it can make one. Otherwise the settler publishes a copy."""
+        # For an `on_dead_letter=` handler, a dead letter without a reason stands for a success. So give it a reason.
         if self._plan.subscription.letters_of is not None and not outcome.reason:  # it would look like a success
             outcome = DeadLetter("it gave no reason")
         self.counters.dead += 1
@@ -194,6 +217,7 @@ class OutcomeDispatcher:
         keeps_lane = self._plan.retries_hold_key
         waits_here = delay < self._min_delay_at_source or not self._source_can_retry(delivery)
         holds_key = waits_here and keeps_lane and delivery.lane is not None
+        # `counted` is a bool. It adds 1 to the attempt if this failure uses one.
         self.known_retries.add(delivery, delivery.attempt + outcome.counted, delay, holds_key)
 
         if waits_here and not self._will_be_redelivered(delivery):
@@ -202,7 +226,7 @@ class OutcomeDispatcher:
             return keeps_lane
         if self._plan.capabilities.retry:
             self.queue_settlement(delivery, outcome)
-        else:
+        else:  # The delivery is lost, and the source delivers it again by itself.
             self.forget_lost(delivery)
         return False
 
@@ -217,7 +241,9 @@ class OutcomeDispatcher:
     def _wait_for_retry(self, delivery: Delivery, delay: float, keeps_lane: bool) -> None:
         """Keep a delivery in this process until its next attempt."""
         self.lanes.delay(delivery, self._cap_delay(delay), keeps_lane)
-        self._lifecycle.source.note_attempt(delivery)
+        self._lifecycle.source.note_attempt(delivery)  # Lets the source store the attempt and its delay.
+        # `has_turn` lets a due retry run before new messages. If it is set already, a retry has failed again. The retry
+        # queue may then admit a new message, so that failing retries do not starve the backlog.
         if delivery.has_turn:  # it has failed as a retry already, so the backlog may be due for a turn
             self.retry_queue.record_failure()
             self.budget.wake_fetcher()
@@ -226,11 +252,14 @@ class OutcomeDispatcher:
     def _can_server_reject(self, delivery: Delivery) -> bool:
         """Return whether the server can carry out a `Reject` by its own rules.
 
-        It cannot for a job, whose dead letter needs a header for its requeue. Nor does it know of ``on_dead_letter=``.
+        The server cannot do that for a job, whose dead letter needs a header for its requeue. Nor does the server know
+        of `on_dead_letter=`.
         """
         subscription = self._plan.subscription
+        # Either this subscriber has an `on_dead_letter=` handler, or it is such a handler.
         if subscription.dead_letter != subscription.listed_at or subscription.letters_of is not None:
             return False
+        # Only jobs have a recorder.
         if self._plan.recorder is not None and self._plan.subscription.dead_letter is not None:
             return False
         return self._lifecycle.source.can_reject(delivery)
@@ -253,7 +282,10 @@ class OutcomeDispatcher:
         return longest
 
     def _source_can_retry(self, delivery: Delivery) -> bool:
-        """Return whether a `Retry` may be settled. Later messages of its lane would pass the delivery then."""
+        """Return whether the source may get a `Retry` for this delivery.
+
+        Later messages of the delivery's lane would then pass it. So with a lane, the source must allow overtaking.
+        """
         capabilities = self._plan.capabilities
         return (
             capabilities.retry
@@ -268,7 +300,7 @@ class OutcomeDispatcher:
         return (keeps_claim or limiter.must_wait_at_source(delivery)) and self._source_can_retry(delivery)
 
     def _dispatch_release(self, delivery: Delivery, outcome: Release) -> bool:
-        """Handle a delivery whose attempt does not count. Return True if the delivery stays here with its lane.
+        """Act on an outcome that uses no attempt. Return True if the delivery stays here with its lane.
 
         Either the delivery waits for a limit (`NotYet`), or its transaction could not be opened (`NotBegun`), or
         streamfw has cancelled its handler, or its transaction broke. The delivery runs again after a delay. During a
@@ -280,14 +312,14 @@ class OutcomeDispatcher:
                 self.forget_lost(delivery)
                 return False
             limiter = self._plan.limiter
-            if limiter is not None and limiter.are_claimed:
+            if limiter is not None and limiter.are_claimed:  # The source itself keeps the limit when it claims.
                 self.counters.released += 1
                 self.queue_settlement(delivery, RELEASE)
                 return False
             if limiter is not None and self._waits_at_source(delivery, limiter):
                 self.queue_settlement(delivery, Retry(limiter.defer_to_source(delivery), counted=False))
                 return False
-            if not self._lifecycle.is_stopping:
+            if not self._lifecycle.is_stopping:  # Otherwise the delivery waits for its limit in this process.
                 self.lanes.delay(delivery, outcome.after, retry=False)
             return True
         if isinstance(outcome, NotBegun):
@@ -307,6 +339,7 @@ class OutcomeDispatcher:
 
     def delay_left(self, delivery: Delivery) -> float:
         """Return the seconds until a retry or a postponed delivery is due, or 0.
+
         Implements `PumpControl.pause_left`.
         """
         return self.lanes.delay_left(delivery) or self.worker_pool.postponed.delay_left(delivery)
@@ -319,9 +352,10 @@ class OutcomeDispatcher:
             self.known_retries.add(delivery, delivery.attempt, seconds, holds_key)
 
     def keep_retry(self, delivery: Delivery, seconds: float, attempt: int) -> bool:
-        """Let a settled retry that the broker cannot store wait here. Implements `PumpControl.keep_retry`.
+        """Take back a retry that the source has accepted, but that the broker cannot store. It then waits here.
 
-        The delivery is added to the budget again, because its settlement removes it.
+        Return False if the delay is too long for that. Implements `PumpControl.keep_retry`. The delivery is added to
+        the budget again, because its settlement removes it.
         """
         if seconds > (self._plan.capabilities.longest_pause or math.inf):
             return False
@@ -346,9 +380,9 @@ class OutcomeDispatcher:
         has_lane = self.lanes.pop_has_lane(delivery)
         if id(delivery) in self._frozen_retries:
             self.lanes.delay(delivery, FROZEN_RECHECK_SECONDS, has_lane, retry=False)
-        elif delivery.has_turn:
+        elif delivery.has_turn:  # a retry: it joins the other due retries, before new messages
             self.retry_queue.append(delivery, self.lanes.free_lanes([delivery]) if has_lane else ())
-        elif has_lane:
+        elif has_lane:  # It goes first, followed by the messages that waited behind it.
             self.worker_pool.requeue([delivery])
         else:
             self.worker_pool.enqueue_first([delivery])

@@ -1,4 +1,8 @@
-"""The health of a source, connection or component, including its background tasks."""
+"""The health of a source, connection or component, including its background tasks.
+
+Such an object is the *owner* of the tasks that it runs under its `Supervisor`. Its own `health()` may not know that one
+of these tasks has a problem, so `owner_health` asks the supervisor first.
+"""
 
 from __future__ import annotations
 

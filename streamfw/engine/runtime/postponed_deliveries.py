@@ -1,7 +1,11 @@
 """Fetched deliveries whose retry delay began in an earlier process, and is not over yet.
 
-A source reports them with `PumpControl.postpone`. They stay among the ready messages, so that they keep their position
-in their lane (the deliveries of their key). When a worker reaches one, `Lanes` delays it like any retry.
+For example, a process stops while a message waits 60 seconds for its retry. The next process fetches that message at
+once, and must wait for the rest of the delay. Its source reports this with `PumpControl.postpone`.
+
+A postponed delivery stays among the messages that are ready for a worker, so that it keeps its position in its *lane*:
+the deliveries of its key, which run in order. When a worker reaches it, `Lanes` delays it like any retry. The later
+messages of the lane may be *parked*, which means queued behind it.
 """
 
 from __future__ import annotations
@@ -15,13 +19,17 @@ from .pump_plan import PumpPlan
 
 
 class PostponedDeliveries:
-    """The postponed deliveries of one pump, with their due times by the plan's clock. It is false if there are none."""
+    """The postponed deliveries of one subscriber, with their due times by the plan's clock.
+
+    The object is false if it has no deliveries.
+    """
 
     def __init__(self, plan: PumpPlan, lanes: Lanes) -> None:
         self._lanes = lanes
         self._clock = plan.clock
-        self._holds_key = plan.retries_hold_key
-        # By `id`; the delivery is kept, so that its id is not used again.
+        self._holds_key = plan.retries_hold_key  # Later messages of a key wait behind a retry.
+        # The delivery and its due time, by the delivery's `id`. The delivery is kept, so that Python does not reuse its
+        # id.
         self._due: dict[int, tuple[Delivery, float]] = {}
 
     def __bool__(self) -> bool:
@@ -42,10 +50,12 @@ class PostponedDeliveries:
         self._due = {key: entry for key, entry in self._due.items() if self.delay_left(entry[0])}
 
     def remove_undue(self, messages: list[Delivery]) -> list[Delivery]:
-        """Remove the deliveries that are not due yet from `messages`, whose lanes a worker has taken, and delay them.
+        """Remove the deliveries that are not due yet from `messages`, and delay them.
 
-        The later messages of their lanes are parked behind them. Return the deliveries that were parked in lanes which
-        the worker gives up.
+        `messages` is what a worker is about to start, and that worker has taken their lanes. If a retry holds its key,
+        the later messages of its lane are removed too, and parked behind it. The worker gives up each lane in which
+        nothing starts or waits. Return the deliveries that were parked in those lanes, which the caller must make ready
+        again.
         """
         lanes = dict.fromkeys(message.lane for message in messages)
         to_start: list[Delivery] = []
@@ -54,10 +64,11 @@ class PostponedDeliveries:
             lane = message.lane
             delay = self.delay_left(message)
             holds_key = self._holds_key and lane is not None
-            if lane in parked_by_lane:
+            if lane in parked_by_lane:  # An earlier message of this lane waits, so this one must too.
                 parked_by_lane[lane].append(message)
             elif delay and holds_key and any(delivery.lane == lane for delivery in to_start):
-                # It is delayed only after this batch, which has an earlier message of its lane.
+                # An earlier message of its lane starts now, and keeps the lane. So park this message. It is delayed
+                # when a worker reaches it again.
                 parked_by_lane[lane] = [message]
             else:
                 self._due.pop(id(message), None)

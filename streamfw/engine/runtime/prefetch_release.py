@@ -1,6 +1,12 @@
-"""Releases fetched messages to the broker if another process could start them sooner.
+"""Gives fetched messages back to the broker if another process could start them sooner.
 
-A release counts no attempt. A *lane* is the fetched deliveries of one key or partition, which run in order.
+For example, a process has prefetched 100 messages, and then its handlers turn out to take a second each. Other
+processes may be idle meanwhile. So it *releases* the surplus, which counts no attempt. Messages are also released when
+the source asks for that, when an operator pauses the group, and when this process cannot start any handler
+(`StartFailureBreaker`).
+
+A *pump* is the loop of one subscriber. Its *ready* messages wait for a worker. A *lane* is the fetched deliveries of
+one key or partition, which run in order.
 """
 
 from __future__ import annotations
@@ -52,6 +58,8 @@ class PrefetchRelease:
         if quota_member is None:
             self._release_last(surplus)
             return
+        # The pump shares its workers with other subscriptions, so their common quota decides how many messages go. Tell
+        # the quota if some of them had to stay, and let it check whether this pump still needs its turn.
         excess = quota_member.messages_to_release(surplus)
         self._release_last(excess)
         quota_member.must_keep_ready = len(self._pool.ready) > ready_count - excess
@@ -68,12 +76,18 @@ class PrefetchRelease:
     def release_paused(self) -> None:
         """Release the messages of a paused pump, except those behind a key that runs or waits for a retry."""
         self._released_retries.clear()  # No retry has priority during a pause.
+        # A paused pool keeps its messages in a separate buffer. Resume it for a moment to make them ready. No worker
+        # starts meanwhile, because nothing is awaited.
         self._pool.resume()
         self._release_last(len(self._pool.ready))
         self._pool.pause()
 
     def _release_for_breaker(self) -> None:
-        """Release the ready messages, and those that wait because they could not start. Longer delays stay here."""
+        """Release the ready messages, and those that wait because they could not start.
+
+        `StartFailureBreaker` calls this when it trips. A message that could not start is recognized by its short delay.
+        Messages with longer delays stay here.
+        """
         lanes = self._dispatcher.lanes
 
         def failed_to_start(delivery: Delivery) -> bool:
@@ -116,7 +130,8 @@ class PrefetchRelease:
     def _stores_attempts(self) -> bool:
         """Return whether a released message keeps its count of attempts.
 
-        Whatever its broker promises, a source learns of an attempt only from a `Retry` or from `Source.note_attempt`.
+        Even if the broker stores attempts, a source learns of an attempt only from a `Retry` or from
+        `Source.note_attempt`.
         """
         overrides_note_attempt = type(self._lifecycle.source).note_attempt is not Source.note_attempt
         return self._plan.stores_attempts and (self._plan.capabilities.retry or overrides_note_attempt)
@@ -129,7 +144,7 @@ class PrefetchRelease:
         self.released_count += len(deliveries)
         self._dispatcher.counters.released += sum(not delivery.lost for delivery in deliveries)
         for delivery in deliveries:
-            if delivery.lost:
+            if delivery.lost:  # The claim has ended already, so there is nothing to release.
                 self._dispatcher.forget_lost(delivery)
                 continue
             self._dispatcher.queue_settlement(delivery, RELEASE)

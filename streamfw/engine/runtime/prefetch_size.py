@@ -1,16 +1,17 @@
 """Adapts how many messages a subscriber fetches ahead of its workers (its *prefetch*).
 
-Theory of operation
-    The size of a fetch matters more than anything else in the loop: 13.5 us per message with 1, and 0.9 us with 100. So
-    it starts large. Then it follows the number of *finished* messages: the workers' own, and a tenth of a second of
-    work in addition. So slow handlers keep no messages that another process could start. The rate of fetches is no
-    measure, because more capacity causes more fetches (measured: 16 times too many). `max_size` and the byte budget are
-    upper limits.
+Large fetches are cheap: a message costs 13.5 us in a fetch of 1, and 0.9 us in a fetch of 100. That matters more than
+anything else in the loop. But with slow handlers, a large prefetch keeps messages that another process could start.
 
-    A larger buffer is filled in halves. One half is fetched while the workers use the other.
+So the size starts large, and then follows the rate of *finished* messages. It is the number of messages that the
+workers run at once, plus a tenth of a second of work. With 4 workers that finish 1,000 messages per second, that is
+104. The rate of fetches would be a bad measure, because more capacity causes more fetches (measured: 16 times too
+many). `max_size` and the byte budget `max_bytes` are upper limits.
 
-    Messages that wait for a retry, and those parked behind them, do not count against the size, because one blocked key
-    must not stop the others. They count against the bytes, because they use memory.
+A prefetch that has grown is filled in halves. One half is fetched while the workers use the other.
+
+Messages that wait for a retry, and the messages of their keys behind them, are *held*. They do not count against the
+size, because one blocked key must not stop the others. They count against the bytes, because they use memory.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ MEASURE_INTERVAL = 0.05  # seconds between two measurements; shorter ones are no
 
 
 class PrefetchSize:
-    """The number of messages that a pump aims to have in its handlers or ready for them: `size`."""
+    """Computes `size`: the number of messages that a subscriber aims to have in its handlers or ready for them."""
 
     __slots__ = (
         "_concurrency",
@@ -50,6 +51,7 @@ class PrefetchSize:
         self._max_size = max(max_size, concurrency)
         self._is_fixed = fixed_size is not None
         self._rate = 0.0  # recently finished messages per second
+        # The user's fixed size is obeyed, even if it leaves workers idle. Any other size covers all workers.
         self.size = max(
             fixed_size if fixed_size is not None else min(initial_size, self._max_size),
             1 if self._is_fixed else concurrency,
@@ -66,6 +68,7 @@ class PrefetchSize:
         The average grows at once and shrinks slowly, to protect the memory.
         """
         mean = total_bytes / count
+        # The average jumps up to a larger mean, and moves a tenth of the way down to a smaller one.
         self.average_bytes = mean if mean > self.average_bytes else self.average_bytes * 0.9 + mean * 0.1
 
     @property
@@ -75,12 +78,13 @@ class PrefetchSize:
         All are measured if the byte budget may matter. Otherwise a sample is enough, because a source keeps each fetch
         within the budget.
         """
+        # Measure every 8th body if a full prefetch would use less than an eighth of the byte budget.
         return 8 if 0 < self.average_bytes * self.size * 8 < self.max_bytes else 1
 
     def should_adapt(self, taken: int, now: float) -> bool:
         """Return whether to adapt now: after an interval, or when the workers have taken `size` further messages.
 
-        `taken`: the total number of messages that they have taken.
+        `taken`: the total number of messages that the workers have taken so far.
         """
         if self._is_fixed:
             return False
@@ -99,20 +103,25 @@ class PrefetchSize:
         measured_at = self._measured_at
         self._finished_before = finished
         self._measured_at = now
-        if measured_at is None:
+        if measured_at is None:  # The first call only sets the starting point.
             return
         seconds = max(now - measured_at, 1e-6)
         self._rate = (finished - finished_before) / seconds
         wanted = self._concurrency + int(self._rate * HORIZON_SECONDS)
-        if idle_worker:  # fetching limited the rate, not the workers
+        if idle_worker:  # The fetches have limited the rate, and not the workers. So do not shrink.
             wanted = max(wanted, self.size)
         elif finished > finished_before or seconds < SLOW_AFTER_SECONDS:
             # Shrink by half at most, because a short pause of the process must not empty the buffer.
             wanted = max(wanted, self.size // 2)
+        # The size covers all workers, at most doubles in one step, and stays within the maximum.
         self.size = min(max(wanted, self._concurrency), self.size * 2, self._max_size)
 
     def surplus(self, ready: int) -> int:
-        """Return how many of the `ready` messages other processes could start much earlier."""
+        """Return how many of the `ready` messages other processes could start much earlier.
+
+        That is 0 if the workers will reach all of them within `MAX_WAIT_SECONDS`. Otherwise it is the messages beyond
+        the part of `size` that is meant to wait.
+        """
         if self._is_fixed or ready <= self._rate * MAX_WAIT_SECONDS:
             return 0
         return max(0, ready - (self.size - self._concurrency))
@@ -131,13 +140,14 @@ class PrefetchSize:
 
     @property
     def max_per_fetch(self) -> int:
-        """The largest number of messages per fetch: the initial size, or half of the current one."""
+        """The largest number of messages per fetch: half of the current size, but at least the initial size."""
         return self.size if self._is_fixed else max(self._initial_size, self.size // 2)
 
     def free_capacity(self, active: int, held: int) -> int:
         """Return how many messages may be fetched now.
 
-        `active`: being handled or ready. `held`: waiting behind retries.
+        `active` is the number of messages that count against both the size and the bytes. `held` is the number that
+        count only against the bytes. The result may be negative.
         """
         free = self.size - active
         if self.average_bytes:
@@ -147,6 +157,8 @@ class PrefetchSize:
         return free
 
     def bytes_left(self, count: int) -> int:
-        """Return the byte budget that `count` messages leave: at least one byte, because a larger message comes
-        alone."""
+        """Return how many bytes the next fetch may bring while `count` messages are in the process.
+
+        The result is at least 1. A message that exceeds it is still fetched, but alone.
+        """
         return max(1, int(self.max_bytes - count * self.average_bytes))

@@ -1,8 +1,11 @@
 """Tracks whether a queue or topic has accepted a message since it last refused one.
 
+Health reports the messages that cannot finish because their handler's publish is refused. That report should end as
+soon as the destination works again, even if the retries of those messages are not due yet.
+
 A *blockage* lasts from a refusal, because the queue was full or its broker unreachable, until the next accepted
-message. The publishing side records it. `BlockedMessages` reads it from a handler's error, to tell whether a waiting
-retry is still blocked.
+message. The publishing code records both events in `Blockages`, and attaches the blockage to the error of the publish.
+`BlockedMessages` later finds the blockage in the handler's error, and checks `Blockage.is_over`.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ from typing import Final
 from streamfw.errors import PublishError
 from streamfw.outcome.verdicts import is_broker_trouble
 
-_ATTRIBUTE: Final = "_streamfw_blockage"
+_ATTRIBUTE: Final = "_streamfw_blockage"  # the attribute of an error that holds its `Blockage`
 _MAX_NAMES: Final = 1000
 
 
@@ -24,7 +27,11 @@ class Blockage:
 
 
 class Blockages(dict[str, Blockage]):
-    """The current blockages of one broker, by name. `refusals` counts the refusals of all names."""
+    """The current blockages of one broker, by the name of the queue or topic.
+
+    `refusals` counts the refusals of all names. It serves as a logical clock, which tells whether a message was sent
+    before or after a refusal.
+    """
 
     refusals = 0
 
@@ -52,7 +59,10 @@ class Blockages(dict[str, Blockage]):
 
 
 def blockages_of(error: BaseException) -> list[Blockage]:
-    """Return the blockages behind an error. If no publish has raised the error, its blockage is never over."""
+    """Return the blockages behind an error, or behind each member of an exception group.
+
+    An error that no publish has raised has no blockage. It gets a new one, which never ends.
+    """
     if isinstance(error, BaseExceptionGroup):
         return [blockage for member in error.exceptions for blockage in blockages_of(member)]
     return [vars(error).get(_ATTRIBUTE) or Blockage()]

@@ -1,10 +1,16 @@
-"""The pump runs one subscriber, from fetch to settle. This module connects its parts, starts them and drains them.
+"""The *pump*: the loop that runs one subscriber. This module connects its parts, starts them and drains them.
 
-    fetcher --extend--> ready (deque) --popleft--> n workers --append--> settle_queue (list) --> settler
-       ^                                                                                           |
-       +-------------------------------- budget.in_flight (an int) --------------------------------+
+A pump has three kinds of tasks:
 
-Everything runs in one thread, so there are no locks. The docstring of this package lists the parts by their steps.
+- The *fetcher* gets deliveries from the source, and appends them to the deque `ready`.
+- Each *worker* takes a delivery from `ready`, runs the handler, and appends the outcome to the list `settle_queue`.
+- The *settler* sends these outcomes to the source. That lowers `budget.in_flight`, which lets the fetcher fetch more.
+
+The app calls `Pump.open`, `Pump.start` and finally `Pump.drain`, which is a graceful stop. Everything runs in one
+thread, so there are no locks. The docstring of this package lists the parts by their steps.
+
+A source whose settlement is "positional" reads a log, such as a Kafka partition, and stores one position instead of an
+outcome for each message.
 """
 
 from __future__ import annotations
@@ -39,11 +45,12 @@ GRACE_SECONDS = 5.0
 _RELEASE_INTERVAL = 1.0  # seconds between two releases in a pause; a fetch that was under way may bring more messages
 
 
-@released_pump
+@released_pump  # keeps the attributes that earlier releases had on `Pump`
 class Pump:
     """Runs one subscriber. `on_failure` is called once, with the error that ends the subscriber.
 
-    The pumps of an app share `solo`. The source gets `control` as its `Subscription.pump`.
+    The pumps of an app share `solo`, which pauses all other work while a message runs that may have crashed the
+    process. The source steers the pump through `control`, which it gets as its `Subscription.pump`.
     """
 
     source: Source
@@ -54,22 +61,24 @@ class Pump:
         self.log = SubscriberLog(plan.where, plan.subscription)
         lifecycle = Lifecycle(on_failure)
         self._lifecycle = lifecycle
+        # The dispatcher acts on outcomes, and creates the central parts. Observers read them through these attributes.
         dispatcher = OutcomeDispatcher(plan, lifecycle, self.log)
         self.counters = dispatcher.counters
-        self.troubles = dispatcher.troubles
+        self.troubles = dispatcher.troubles  # the current errors that health reports
         self.known_retries = dispatcher.known_retries
-        self.lanes = dispatcher.lanes
+        self.lanes = dispatcher.lanes  # keeps the deliveries of each key in order
         self.worker_pool = dispatcher.worker_pool
         self.settler = dispatcher.settler
         self.budget = dispatcher.budget
         self.prefetch = dispatcher.budget.prefetch
-        # A source with positions enforces a limit by key only by owning the key's partition, as it keeps an order.
+        # `Handover` cancels a handler whose key moves to another process. An order needs that. So does a limit per key
+        # on a log, because such a source enforces the limit only by owning the key's partition.
         limits_keys = plan.limiter is not None and plan.limiter.counts_running_by_key
         by_key = limits_keys and plan.capabilities.settlement == "positional"
         self.handover = Handover(self.worker_pool.workers, plan.subscription.ordered_by is not None, plan.clock, by_key)
         pauses = WorkerPauses(plan, dispatcher, self.handover)
         self._pauses = pauses
-        prefetch_release = PrefetchRelease(plan, lifecycle, dispatcher)
+        prefetch_release = PrefetchRelease(plan, lifecycle, dispatcher)  # gives surplus messages back to the broker
         self._prefetch_release = prefetch_release
         self._fetcher = Fetcher(
             plan,
@@ -84,8 +93,8 @@ class Pump:
         )
         self.pause = pauses.pause
         self.resume = pauses.resume
-        self.stall_evidence = StallEvidence(self._progress)
-        self.unstarted = UnstartedMessages(plan, dispatcher)
+        self.stall_evidence = StallEvidence(self._progress)  # detects that due messages are left untouched
+        self.unstarted = UnstartedMessages(plan, dispatcher)  # counts the waiting messages for observers
         self._diagnoser = PumpDiagnoser(plan, lifecycle, dispatcher, self._fetcher, self.control, self.stall_evidence)
         if plan.recorder is not None:
             plan.recorder.ready = self.worker_pool.ready
@@ -145,10 +154,12 @@ class Pump:
         self._lifecycle.mark_live()
         self.control.solo.join(self.control)
         if self.plan.limiter is not None:
+            # The limiter gets a function that wakes a delayed delivery, a view of the ready messages, and a supervisor
+            # for its tasks.
             self.plan.limiter.open(self.lanes.end_delay, lambda: self.worker_pool.ready, supervisor_of(self.source))
-        if self.plan.streak is not None:
+        if self.plan.streak is not None:  # The streak detects that every message fails.
             self.plan.streak.start(lambda: self.counters.acked)
-        if (quota_member := self.worker_pool.quota_member) is not None:
+        if (quota_member := self.worker_pool.quota_member) is not None:  # Workers are shared with other subscriptions.
             per_call = self.plan.batch.size if self.plan.batch else 1
             quota_member.open(self.worker_pool, per_call, self.budget.capacity_signal.set)
         self.worker_pool.start()
@@ -178,6 +189,7 @@ class Pump:
         `Source.close` releases the messages that have not started, without counting an attempt. Errors of the source
         are logged, and the drain continues.
         """
+        # Step 1: fetch nothing more, and end the waits for limits.
         self._lifecycle.mark_draining()
         if self.plan.limiter is not None:
             self.plan.limiter.interrupt(close=True)
@@ -186,15 +198,17 @@ class Pump:
             self.worker_pool.abandon_threads_after = deadline
         if self._lifecycle.has_started and self.plan.capabilities.settlement == "positional":
             await self._finish_gaps_in_log(deadline)
-        # The queued messages are only paused, and not discarded yet, because the source may reclaim them while it
-        # stops.
+        # Step 2: stop the source, and discard the messages that have not started. They are only paused at first,
+        # because the source may take them back while it stops.
         self._pauses.pause_for_source()
         await self._run_drain_step("stop", self.source.stop(), GRACE_SECONDS)
         self.worker_pool.discard_unstarted()
+        # Step 3: let the running handlers end, and settle their messages.
         if self._lifecycle.has_started:
             settle_deadline = await self._stop_tasks(deadline)
             seconds_left = settle_deadline - asyncio.get_running_loop().time()
             await self._run_drain_step("flush", self.source.flush(settle_deadline), seconds_left + GRACE_SECONDS)
+        # Step 4: give back the shares of workers and limits, close the source, and cancel the timers.
         if self.worker_pool.quota_member is not None:
             self.worker_pool.quota_member.close()
         if self.plan.limiter is not None:
@@ -212,16 +226,20 @@ class Pump:
         """In a log, handle the unfinished messages that come before a message that is already settled.
 
         The stored position cannot pass an unfinished message, so the next process would repeat the settled ones.
+
+        For example, if offset 7 is settled and offset 5 has not started, offset 5 is handled now.
         """
         loop = asyncio.get_running_loop()
         self._pauses.pause_for_source()
         await self._run_drain_step("stop", self.source.stop(), GRACE_SECONDS)
-        if not await self._pauses.quiesce(deadline - loop.time()):
+        if not await self._pauses.quiesce(deadline - loop.time()):  # Wait until the running handlers have ended.
             return
+        # The remainder is messages that are not fetched yet but must finish too, such as the rest of a transaction.
         remainder = self.source.remainder(deadline - loop.time())
         while True:
             self.budget.add_in_flight(len(remainder))
             self.worker_pool.enqueue(remainder)
+            # Of the paused messages, run only those that keep the position from advancing (`holds_back`).
             is_idle = await self._pauses.quiesce(deadline - loop.time(), self.source.holds_back)
             if not is_idle or not (remainder := self.source.remainder(deadline - loop.time())):
                 return

@@ -1,6 +1,12 @@
 """The object through which a source, and the other pumps of the app, steer and query a pump.
 
-A *pump* is the loop of one subscriber. This class only forwards to the pump's parts.
+A *pump* is the loop of one subscriber, which fetches deliveries, runs their handlers and settles them. A source needs
+to steer it. In a rebalance, for example, it pauses the workers and takes deliveries back. `PumpController` is a facade
+for that, which mostly forwards to the pump's parts.
+
+- `Solo` lets a message that may have crashed the process run alone, by pausing the app's other pumps.
+- A *template* is a subscriber with many subscriptions, whose pumps share a *quota* of workers.
+- A *held* delivery waits in the process for a retry or a limit, or behind a delivery that does.
 """
 
 from __future__ import annotations
@@ -25,6 +31,7 @@ from .worker_pauses import WorkerPauses
 COMMIT_TIMEOUT_SECONDS = 5.0  # how long `commit_finished` waits for the source
 
 
+# These decorators keep the old names of two methods, and of one parameter, working.
 @renamed_method("vouch", "claims_valid_for", look="check")
 @renamed_method("leaves_to_others", "defer_if_busy")
 class PumpController:
@@ -93,18 +100,22 @@ class PumpController:
 
     @property
     def results(self) -> tuple[int, int]:
+        """The number of acknowledged deliveries, and the number that have become a retry or a dead letter."""
         return self._counters.acked, self._counters.retried + self._counters.dead
 
     @property
     def held(self) -> tuple[int, int]:
+        """The number of held deliveries, and the limit of that number."""
         return self._dispatcher.lanes.held, self._plan.held
 
     @property
     def stuck_letters(self) -> int:
+        """The number of deliveries that stay unsettled, because their dead letters cannot be published."""
         return self._dispatcher.settler.stuck_letters
 
     @property
     def has_idle_worker(self) -> bool:
+        """Whether a worker would take a new delivery at once, within this process's share of the limits."""
         if not self._pool.has_idle_worker or self._pool.paused_buffer is not None:
             return False
         limiter = self._plan.limiter
@@ -112,54 +123,77 @@ class PumpController:
 
     @property
     def template_is_occupied(self) -> bool:
+        """Whether the pump belongs to a template, and slow handlers have all workers of that template."""
         quota_member = self._pool.quota_member
         return quota_member is not None and quota_member.quota.is_saturated
 
     def reserve_workers(self, wake: Callable[[], object]) -> int:
+        """Return the most workers that the next fetch may bring messages for.
+
+        A plain subscriber gets all its workers. A subscription of a template gets one at its turn, and otherwise none.
+        `wake` is called at its turn.
+        """
         if self._pool.quota_member is None:
             return self._plan.workers
         return int(self._pool.quota_member.reserve(wake))
 
     def in_handler(self) -> bool:
+        """Return whether the calling code runs for one of this pump's handlers."""
         return CURRENT_WORKER.get(None) in self._pool.workers
 
     def at_work(self) -> Sequence[Delivery]:
+        """Return the deliveries whose handlers run, or whose outcomes have not reached the source yet."""
         running = [
             message for worker in self._pool.workers if worker.message is not None for message in worker.messages
         ]
+        # `uncalled` messages have expired or cannot be decoded. They are settled with the running batch.
         uncalled = [message for worker in self._pool.workers for message in worker.uncalled]
         return [*running, *uncalled, *self._dispatcher.settler.not_yet_at_source]
 
     def not_yet_begun(self) -> Sequence[Delivery]:
+        """Return the deliveries that are still in middleware, or wait for a limit, a transaction or a thread."""
         return self._pool.before_handlers()
 
     # -- reports and commands
 
     def defer_if_busy(self, known: bool) -> bool:
+        """Return whether the source should delay its next claim, and leave new messages to other processes.
+
+        `known` is true if the source knows that such processes exist.
+        """
         limiter = self._plan.limiter
         self.waits_for_share = limiter is not None and limiter.share_is_used
         stays_at_source = known or (limiter is not None and limiter.keeps_jobs_at_source)
         return self.waits_for_share or (stays_at_source and not self.has_idle_worker)
 
     def fetch_failure(self) -> None:
+        """Let the fetcher call `Source.fetch` even without capacity, because that call will raise an error."""
         self._dispatcher.budget.expects_failure = True
         self._dispatcher.budget.wake_fetcher()
 
     def crowded(self, why: str | None) -> None:
+        """Record that waiting deliveries fill the limit of the source that `why` names. None: there is room again."""
         self.source_full_reason = why
 
     async def hand_over(self, seconds: float, gone: Callable[[Delivery], bool] = lambda _: True) -> bool:
+        """Cancel the ordered handlers of the matching deliveries, and return whether they end within `seconds`."""
         return await self._handover.hand_over(seconds, gone)
 
     def claims_valid_for(self, seconds: float, check: Callable[[], None]) -> None:
+        """Record that no lease ends within `seconds`. Before a handler starts later than that, `check` is called."""
         self._handover.record_claims_valid(seconds)
         self._pool.check_claims_after(self._plan.clock() + seconds, check)
 
     def end_unhandled(self, delivery: Delivery, outcome: DeadLetter) -> None:
-        self._dispatcher.budget.add_in_flight(1)
+        """Make a dead letter of a delivery that was never fetched."""
+        self._dispatcher.budget.add_in_flight(1)  # Its settlement subtracts it again.
         self._dispatcher.dispatch(delivery, self._plan.policy.outcome(delivery, outcome))
 
     async def ending(self, delivery: Delivery, outcome: DeadLetter) -> DeadLetter:
+        """Store the job's record of a message that the source is about to end without a handler.
+
+        Return the outcome to use, which may have more details. Only a subscriber of jobs has a recorder.
+        """
         if (recorder := self._plan.recorder) is None:
             return outcome
         recorded = recorder.record(delivery, outcome if self._plan.subscription.dead_letter else Drop(outcome.reason))
@@ -167,12 +201,14 @@ class PumpController:
         return recorded if isinstance(recorded, DeadLetter) else outcome
 
     def ended(self, outcome: Outcome, count: int) -> None:
+        """Count messages that the source has turned into dead letters, or dropped, without delivering them."""
         if isinstance(outcome, DeadLetter):
             self._counters.dead += count
         else:
             self._counters.dropped += count
 
     async def commit_finished(self) -> None:
+        """Let the source commit the messages that are finished. Errors of the broker and timeouts are ignored."""
         try:
             async with asyncio.timeout(COMMIT_TIMEOUT_SECONDS):
                 await self._lifecycle.source.commit_finished()

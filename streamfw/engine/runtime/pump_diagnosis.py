@@ -1,7 +1,16 @@
 """Finds the state of a running subscriber, with a reason that an operator can act on.
 
-`streamfw.observe.diagnosis` describes the states. Each check below returns a `Diagnosis`, or None if it does not apply,
-and the first that applies wins.
+Health reports this state, for example "busy" with the reason "all workers are busy (4)". `streamfw.observe.diagnosis`
+describes the states. Each check below returns a `Diagnosis`, or None if it does not apply, and the first that applies
+wins. The third argument of `Diagnosis` is `ok`. False there makes health fail.
+
+- A *pump* is the loop of one subscriber, which fetches deliveries, runs their handlers and settles them.
+- A *trouble* is an error of an activity that is being retried, such as fetching.
+- A *held* message waits in the process for a retry or a limit, or behind a message of its key that does. `Lanes` keeps
+  these messages.
+- A *streak* is a series of failures without a success.
+- In a *solo* run, a message that may have crashed the process runs alone, so that another crash can be blamed on it.
+- A *template* is a subscriber with many subscriptions, which share a quota of workers.
 """
 
 from __future__ import annotations
@@ -72,13 +81,13 @@ class PumpDiagnoser:
             return diagnosis
         if diagnosis.ok and diagnosis.state in ("idle", "working", "busy", "standby"):
             return Diagnosis("blocked", reason, failing=True, fails_all=True)
-        if diagnosis.failing:
-            reason = reason.rpartition("; ")[2]  # without a second error
+        if diagnosis.failing:  # The diagnosis already begins with an error.
+            reason = reason.rpartition("; ")[2]  # Keep only the part after the streak's own error.
         return replace(diagnosis, reason=f"{diagnosis.reason}; {reason}", fails_all=True)
 
     def _pump_trouble(self) -> Diagnosis | None:
         """Describe the first activity of the pump that fails, such as fetching, or else a problem of its limiter."""
-        for activity, error in list(self._dispatcher.troubles.items()):
+        for activity, error in list(self._dispatcher.troubles.items()):  # Only the first entry is used.
             return _diagnosis_from_health(Health.of_error(error, f"{activity}: {error}"))
         if self._plan.limiter is not None and (trouble := self._plan.limiter.trouble):
             return Diagnosis("away", trouble, False)
@@ -108,18 +117,20 @@ class PumpDiagnoser:
         """Describe a handler that still runs after its timeout.
 
         The subscriber is unhealthy if a handler ignores its cancellation. A thread cannot be cancelled at all, so
-        overdue threads make the subscriber unhealthy only when they occupy all workers. Those of a template count
-        together.
+        overdue threads make the subscriber unhealthy only when they occupy all workers. The overdue threads of all
+        subscriptions of a template count together.
         """
         overdue = [worker for worker in list(self._pool.workers) if _is_overdue(worker)]
         if not overdue:
             return None
-        worker = max(overdue, key=lambda candidate: candidate.ignores_cancellation)
+        worker = max(overdue, key=lambda candidate: candidate.ignores_cancellation)  # Prefer the worse case.
         seconds = self._plan.clock() - worker.started_at
         reason = f"a handler has run for {seconds:.0f} s and cannot be cancelled: message {worker.format_ids(3)}"
         if (quota_member := self._pool.quota_member) is not None:
+            # The workers of the whole template.
             overdue = [other for other in quota_member.quota.slots() if _is_overdue(other)]
         diagnosis = Diagnosis("overdue", reason, not worker.ignores_cancellation and len(overdue) < self._plan.workers)
+        # If the subscriber would still count as healthy, a problem of its source matters more.
         return (self._source_trouble() or diagnosis) if diagnosis.ok else diagnosis
 
     def _full_of_held(self) -> Diagnosis | None:
@@ -136,17 +147,17 @@ class PumpDiagnoser:
             self._budget.on_crowded is not None or not lanes.retry_ids
         ):
             return None
-        first, count = largest
+        first, count = largest  # a delayed message of the key with the most held messages, and their number
         of_key = "" if first.key is None else f"; key {first.key!r:.200} has {count} of them"
         example = f"see message {one_line(first.message_id)}"
         source_limit = f" ({self._control.source_full_reason})" if self._control.source_full_reason else ""
         facts = f"or behind one, so no others are fetched{source_limit}{of_key}"
-        if not lanes.retry_ids:
+        if not lanes.retry_ids:  # No retry waits, so only limits hold the messages.
             advice = "raise the limit, or held= and max_bytes="
             return Diagnosis("limited", f"{lanes.held} messages wait for a limit {facts}: {advice}; {example}", False)
         advice = "mend the failure, set attempts=, or raise held= and max_bytes="
         cause = f"{first.last_error}; " if first.last_error else ""
-        state: State = "retrying" if first.lane is None else "held"
+        state: State = "retrying" if first.lane is None else "held"  # "held": later messages of its key wait.
         reason = f"{cause}{lanes.held} messages wait for a retry {facts}: {advice}; {example}"
         return Diagnosis(state, reason, False, failing=bool(cause))
 
@@ -158,7 +169,7 @@ class PumpDiagnoser:
         solo = self._control.solo
         if solo.owner is None:
             return None
-        if solo.holds(self._control):
+        if solo.holds(self._control):  # The message belongs to another subscriber, so this one is paused.
             return Diagnosis("blocked", f"it begins no message for now: {solo.reason}")
         return Diagnosis("working", f"{solo.reason}; its other messages and the other subscribers wait", suspect=True)
 
@@ -166,6 +177,7 @@ class PumpDiagnoser:
         """Describe a pump without a problem of its own. The first state that applies is the most useful one."""
         workers = self._plan.workers
         busy = [worker for worker in list(self._pool.workers) if worker.message is not None]
+        # `started_at` is infinite while a call still waits, for example for a thread or a transaction.
         running = [worker for worker in busy if worker.started_at != math.inf]
         running.sort(key=lambda worker: worker.started_at)
         slowest = self._slowest_clause(running)
@@ -184,7 +196,7 @@ class PumpDiagnoser:
         return _diagnosis_from_health(self._lifecycle.source.health())
 
     def _slowest_clause(self, running: Sequence[WorkerState]) -> str:
-        """Return a clause that names the first of `running`, if its handler is slow."""
+        """Return a clause that names the first of `running`, which has run longest. Empty unless it is slow."""
         if not running:
             return ""
         seconds = self._plan.clock() - running[0].started_at
@@ -195,7 +207,8 @@ class PumpDiagnoser:
     def _failing_or_slow(self, running: Sequence[WorkerState], slowest: str) -> Diagnosis | None:
         """Describe the retries that run or wait, or else that slow handlers occupy all workers.
 
-        Errors matter more than slow handlers, and those matter more than retries that a handler has asked for.
+        The order of importance is: retries after an error, then slow handlers, then retries that a handler has asked
+        for without an error. `slowest` is the result of `_slowest_clause`.
         """
         retries = self._dispatcher.known_retries.waiting()
         waiting = diagnose_retries(retries, has_more=len(retries) == MAX_KNOWN_RETRIES) if retries else None
@@ -216,7 +229,7 @@ class PumpDiagnoser:
         if not count:
             return None
         reason = f"{counted(count, 'message')} waiting for a limit"
-        largest = self._dispatcher.lanes.most_held_key()
+        largest = self._dispatcher.lanes.most_held_key()  # (a delivery of that key, their number)
         if largest and largest[0].key is not None:
             reason += f", most of them of key {largest[0].key!r:.200}"
         return Diagnosis("limited", reason)
@@ -239,7 +252,7 @@ class PumpDiagnoser:
     def _running_retry(self, running: Sequence[WorkerState]) -> Diagnosis | None:
         """Describe the running message that has failed most often. More workers would not help that message."""
         retries = [(worker, delivery) for worker in running for delivery in worker.messages if delivery.attempt > 1]
-        for worker, message in sorted(retries, key=lambda pair: -pair[1].attempt):
+        for worker, message in sorted(retries, key=lambda pair: -pair[1].attempt):  # the highest attempt first
             if not (error := self._dispatcher.known_retries.last_error(message)):
                 continue
             seconds = max(0.0, self._plan.clock() - worker.started_at)

@@ -1,4 +1,8 @@
-"""The phase of a pump (the loop of one subscriber), which all its parts read: starting, live, draining or stopped."""
+"""The phase of a pump, which all its parts read. A *pump* is the loop of one subscriber.
+
+The phases usually follow in this order: "starting" until the pump's tasks run, "live", "draining" during a graceful
+stop, and "stopped". An error that ends the pump sets "stopped" at once. The drain then still follows.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ class Lifecycle:
         # True once the drain has begun. `phase` cannot tell that, because a failure sets it to "stopped" before the
         # drain.
         self.is_stopping = False
-        self.has_started = False
+        self.has_started = False  # stays true once the pump has been live
         self.tasks = Supervisor()
         self._spawned: list[asyncio.Task[None]] = []  # also the finished ones, which `tasks` forgets
         self._on_failure = on_failure

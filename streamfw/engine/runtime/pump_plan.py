@@ -1,4 +1,9 @@
-"""The plan of a pump (the loop of one subscriber), which the build of an app makes, and the pump's counters."""
+"""The settings of a pump, and its counters.
+
+A *pump* is the loop of one subscriber, which fetches deliveries, runs their handlers and settles them. When an app is
+built, it makes a `PumpPlan` for each subscription from the subscriber's options and the broker's capabilities. All
+parts of the pump read that plan.
+"""
 
 from __future__ import annotations
 
@@ -25,10 +30,11 @@ FetchObserver: TypeAlias = Callable[[Sequence[Delivery]], bool]
 
 
 class CommitSharing(msgspec.Struct, frozen=True):
-    """The settings of ``commit=SharedCommit(..)``.
+    """The settings of `commit=SharedCommit(..)`, by which the handlers of several messages share one transaction.
 
-    Handlers share a commit for `within` seconds. `transaction` wraps the call of a group, whose size `PumpPlan.batch`
-    limits.
+    - `within`: the seconds after which the transaction takes no further message, and commits.
+    - `transaction`: wraps a transaction around the call of a group of messages. `PumpPlan.batch` limits the size of a
+      group.
     """
 
     within: float
@@ -36,7 +42,8 @@ class CommitSharing(msgspec.Struct, frozen=True):
 
 
 class OutcomeRecorder(Protocol):
-    """Stores the outcomes of a pump's deliveries before their source learns them, as the records of jobs need.
+    """Stores the outcomes of a pump's deliveries before their source learns them. A subscriber of jobs has such a
+    recorder, which keeps the record of each job.
 
     The pump sets `ready` to the messages that wait for a worker.
     """
@@ -44,10 +51,13 @@ class OutcomeRecorder(Protocol):
     ready: Iterable[Delivery]
 
     def record(self, delivery: Delivery, outcome: Outcome) -> Outcome:
-        """Record any outcome but `ACK`, also if no handler has run. Return it, perhaps with more details."""
+        """Record an outcome other than `ACK`, even if no handler has run. Return it, perhaps with more details."""
 
     async def store(self, settlements: Sequence[Settlement]) -> None:
-        """Store what was recorded, and the acknowledgements among these. Raises `BrokerError`, and may be repeated."""
+        """Store the recorded outcomes, and the acknowledgements among `settlements`.
+
+        Raises `BrokerError`. The call may then be repeated.
+        """
 
 
 class PumpPlan(msgspec.Struct, kw_only=True):
@@ -55,8 +65,8 @@ class PumpPlan(msgspec.Struct, kw_only=True):
 
     where: str  # names the subscriber in logs and errors
     subscription: Subscription
-    capabilities: Capabilities
-    call: Call  # the handler inside all its layers
+    capabilities: Capabilities  # what the source can do
+    call: Call  # the handler inside all its wrappers, such as middleware and the transaction
     policy: Policy  # turns the result of a call into an outcome
     workers: int = 1
     batch: Batch | None = None
@@ -69,24 +79,27 @@ class PumpPlan(msgspec.Struct, kw_only=True):
     max_age: float | None = None  # seconds from a message's due time until it expires
     expired: type[Drop | DeadLetter] | None = None  # what an expired message becomes; None: no message expires
     prefetch: int | None = None  # the user's fixed size; None: it adapts
-    max_bytes: int = 64 * 1024 * 1024  # of all fetched bodies
+    max_bytes: int = 64 * 1024 * 1024  # the most bytes of all fetched bodies together
     held: int = 10_000  # how many messages may wait for a retry or a limit, or behind one that does
     retries_hold_key: bool = True  # with an order, the later messages of a key wait behind a retry
-    stores_attempts: bool = False  # the broker promises that a message keeps its count when it leaves the process
-    limiter: Limiter | None = None
+    stores_attempts: bool = False  # the broker keeps a message's count of attempts when it leaves the process
+    limiter: Limiter | None = None  # makes handlers wait for the subscriber's limits
     recorder: OutcomeRecorder | None = None
-    streak: FailureStreak | None = None
+    streak: FailureStreak | None = None  # detects that every message fails in this process
     # Publishes a dead letter, for a source that cannot move one.
     dead_letter: Callable[[Delivery, DeadLetter], Awaitable[None]] | None = None
+    # The observers that still want to see fetches. A group that is paused and resumed gets a new pump, which shares
+    # this list with the old one.
     watches: list[FetchObserver] = []  # those that have not ended; the pumps before and after a pause share the list
     clock: Callable[[], float] = time.monotonic
-    reachability: Reachability = msgspec.field(default_factory=Reachability)
+    reachability: Reachability = msgspec.field(default_factory=Reachability)  # shared by all users of the broker
 
 
 class PumpCounters(msgspec.Struct):
     """Counts of one pump. Updated once per group, or in rare cases.
 
-    - `settled`: settlements that the source accepted. `acked`: those for which a handler had acknowledged the message.
+    - `settled`: settlements that the source accepted. `acked`: the settlements among them that are a handler's
+      acknowledgement.
     - `retried`, `dropped`, `dead`, `released`: outcomes, including retries in the process.
     - `expired`: those among `dropped` and `dead` whose deadline had passed.
     - `lost`: deliveries that no longer belonged to this process.
@@ -101,7 +114,7 @@ class PumpCounters(msgspec.Struct):
     expired: int = 0
     released: int = 0
     lost: int = 0
-    reopened: int = 0
+    reopened: int = 0  # how often the source was opened again after an error
 
     @classmethod
     def sum(cls, counters: Iterable[PumpCounters]) -> PumpCounters:

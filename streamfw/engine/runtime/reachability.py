@@ -1,7 +1,10 @@
 """The reachability of a broker, as an app's subscribers and publishers see it.
 
-Each of them retries with a backoff of up to 30 seconds. After an outage, the first success ends the waits of all
-others. So the whole app works again soon after the server does.
+They share one `Reachability` for each broker, which has two purposes:
+
+- It ends backoffs early. Each subscriber and publisher retries with a backoff of up to 30 seconds. After an outage, the
+  first success ends the waits of all others. So the whole app works again soon after the server does.
+- It makes health fail while publishes keep failing.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ __all__ = ["Reachability", "StartupGate"]
 
 UNHEALTHY_AFTER_SECONDS = 5.0  # seconds of failing publishes
 FORGET_AFTER_SECONDS = 60.0  # seconds until an old failure is ignored
-MIN_WAKE_INTERVAL = 1.0  # seconds between two wakes, for a source that breaks again at once
+MIN_WAKE_INTERVAL = 1.0  # the least seconds between two wakes, because a source may break again at once
 
 
 class Reachability:
@@ -29,11 +32,11 @@ class Reachability:
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._backoff_signals: set[Signal] = set()  # of the callers that are in `back_off`
-        self._woken_at = -math.inf
-        self._failing_since = 0.0
+        self._woken_at = -math.inf  # when the backoffs were last ended early
+        self._failing_since = 0.0  # the time of the first of the current series of failed publishes
         self._last_failed_at = 0.0
         self._is_back = False  # the broker was reached after the last failed publish
-        self.publish_error: BaseException | None = None  # of the last publish, if it failed
+        self.publish_error: BaseException | None = None  # the error of the last publish, if that failed
         self.startup_gate: StartupGate | None = None  # set until a broker that was unreachable at the start is ready
 
     async def back_off(self, signal: Signal, seconds: float) -> None:
@@ -45,11 +48,12 @@ class Reachability:
             self._backoff_signals.discard(signal)
 
     def record_reached(self) -> None:
-        """Let all others retry at once, because the broker works again.
+        """Record that the broker works again, and end the backoffs of all callers that wait for it.
 
-        A publish that failed in the outage no longer fails health: a process that is not ready gets no requests, and
-        so may never publish again.
+        A publish that failed in the outage then no longer fails health. Otherwise health might never recover: a process
+        that is not ready gets no requests, and so may never publish again.
         """
+        # Only an error of the connection is over now. A broker that blocks publishes can be reached all the time.
         if isinstance(self.publish_error, Unavailable | OutcomeUnknown | BrokerUnavailable):
             self._is_back = True
         now = self._clock()
@@ -77,7 +81,8 @@ class Reachability:
     def health(self) -> Health:
         """Return the broker's health.
 
-        It is unhealthy if publishing has failed for some seconds, up to the last attempt.
+        The broker is unhealthy if publishing has failed for `UNHEALTHY_AFTER_SECONDS`, and the last publish has failed
+        too. That failure must be recent, and the broker must not have been reached since.
         """
         now = self._clock()
         if (
@@ -93,7 +98,8 @@ class Reachability:
 class StartupGate:
     """Holds publishes back while a broker has been unreachable since the app's start.
 
-    `wait_over` is set when publishes need not wait any more. `seconds`: how long each may wait, or None.
+    `wait_over` is set when publishes need not wait any more. `reason` returns a text that says why they wait. `seconds`
+    is how long each publish may wait, or None for no limit.
     """
 
     def __init__(self, reason: Callable[[], str], seconds: float | None) -> None:
@@ -102,7 +108,10 @@ class StartupGate:
         self._seconds = seconds
 
     async def wait(self, at_most: float | None = None) -> float:
-        """Wait for the broker, and return the seconds that have passed. Returns also if it does not come."""
+        """Wait until `wait_over` is set, and return the seconds that have passed.
+
+        The wait also ends, without an error, after the gate's `seconds` or after `at_most` seconds.
+        """
         clock = asyncio.get_running_loop().time
         started_at = clock()
         with suppress(TimeoutError):

@@ -1,14 +1,15 @@
-"""The queue in which due retries wait for a worker, before the other ready messages.
+"""Lets due retries run before new messages, without letting them starve the new messages.
 
-Theory of operation
-    A retry that has waited in the process goes before the backlog, and behind the retries that were due earlier. The
-    queue is no separate list: it is the run of messages with `Delivery.has_turn` at the head of `WorkerPool.ready`.
+`WorkerPool.ready` is the deque of a subscriber's messages that wait for a worker. A retry that has waited in the
+process goes before the new messages (the *backlog*), and behind the retries that were due earlier. The *retry queue* is
+no separate list. It is the run of messages with the flag `Delivery.has_turn` at the head of `ready`. If `ready` is r1,
+r2, n1, n2, the next due retry is inserted between r2 and n1.
 
-    Slow messages that fail again and again could keep the queue filled for ever. So when a message of the queue fails
-    while others wait there, one message of the backlog is admitted to the queue. If none is ready, one is fetched.
+Slow messages that fail again and again could keep the queue filled for ever. So when a message of the queue fails while
+others wait there, one message of the backlog is admitted to the queue. If none is ready, one is fetched.
 
-    Only the first message of a lane (the deliveries of one key) joins the queue, so no message passes an earlier one of
-    its lane.
+A *lane* is the fetched deliveries of one key, which run in order. Only the first message of a lane joins the queue, so
+no message passes an earlier one of its lane.
 """
 
 from __future__ import annotations
@@ -22,23 +23,25 @@ from streamfw.broker import Delivery
 from .key_lanes import Lanes
 from .worker_pool import WorkerPool
 
+# Each search of the backlog reads the whole queue. So a long queue is not searched after every failure, but at most
+# this often while all its messages run once.
 MAX_SEARCHES_PER_ROUND: Final = 100  # searches of the backlog per round of the queue; each reads the whole queue
 
 
 class RetryQueue:
-    """The queue of due retries of one pump."""
+    """The queue of due retries of one subscriber."""
 
     def __init__(self, pool: WorkerPool, lanes: Lanes) -> None:
         self._pool = pool
         self._lanes = lanes
-        self._last_id = 0  # the `id` of the latest message that has joined
+        self._last_id = 0  # the `id` of the last message in the queue, which marks the queue's end
         self._failures = 0  # since the last search of the backlog
         self.needs_backlog_message = False  # a message of the backlog must be admitted, and none was ready
 
     def append(self, delivery: Delivery, behind: Sequence[Delivery] = ()) -> None:
         """Put a delivery at the end of the queue, followed by the later messages of its lane."""
         pool = self._pool
-        if pool.paused_buffer is not None or pool.is_stopping:
+        if pool.paused_buffer is not None or pool.is_stopping:  # No worker takes messages now, so just put these first.
             pool.enqueue_first([delivery, *behind])
             return
         length = self._length()
@@ -49,11 +52,17 @@ class RetryQueue:
         self._last_id = id(delivery)
 
     def _length(self) -> int:
-        """Return the length of the queue. Thousands may wait there, so the search begins at its last known end."""
+        """Return the length of the queue.
+
+        Thousands of retries may wait, so they are not counted from the head. Workers take messages from the head, so
+        the end of the queue moves forward. `WorkerPool.retry_queue_bound` is where that end was last seen.
+        """
         ready = self._pool.ready
         length = min(self._pool.retry_queue_bound, len(ready))
+        # Walk towards the head until the message that was last in the queue. If it is gone, this ends at 0.
         while length and not (id(ready[length - 1]) == self._last_id and ready[length - 1].has_turn):
             length -= 1
+        # Then include the messages with `has_turn` that follow it.
         while length < len(ready) and ready[length].has_turn:
             length += 1
         if length:
@@ -65,7 +74,7 @@ class RetryQueue:
         """Record that a message of the queue has failed, and admit one of the backlog so that it does not starve."""
         length = self._length()
         self._failures += 1
-        if length and self._failures * MAX_SEARCHES_PER_ROUND >= length:
+        if length and self._failures * MAX_SEARCHES_PER_ROUND >= length:  # up to 100 waiting retries: at every failure
             self._failures = 0
             self.needs_backlog_message = not self._admit_from_backlog()
 
@@ -79,7 +88,7 @@ class RetryQueue:
         index = self._first_of_backlog()
         if index is None:
             return False
-        if self._pool.paused_buffer is None:
+        if self._pool.paused_buffer is None:  # During a pause, nothing is moved.
             delivery = self._pool.ready[index]
             del self._pool.ready[index]
             delivery.has_turn = True

@@ -1,6 +1,7 @@
 """Starts, drains and closes the components of a running app.
 
-A `Component` is a hook into the app's life, which may also have a background task.
+A `Component` is an object that starts and stops with the app, and may have a background task. The app calls `open` for
+each component, and then `start`. When the app stops, it calls `drain` and then `close`.
 """
 
 from __future__ import annotations
@@ -17,13 +18,14 @@ GRACE_SECONDS = 5.0  # seconds for cancelled work to end, and for `close`
 
 
 class RunningComponents:
-    """The components of one run of an app. `on_failure` is called with the error of one that cannot go on."""
+    """The components of one run of an app. `on_failure` is called with the error of a component that cannot go on."""
 
     def __init__(self, components: Sequence[Component], on_failure: Callable[[BaseException], None]) -> None:
         self._components = components
         self._on_failure = on_failure
         self._opened: list[Component] = []
         self._tasks: dict[asyncio.Task[None], Component] = {}  # the tasks of `Component.run`
+        # Runs those tasks. It is not a component's own supervisor, because a component may also run in another app.
         self._supervisor = Supervisor()  # not the component's own, because a component may also run in another app
 
     async def open(self, component: Component, app: RunningApp) -> None:

@@ -1,24 +1,28 @@
-"""Passes the outcomes of finished deliveries to their source, in groups. This is the last step of a pump.
+"""Tells the source the outcomes of finished deliveries, in groups. We call that *settling* them.
 
-Theory of operation
-    Workers append to one list. One task settles the whole list in one round trip while the next group gathers. If a
-    worker is idle, it settles at once. While all workers are busy, a *small* group *lingers* eight times as long as the
-    last settlement took (at most 20 ms). Otherwise one worker with a handler of 100 us would cause a commit per
-    message.
+It is the last step of a *pump*, the loop of one subscriber. Workers append their outcomes to one list. One task settles
+the whole list in one round trip, while the next group gathers. If the source cannot be reached, the group is settled
+again after a backoff. None of it has taken effect.
 
-    A settlement that is only sent takes no time here, although the server pays for it. Such a group gathers for 20 ms,
-    but only while four times as many messages are ready. The server replaces settled messages, and the workers must not
-    run out of work before those arrive.
+When is a group sent? If a worker is idle, at once. While all workers are busy, a small group *lingers*: it waits eight
+times as long as the last settlement took (at most 20 ms). Otherwise one worker with a handler of 100 us would cause a
+commit per message.
 
-    If the source cannot be reached, the group is settled again after a backoff. None of it has taken effect.
+Some sources only send a settlement, and await no answer. That takes no time here, although it costs the server. Their
+groups gather for 20 ms, but only while four times as many messages are ready for the workers. The server sends new
+messages in place of settled ones, and the workers must not run out of work before those arrive.
 
-    Some sources cannot move a dead letter. Then `Settler.publish_dead_letter` publishes it, waits for the confirm, and
-    acknowledges the original. Later messages of its key continue meanwhile. Publishing is retried while that can help.
-    If the broker refuses the message or the connection, only a person can solve it. Then neither a drain nor a
-    rebalance waits for it.
+Some sources cannot move a message to its dead letters. Then `Settler.publish_dead_letter` publishes a copy, waits for
+the confirm, and acknowledges the original. Later messages of its key continue meanwhile. A failed publish is retried,
+with two special cases:
 
-    The deliveries of a handler in ``on_dead_letter=`` are never removed. They are *passed on*: they end as dead
-    letters, to be listed.
+- The dead letter is *stuck* if it finds no route or no capacity. Its delivery then no longer counts against the
+  prefetch, so other messages pass it.
+- The dead letter is *refused* if the broker refuses the message or the connection. Only a person can solve that, so
+  neither a drain nor a rebalance waits for it.
+
+A handler in `on_dead_letter=` gets messages that are dead letters already. They are never removed, even if that handler
+succeeds. They are *passed on*: they end as dead letters again, so that they can be listed.
 """
 
 from __future__ import annotations
@@ -42,6 +46,7 @@ LINGER_FACTOR = 8.0  # times the duration of the last settlement
 MAX_LINGER_SECONDS = 0.02
 BLOCKED_RETRY_SECONDS = 0.5  # seconds before a settlement is retried that the server has blocked
 MAX_REPUBLISHED = 100  # stuck dead letters that are published again and again; the others wait for them
+# Three marker outcomes, which are recognized by their identity.
 DEAD_LETTERED = Ack()  # settles the original of a dead letter, and does not count as acknowledged by a handler
 PASSED_ON = DeadLetter()  # follows a success of ``on_dead_letter=``; without a reason, the dead letter keeps its own
 PASSED_ON_PUBLISHED = Ack()  # settles the original of such a dead letter
@@ -58,14 +63,17 @@ def _needs_operator(error: BaseException | None) -> bool:
 class Settler:
     """The task that settles the deliveries in `settle_queue`. `settle_signal` wakes it.
 
-    - `on_settled`: called with the size of a settled group, and with how many of it were no acknowledgements.
+    - `on_settled`: called with the size of a settled group, and with how many of its settlements were no
+      acknowledgements.
     - `on_errors`: called with the errors of a group, and with how many of them were acknowledgements.
     - `may_linger`: returns whether a group of a given size is small and all workers are busy.
     - `dead_letter`: publishes a dead letter, for a source that cannot move one.
-    - `on_trouble`: called with an activity and its error, or with None when it works again.
+    - `on_trouble`: called with the name of an activity and its error, for health. The error is None when the activity
+      works again.
     - `max_stuck`: the upper limit of `stuck_letters`. `on_stuck` is called when that count grows.
     - `recorder`: stores the records of jobs before their messages are settled.
-    - `passes_on`: every delivery ends as a dead letter. `source_moves_letters`: the source can move one.
+    - `passes_on`: every delivery ends as a dead letter, as for `on_dead_letter=`. `source_moves_letters`: the source
+      can move a message to its dead letters.
     - `ready`: the messages that wait for a worker. It is given only if the source merely sends its settlements.
     """
 
@@ -105,8 +113,9 @@ class Settler:
         self._clock = clock  # not the loop's clock, because uvloop counts in milliseconds
         self._is_final_round = False  # no further settlements will come, so `run` returns when it has none
         self._letter_tasks = Supervisor()  # one task for each dead letter that is being published
-        self._refused_tasks: set[asyncio.Task[None]] = set()  # those of them whose error needs an operator
-        self._stuck_tasks: set[asyncio.Task[None]] = set()  # those of them that have found no route or no capacity
+        # The tasks of refused dead letters, which need an operator.
+        self._refused_tasks: set[asyncio.Task[None]] = set()
+        self._stuck_tasks: set[asyncio.Task[None]] = set()  # the tasks of stuck dead letters: no route or no capacity
         self.stuck_letters = 0  # the number of stuck tasks, up to `_max_stuck`
         self._max_stuck = max(max_stuck, MAX_REPUBLISHED)
         self._republish_permits = asyncio.Semaphore(MAX_REPUBLISHED)
@@ -118,12 +127,12 @@ class Settler:
         self.give_up_at: float | None = None  # the deadline of the drain, by the loop's clock
         self._settling: Sequence[Settlement] = ()  # the group that the source is settling
         self._recording: Sequence[Settlement] = ()  # that group, while its job records are stored first
-        self._blocked: list[Settlement] = []  # settlements that wait for another attempt
-        self.idle_waiters: set[Signal] = set()  # set when everything is settled
+        self._blocked: list[Settlement] = []  # settlements that the server has blocked, such as by a lock
+        self.idle_waiters: set[Signal] = set()  # each is set when everything is settled
 
     @property
     def is_busy(self) -> bool:
-        """Whether a finished delivery is not settled yet."""
+        """Whether a finished delivery is not settled yet. Refused dead letters do not count."""
         return bool(self._settling or self._queue or self._blocked) or len(self._letter_tasks.tasks) > len(
             self._refused_tasks
         )
@@ -135,9 +144,10 @@ class Settler:
 
     @property
     def not_yet_at_source(self) -> list[Delivery]:
-        """The finished deliveries that wait for their first `Source.settle`, and the lost ones that wait for another.
+        """The finished deliveries of which the source does not know that they are still in this process.
 
-        Only this list tells a source not to claim those again.
+        These are the deliveries that wait for their first `Source.settle`, and the lost deliveries whose settlement was
+        blocked. Only this list tells a source not to claim them again.
         """
         lost = [settlement for settlement in self._blocked if settlement.delivery.lost]
         return [settlement.delivery for settlement in (*self._queue, *self._recording, *lost)]
@@ -151,7 +161,7 @@ class Settler:
         """End the lingering of a small group, because a worker is idle. Settling lets more messages be fetched."""
         if self._linger_signal.waiter is not None:
             self._linger_signal.set()
-        elif self._ready is not None and self._queue:
+        elif self._ready is not None and self._queue:  # `_gather` may be waiting on this signal.
             self._settle_signal.set()
 
     async def run(self, source: Source) -> None:
@@ -161,6 +171,8 @@ class Settler:
         settled_at = -math.inf
         linger_seconds = 0.0
         while True:
+            # Nothing to settle: wait for more. At the end of a drain, return instead, unless blocked settlements will
+            # come back to the queue and time is left.
             if not queue:
                 self._settling = ()
                 self._notify_idle_waiters()
@@ -172,6 +184,7 @@ class Settler:
                     return
                 await self._settle_signal.wait_for(seconds_left)
                 continue
+            # Let a small group grow, as the module's docstring describes.
             if self._ready is not None:
                 await self._gather(self._ready, settled_at + MAX_LINGER_SECONDS)
             must_hurry = self._is_final_round or self.idle_waiters
@@ -181,8 +194,9 @@ class Settler:
                 and (remaining := settled_at + linger_seconds - clock()) > 0
             ):
                 await self._linger_signal.wait_for(remaining)
+            # Take the whole queue as one group, and settle it.
             group = queue[:]
-            queue.clear()  # always the same list, because workers keep its append
+            queue.clear()  # It must stay the same list, because the workers append to it.
             not_acked = self.not_acked
             self.not_acked = 0
             if self._passes_on:
@@ -213,6 +227,8 @@ class Settler:
         for_source: list[Settlement] = []
         for settlement in group:
             outcome = settlement.outcome
+            # Keep the acknowledgement of an original whose dead letter is published already. Also keep any outcome that
+            # does not remove the message, such as a retry.
             if outcome in (DEAD_LETTERED, PASSED_ON_PUBLISHED) or not isinstance(outcome, Ack | Drop):
                 for_source.append(settlement)
                 continue
@@ -230,6 +246,7 @@ class Settler:
         """
         attempt = 0
         while True:
+            # The records of jobs are stored first, and then the source settles their messages.
             try:
                 if self._recorder is not None:
                     self._recording = group
@@ -244,14 +261,14 @@ class Settler:
                     return False
                 attempt += 1
                 continue
-            if attempt:
+            if attempt:  # It works again after failures.
                 self._on_trouble("settling", None)
                 self._reachability.record_reached()
             self.settled_groups += 1
             if errors and any(isinstance(error, SettleBlocked) for error in errors):
                 group, errors = self._defer_blocked(group, errors)
                 not_acked = sum(settlement.outcome is not ACK for settlement in group)
-            if errors:
+            if errors:  # These deliveries no longer belonged to this process.
                 failed_ids = {id(error.delivery) for error in errors}
                 self._on_errors(
                     errors,
@@ -302,7 +319,10 @@ class Settler:
         self.stuck_letters = min(len(self._stuck_tasks), self._max_stuck)
 
     async def _wait_as_stuck(self, task: asyncio.Task[None]) -> None:
-        """Count a dead letter as stuck, so that other messages pass it, and wait until it may be published again."""
+        """Count a dead letter as stuck, so that other messages pass it, and wait until it may be published again.
+
+        Only `MAX_REPUBLISHED` stuck dead letters are retried at a time. Each keeps its permit until its task ends.
+        """
         self._stuck_tasks.add(task)
         self.stuck_letters = min(len(self._stuck_tasks), self._max_stuck)
         self._on_stuck()
@@ -322,7 +342,7 @@ class Settler:
         while True:
             try:
                 if self._recorder is not None:
-                    await self._recorder.store(())
+                    await self._recorder.store(())  # The job's record is stored before its dead letter.
                 await self._send_dead_letter(delivery, outcome)
                 break
             except Exception as error:  # any error of the publish; the original stays until the confirm
@@ -333,7 +353,7 @@ class Settler:
                     if self._is_draining:
                         return
                     self._refused_tasks.add(task)
-                    self._notify_idle_waiters()
+                    self._notify_idle_waiters()  # `is_busy` no longer counts this task.
                 else:
                     self._refused_tasks.discard(task)
                 await self._back_off_letter(attempt)
@@ -365,7 +385,7 @@ class Settler:
         """
         loop = asyncio.get_running_loop()
         self._is_draining = True
-        if self._passes_on:  # their dead letters must be under way before the wait
+        if self._passes_on:  # Start to publish their dead letters now, so that the wait below includes them.
             self._queue[:], _ = self._convert_to_dead_letters(self._queue)
         for woken in self._backoff_signals:
             woken.set()

@@ -1,7 +1,10 @@
 """The evidence that a subscriber, or a component that sends stored messages (a *sender*), is stalled.
 
-It is stalled if it leaves due messages untouched for no known cause. `StallMonitor` collects the evidence, and its
-module explains the rule. A *token* is any value that identifies one due message.
+A subscriber or sender is stalled if it leaves due messages untouched for no known cause. `StallMonitor` checks that at
+intervals, and its module explains the rule. In each check, it calls `check_progress`. If there was none, it calls
+`record_due` with the messages that are due now, and then `declare_if_overdue`. Health reads `reason`.
+
+A *token* is any value that identifies one due message.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ class StallEvidence:
         self._due_tokens: frozenset[Hashable] = frozenset()  # of the messages that have stayed due
         self._had_backlog = False  # at least `MIN_BACKLOG` messages were due at the last check
         self.seconds = 0.0
-        self._reason: str | None = None
+        self._reason: str | None = None  # set once a stall is declared
 
     @property
     def reason(self) -> str | None:
@@ -46,17 +49,18 @@ class StallEvidence:
     def record_due(self, tokens: Collection[Hashable], waited: float, any_order: bool = False) -> None:
         """Record which messages are due, `waited` seconds after the previous call. Each token identifies one message.
 
-        `waited` is added to `seconds` if the same message was due at both calls. With `any_order`, it is also added if
-        at least `MIN_BACKLOG` messages were due at both calls, even if they were different messages.
+        `waited` is added to `seconds` if the same message was due at both calls. `any_order` is true for a subscriber
+        without an order. Then `waited` is also added if at least `MIN_BACKLOG` messages were due at both calls, even if
+        they were different messages.
         """
         has_backlog = any_order and len(tokens) >= MIN_BACKLOG
-        if still_due := self._due_tokens.intersection(tokens):
+        if still_due := self._due_tokens.intersection(tokens):  # Some message was due at both checks.
             self._due_tokens = frozenset(tokens) if has_backlog else still_due
             self.seconds += waited
-        elif has_backlog and self._had_backlog:
+        elif has_backlog and self._had_backlog:  # Other messages, but so many that this process should get some.
             self._due_tokens = frozenset(tokens)
             self.seconds += waited
-        else:
+        else:  # Nothing has stayed due, so the measurement starts again.
             self._due_tokens = frozenset(tokens)
             self.seconds = 0.0
             self._reason = None

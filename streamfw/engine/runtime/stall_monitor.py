@@ -3,9 +3,9 @@
 Theory of operation
     A subscriber is *stalled* if it is allowed to start a due message, has an idle worker, and yet starts nothing for
     ``stall_timeout``. One task per app checks all subscribers `CHECKS_PER_TIMEOUT` times per timeout. The task reads
-    what the workers record anyway, so it adds no cost per message. Only if nothing has started or ended since the last
-    check does it query the due messages. These are either in the pump, or `Source.due_messages` finds them without
-    using `fetch`.
+    what the workers record anyway, so it adds no cost per message. It queries the due messages only if nothing has
+    started or ended since the last check. These are either in the subscriber's *pump* (its loop, which fetches, handles
+    and settles), or `Source.due_messages` finds them without using `fetch`.
 
     A health probe restarts a stalled process, so any doubt resets the measurement. An error or a late response is such
     a doubt. So are due messages that differ from those of the last check, because then some process is taking them. The
@@ -55,7 +55,10 @@ _INTERVAL_FACTOR: Final = 20
 
 
 class StallMonitor:
-    """Checks the pumps and senders of an app, after `start`. `timeout` is in seconds."""
+    """Checks the pumps and senders of an app for stalls, after `start`. `timeout` is in seconds.
+
+    Each pump and sender has a `StallEvidence`, which adds up for how long it has left due messages untouched.
+    """
 
     def __init__(self, timeout: float, pumps: Callable[[], Sequence[Pump]], components: Sequence[Component]) -> None:
         self._timeout = timeout
@@ -77,6 +80,7 @@ class StallMonitor:
         await asyncio.sleep(self._interval)
         started_at = time.monotonic()
         await self.check(self._interval)
+        # The next interval is a quarter of the timeout. A slow check stretches it, up to the whole timeout.
         self._interval = min(
             self._timeout, max(self._timeout / CHECKS_PER_TIMEOUT, _INTERVAL_FACTOR * (time.monotonic() - started_at))
         )
@@ -86,8 +90,9 @@ class StallMonitor:
 
         The queries for due messages run concurrently, so that a back end can combine them.
         """
-        waited = min(waited, self._timeout / 2)
+        waited = min(waited, self._timeout / 2)  # So one interval alone never makes a stall.
         checks = [self._check_pump(pump, waited) for pump in self._pumps() if not pump.stall_evidence.check_progress()]
+        # Each pair is a sender and its evidence.
         checks += [self._check_sender(*pair, waited) for pair in self._senders if not pair[1].check_progress()]
         await asyncio.gather(*checks)
 
@@ -101,7 +106,7 @@ class StallMonitor:
             logger.debug("%s: its due messages are unknown: %r", where, error)
             tokens = ()
             fetched_id = None
-        if evidence.check_progress():
+        if evidence.check_progress():  # Something has started or ended during the query.
             return
         evidence.record_due(tokens, waited, any_order=pump.plan.subscription.ordered_by is None)
         facts = f"nothing has begun for {age(evidence.seconds)}, although a worker is idle"
@@ -127,25 +132,28 @@ class StallMonitor:
 
 
 async def _due_messages_of(pump: Pump) -> tuple[Collection[Hashable], str | None]:
-    """Return tokens that identify the messages that a pump should have started.
+    """Return tokens, which identify the messages that a pump should have started, and a message id.
 
-    If the pump has already fetched these messages, also return the id of the first one.
+    There are no tokens if the pump has a reason to wait. The id is that of the first such message if the pump has
+    already fetched it, and otherwise None.
     """
     if not _may_start(pump):
         return (), None
     pool = pump.worker_pool
-    occupied = pool.busy_workers or pump.lanes.held
+    occupied = pool.busy_workers or pump.lanes.held  # `held` counts messages that wait for a retry or a limit.
     # A source pauses the pump while it waits for running handlers, or for the other members of its group.
     if pool.paused_buffer is not None and (pool.busy_workers or _may_wait_for_others(pump.source)):
         return (), None
+    # Look for a fetched message that could start: a ready one, or one in the buffer of a pause. If no worker is busy, a
+    # message that waits behind another of its key counts too, because nothing runs before it.
     if fetched := pool.ready or pool.paused_buffer or (None if pool.busy_workers else pump.lanes.first_parked_queue()):
         return [id(fetched[0])], fetched[0].message_id
-    # prefetch=, max_bytes= or held= allows no further fetch.
+    # The fetcher waits for a reason: `prefetch=`, `max_bytes=` or `held=` allows no further fetch.
     if occupied and pump.budget.capacity_signal.waiter is not None:
         return (), None
     async with asyncio.timeout(_QUERY_TIMEOUT):
         tokens = await pump.source.due_messages()
-    return tokens if _may_start(pump) else (), None
+    return tokens if _may_start(pump) else (), None  # A reason to wait may have come up during the query.
 
 
 def _may_wait_for_others(source: Source) -> bool:
@@ -154,6 +162,7 @@ def _may_wait_for_others(source: Source) -> bool:
     A source reports such a wait as a state in its health. A source without its own `due_messages` was not written for
     the detection of stalls, so it may be waiting without a report.
     """
+    # This tests whether the source overrides `Source.due_messages`.
     detects_stalls = getattr(source.due_messages, "__func__", None) is not Source.due_messages
     return not detects_stalls or source.health().state is not None
 
@@ -162,9 +171,12 @@ def _may_start(pump: Pump) -> bool:
     """Return whether a worker is idle, and the core knows no reason to wait."""
     pool = pump.worker_pool
     limiter = pump.plan.limiter
+    # `troubles` are errors that health reports already. `solo.owner` is set while a message that may have crashed the
+    # process runs alone.
     if pump.state != "live" or pump.troubles or pump.control.solo.owner is not None:
         return False
     if limiter is not None and (limiter.waiting_count or limiter.share_is_used or limiter.waits_for_quota):
         return False
+    # A worker with reserved messages and no call is waiting for more messages for its batch.
     fills_batch = any(worker.reserved and worker.message is None for worker in pool.workers)
     return pool.busy_workers < pump.plan.workers and not fills_batch

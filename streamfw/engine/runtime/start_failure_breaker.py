@@ -1,15 +1,21 @@
-"""A circuit breaker that releases all messages if this process can start none of them.
+"""A circuit breaker that gives all messages back to the broker if this process can start none of them.
 
-That happens, for example, when it gets no connection for their transactions.
+That happens, for example, when the process gets no connection for the handlers' transactions. It would then keep its
+messages, although other processes could handle them. Each *pump*, the loop of one subscriber, has a breaker with these
+states:
 
-Theory of operation
-    After `TRIP_AFTER_SECONDS` without a started handler, the breaker *trips*: the waiting messages are released without
-    an attempt. The pump then cools down, so that other processes take them, and *probes* with one message. If that
-    cannot start either, it is released at the next check. The first started handler ends the probing. If the codec is
-    unavailable, the pump does not probe. After its cooldown, it fetches as usual for another `TRIP_AFTER_SECONDS`.
+- Closed: the pump works as usual. After `TRIP_AFTER_SECONDS` in which handlers fail to start, the breaker *trips*: the
+  waiting messages are released without counting an attempt.
+- Cooling down: the pump fetches nothing for `COOLDOWN_SECONDS`, so that other processes take the messages.
+  `FetchBudget` calls this block "stranded".
+- Probing: the pump fetches one message at a time. If that message cannot start either, the breaker trips again at the
+  next check. The first started handler closes the breaker.
 
-    Only a database's queue gets its messages back. Other servers may count each probe: RabbitMQ towards the queue's
-    delivery limit, and NATS towards ``max_deliver``, after which it gives the message up.
+If the codec is unavailable, the pump does not probe. After its cooldown, it fetches as usual for another
+`TRIP_AFTER_SECONDS`.
+
+The breaker acts only on a queue in a database. Other servers may count each probe as a delivery: RabbitMQ towards the
+queue's delivery limit, and NATS towards `max_deliver`, after which it gives the message up.
 """
 
 from __future__ import annotations
@@ -34,7 +40,7 @@ COOLDOWN_SECONDS = 3.0  # seconds between the release and the next probe
 
 @runtime_checkable
 class _HasShare(Protocol):
-    """A source that may own keys or permits, without which others cannot take its messages."""
+    """A source that may own a share of a queue's keys or permits. Others cannot take those messages while it does."""
 
     def leave_share(self, seconds: float) -> None:
         """Give up the share with its waiting messages, and take a new one after `seconds`."""
@@ -54,6 +60,8 @@ class StartFailureBreaker:
         self._is_on_database = plan.capabilities.release and plan.capabilities.transactions
         self._failing_since = math.inf  # infinite while handlers can start
         self._outcomes_seen = 0  # the number of outcomes at the last check
+        # The count of releases when the breaker last tripped. Each failure to start counts as a release, so a different
+        # count shows a new failure.
         self._releases_seen = 0  # when it last tripped; each failure to start counts as a release
         self._timer: asyncio.TimerHandle | None = None  # the end of the current cooldown
 
@@ -67,6 +75,8 @@ class StartFailureBreaker:
         if self._has_handler_started():
             self._failing_since = math.inf
             self._reset()
+        # Handlers still fail to start: health has that error, a start has failed since the last trip, and the pump has
+        # messages.
         elif (
             STARTING_HANDLERS in self._dispatcher.troubles
             and self._dispatcher.counters.released != self._releases_seen
@@ -75,7 +85,7 @@ class StartFailureBreaker:
             self._failing_since = min(self._failing_since, self._plan.clock())
             if (
                 self._plan.clock() - self._failing_since >= TRIP_AFTER_SECONDS
-                and self._dispatcher.worker_pool.paused_buffer is None
+                and self._dispatcher.worker_pool.paused_buffer is None  # The workers are not paused.
             ):
                 self._trip()
         elif not self._budget.is_probing:
@@ -88,6 +98,7 @@ class StartFailureBreaker:
         self._outcomes_seen = counters.acked + counters.retried + counters.dropped + counters.dead
         if self._outcomes_seen != before:
             return True
+        # `started_at` is infinite while a call still waits for its transaction.
         return any(
             worker.is_busy and self._failing_since < worker.started_at < math.inf
             for worker in self._dispatcher.worker_pool.workers
@@ -124,6 +135,7 @@ class StartFailureBreaker:
         self._after_cooldown(self._forget_trouble)
 
     def _forget_trouble(self) -> None:
+        """Stop reporting the failure to start in health, if the pump has no message that could show a recovery."""
         if not self._budget.in_flight:  # No message is left that could show a recovery.
             self._dispatcher.troubles.pop(STARTING_HANDLERS, None)
 

@@ -1,6 +1,10 @@
-"""Counts the due messages that a process has fetched and does not run, and finds their age.
+"""Counts the due messages that a process has fetched but does not run yet, and finds the age of the oldest.
 
-The work is done when an observer requests the figures, so messages do not pay for it.
+These messages are part of the backlog, although the broker has handed them out. They are collected only when an
+observer requests the figures, so they add no work per message.
+
+A *pump* is the loop of one subscriber. A *relay* is the subscriber that forwards the rows of an outbox to a broker. An
+*own table* is a table of the user's that a subscriber reads as a queue.
 """
 
 from __future__ import annotations
@@ -28,7 +32,7 @@ class UnstartedMessages:
         self._dispatcher = dispatcher
         self._pool = dispatcher.worker_pool
         self._lanes = dispatcher.lanes
-        self._is_relay = outbox_wait(plan.subscription.name) is not None
+        self._is_relay = outbox_wait(plan.subscription.name) is not None  # The name is that of an outbox's queue.
         self._is_own_table = isinstance(plan.subscription.source, QueueTable)
         self._first_seen: dict[tuple[str, int], float] = {}  # by message id and attempt, in seconds since 1970
 
@@ -36,7 +40,7 @@ class UnstartedMessages:
         """Return the number of these messages, and the seconds since the oldest became due. Thread-safe."""
         now = wall_time()
         messages = self._collect()
-        dated: list[Delivery] = []
+        dated: list[Delivery] = []  # the messages that tell since when they are due
         first_seen: dict[tuple[str, int], float] = {}
         for message in messages:
             if self._has_due_time(message):
@@ -44,7 +48,7 @@ class UnstartedMessages:
             else:
                 key = message.message_id, message.attempt
                 first_seen[key] = self._first_seen.get(key, now)
-        self._first_seen = first_seen
+        self._first_seen = first_seen  # This forgets the messages that no longer wait.
         earliest = min([now, self._earliest_due(dated), *first_seen.values()])
         return len(messages), now - earliest
 
@@ -56,25 +60,32 @@ class UnstartedMessages:
         pool = self._pool
         lanes = self._lanes
         messages = [*pool.ready, *(pool.paused_buffer or ())]
-        for parked in list(lanes.active.values()):
+        for parked in list(lanes.active.values()):  # messages behind an earlier one of their key
             messages.extend(parked or ())
         for worker in list(pool.workers):
-            messages.extend(worker.reserved)
-            # A row of the outbox waits until the broker has it, however often the relay tries.
+            messages.extend(worker.reserved)  # messages that the worker will start next
+            # An infinite `started_at` means that the call still waits, such as for a transaction. A row of the outbox
+            # counts as waiting until the broker has it, however often the relay tries.
             if self._is_relay or worker.started_at == math.inf:
                 messages.extend(worker.messages)
         messages.extend(lanes.delayed_deliveries(with_retries=self._is_relay))
-        if pool.postponed and not self._is_relay:
+        if pool.postponed and not self._is_relay:  # Leave out retries whose delay is not over.
             messages = [message for message in messages if not pool.postponed.delay_left(message)]
         return list({id(message): message for message in messages if not message.lost}.values())
 
     def _earliest_due(self, messages: list[Delivery]) -> float:
+        # For a row of an own table, `due_again` is the time at which the row became due. The user's service may change
+        # that time, so the row's headers do not count.
         if self._is_own_table:  # the service may change a row's time, so its headers do not count
             return min([row.due_again() for row in messages], default=math.inf)
         return earliest_due(messages)
 
     def _has_due_time(self, message: Delivery) -> bool:
-        """Return whether the message's own time says since when it is due. That of a retry does not."""
+        """Return whether the message's own time says since when it is due.
+
+        The time of a retried message does not say that, except in a relay, where a retried row has been waiting all
+        along.
+        """
         due_at = message.due_again() if self._is_own_table else message.timestamp
         if due_at <= 0:
             return False

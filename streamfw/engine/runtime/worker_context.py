@@ -1,6 +1,10 @@
 """Keeps the context variables of one handler's call from leaking into the next call of the same worker.
 
-It also has the cheapest way to yield to the event loop.
+A worker is one task that runs many messages, so a `ContextVar` that a handler sets would stay set. A new context for
+each message would be too slow. So the worker takes a `baseline_context`, and compares with it after each call
+(`context_if_unchanged`). Once a handler has changed the context, its calls are wrapped with `in_own_context`.
+
+The module also has `yield_to_loop`, the cheapest way to yield to the event loop.
 """
 
 from __future__ import annotations
@@ -19,7 +23,8 @@ __all__ = ["await_in_context", "baseline_context", "context_if_unchanged", "in_o
 def baseline_context() -> Context:
     """Return a copy of the context that a worker starts from.
 
-    The first Decimal operation sets a context variable, so it happens before the context is copied.
+    The first `Decimal` operation sets a context variable, which would look like a leak by the handler. So that variable
+    is set here, before the context is copied.
     """
     if "decimal" in sys.modules:
         import decimal  # waits if another thread is still importing it
@@ -31,7 +36,8 @@ def baseline_context() -> Context:
 def context_if_unchanged(before: Context | None) -> Context | None:
     """Return the current context if it equals the one `before`, and otherwise None.
 
-    Compare with the returned one next time: that checks only one pointer, unless a variable was set.
+    Pass the returned context as `before` next time. The comparison then checks only one pointer, unless a variable was
+    set.
     """
     context = copy_context()
     try:

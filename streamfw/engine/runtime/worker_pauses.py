@@ -1,13 +1,19 @@
 """Keeps the workers of a pump from starting messages, and takes waiting deliveries away from them.
 
-The workers may be paused for three reasons, and continue only when none is left:
+A *pump* is the loop of one subscriber. Its workers may be paused for three reasons, and continue only when none is
+left:
 
-- The source pauses them (`PumpControl.hold`) while deliveries move to another process.
-- `Solo` pauses them while another subscriber handles a message that may have crashed the process.
+- The source pauses them (`PumpControl.hold`) while deliveries move to another process, as in a Kafka rebalance.
+- `Solo` pauses them while another subscriber handles a message that may have crashed the process. That message runs
+  alone, so that another crash can be blamed on it.
 - An operator pauses the group. The pump is then paused while its last handlers run.
 
-During a pause, the ready messages lie in `WorkerPool.paused_buffer`, which workers do not read. So pauses cost nothing
-per message.
+Running handlers continue during a pause. The other messages lie in `WorkerPool.paused_buffer`, which workers do not
+read. So workers need no check for a pause, and `paused_buffer is not None` means that they are paused.
+
+A *lane* is the fetched deliveries of one key, which run in order. A delivery is *lost* if this process's claim on it
+has ended. It is *before its handler* while its call is still in middleware, or waits for a limit, a transaction or a
+thread.
 """
 
 from __future__ import annotations
@@ -24,7 +30,11 @@ from .pump_plan import PumpPlan
 
 
 class WorkerPauses:
-    """The reasons for which the workers of one pump are paused."""
+    """The reasons for which the workers of one pump are paused.
+
+    `dispatcher` has the parts on which a pause acts: the workers, the lanes, the settler that sends outcomes to the
+    source, and the budget that allows fetches. `handover` cancels ordered handlers whose keys go to another process.
+    """
 
     def __init__(self, plan: PumpPlan, dispatcher: OutcomeDispatcher, handover: Handover) -> None:
         self._plan = plan
@@ -35,8 +45,8 @@ class WorkerPauses:
         self._settler = dispatcher.settler
         self._budget = dispatcher.budget
         self._by_source = False  # whether the source has paused the workers
-        self._by_solo = False  # whether `Solo` has
-        self._by_operator = False  # whether the pause of the group has
+        self._by_solo = False  # whether `Solo` has paused them
+        self._by_operator = False  # whether an operator has paused them
         self._lost_before_handlers: dict[int, Delivery] = {}  # by their `id`; see `_newly_lost_before_handlers`
 
     def _pause_workers(self) -> None:
@@ -54,7 +64,7 @@ class WorkerPauses:
         self._pause_workers()
 
     def resume_after_solo(self) -> None:
-        """Undo `pause_for_solo`, and let frozen retries run again."""
+        """Undo `pause_for_solo`, and let the retries run that `OutcomeDispatcher.freeze_retries` has held back."""
         self._dispatcher.unfreeze_retries()
         if not self._by_solo:
             return
@@ -74,7 +84,7 @@ class WorkerPauses:
     def pause(self) -> None:
         """Fetch and start nothing until `resume`. The source stays open, so running handlers keep their claims."""
         self._by_operator = True
-        self._handover.waits_for_handlers = True
+        self._handover.waits_for_handlers = True  # No other process waits for the keys, so handlers may finish.
         self._budget.block("paused")
         self._pause_workers()
 
@@ -100,7 +110,8 @@ class WorkerPauses:
     def cancel_ordered(self, is_gone: Callable[[Delivery], bool]) -> None:
         """Cancel the ordered handlers of the matching deliveries. Implements `PumpControl.cancel_ordered`.
 
-        If the source has paused the workers, the messages that are still before their handlers are refused too.
+        If the source has paused the workers, the messages that are still before their handlers do not reach them
+        either. `WorkerPool.in_doubt` makes their last check fail.
         """
         self._pool.in_doubt = self._by_source
         self._handover.cancel(is_gone)
@@ -108,7 +119,8 @@ class WorkerPauses:
     def resume_for_source(self, drop: Callable[[Delivery], bool] | None = None) -> Sequence[Delivery]:
         """End the source's pause, and drop the deliveries that match `drop`. Implements `PumpControl.release`.
 
-        Running ones are marked as lost. Return the dropped deliveries whose handlers have not started.
+        Matching deliveries whose handlers run are marked as lost. Return the dropped deliveries whose handlers have not
+        started.
         """
         was_paused_by_source = self._by_source
         self._by_source = False
@@ -116,11 +128,15 @@ class WorkerPauses:
         if not was_paused_by_source or self._pool.paused_buffer is None:
             return ()
         dropped: list[Delivery] = []
+        # First drop the matching deliveries that run or wait for a timer. The messages behind the latter join the
+        # paused buffer.
         if drop is not None:
             self._pool.mark_lost(drop)
             self._handover.cancel(drop)
             dropped, behind = self._lanes.cancel_delays(drop)
             self._pool.enqueue_first(behind)
+        # Then drop the matching deliveries in the buffer. That resumes the workers, so pause them again if another
+        # reason is left.
         dropped += self._pool.resume(drop)
         self._dispatcher.known_retries.forget(dropped)
         if self._by_solo or self._by_operator:
@@ -130,9 +146,10 @@ class WorkerPauses:
         return dropped if drop is None else [*self._newly_lost_before_handlers(drop), *dropped]
 
     def _newly_lost_before_handlers(self, drop: Callable[[Delivery], bool]) -> list[Delivery]:
-        """Return the dropped deliveries that the check before the handler will refuse, each only once.
+        """Return the deliveries that match `drop` and are lost, but are still before their handlers.
 
-        Their workers forget them.
+        The last check before the handler will refuse them, and their workers then forget them. That may take a while,
+        so a delivery that the previous call has seen is not returned again.
         """
         reported = self._lost_before_handlers
         self._lost_before_handlers = {
@@ -157,16 +174,16 @@ class WorkerPauses:
     # -- waiting until nothing runs
 
     async def quiesce(self, seconds: float, finish: Callable[[Delivery], bool] | None = None) -> bool:
-        """Wait until nothing runs, and then run the paused messages that match `finish`.
+        """Wait until no handler runs and everything is settled. Then run the paused messages that match `finish`.
 
-        Return False if that takes more than `seconds`. Implements `PumpControl.quiesce`.
+        Return False if all that takes more than `seconds`. Implements `PumpControl.quiesce`.
         """
         deadline = asyncio.get_running_loop().time() + seconds
         if not await self._wait_until_idle(deadline):
             return False
         if finish is None:
             return True
-        if not await self._wait_until_idle(deadline, until_solo_ends=True):
+        if not await self._wait_until_idle(deadline, until_solo_ends=True):  # No message may start during a solo run.
             return False
         self._pool.pause(but=finish)
         try:
@@ -190,7 +207,7 @@ class WorkerPauses:
             waiters.add(idle_signal)
         try:
             while not self._is_idle or (until_solo_ends and self._by_solo):
-                self._settler.hurry()
+                self._settler.hurry()  # Do not let a small group of settlements wait for more.
                 seconds_left = deadline - loop.time()
                 if seconds_left <= 0:
                     return False
@@ -211,10 +228,11 @@ class WorkerPauses:
     def take_waiting(self, wanted: Callable[[Delivery], bool], for_room: bool = False) -> Sequence[Waiting]:
         """Remove and return the matching deliveries that wait for a retry or a limit, and those behind them.
 
-        Implements `PumpControl.take_waiting`.
+        Implements `PumpControl.take_waiting`. `for_room` means that the source takes them only to free capacity.
+        Deliveries that wait for a limit then get a short delay, or they would come back at once.
         """
         was_paused = self._pool.paused_buffer is not None
-        self._pool.pause()
+        self._pool.pause()  # This moves the messages behind them into the buffer, as `take_delayed` requires.
         limiter = self._plan.limiter
         taken = self._lanes.take_delayed(
             wanted, limiter.defer_to_source if for_room and limiter is not None else lambda _: 0.0
@@ -227,7 +245,8 @@ class WorkerPauses:
         return [*taken, *map(Waiting, behind)]
 
     def _take_unstarted(self, wanted: Callable[[Delivery], bool]) -> list[Delivery]:
-        """Remove the matching deliveries that are ready, parked or reserved, and count them as released.
+        """Remove the matching deliveries that wait for a worker, wait behind their key, or are a worker's next
+        messages, and count them as released.
 
         The workers are paused for a moment, because that gathers all of these in one list.
         """

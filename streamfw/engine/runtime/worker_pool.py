@@ -1,28 +1,34 @@
-"""The workers of one pump: the tasks that take fetched messages and call the subscriber's handler.
+"""The workers of one subscriber: the tasks that take fetched messages and call the subscriber's handler.
 
-A *lane* is the fetched deliveries of one key or partition, which run one after another; see `Lanes`. A *template* is a
-subscriber with many subscriptions, whose pools share one quota of workers.
+They are the middle part of a *pump*, the subscriber's loop. The fetcher puts messages into the deque `ready`. A worker
+repeats five steps: take a message, check it, call the handler, decide the outcome, and queue the settlement. The
+settler then sends the settlement to the source.
 
-Theory of operation
-    A worker repeats five steps: take a message, check it, call the handler, decide, and settle.
+- A *lane* is the fetched deliveries of one key or partition, which run one after another. The later ones are *parked*
+  behind the first. See `Lanes`.
+- A *reserved* message is one that a worker has set aside to start next.
+- A *postponed* message was fetched before the delay of its retry was over.
+- A message is *lost* if this process's claim on it has ended.
+- A *template* is a subscriber with many subscriptions, whose pools share one *quota* of workers.
 
-    A fixed number of tasks take messages from one deque and await the handler directly. A handler that never suspends
-    runs without a task switch. If a handler suspends, its worker does too, and the next worker continues. Each arrival
-    wakes one *spare* worker. It runs only when the previous one suspends or has no more messages, and then it wakes the
-    next. So handlers that never suspend cost one wake per fetch, not one per worker. Such a worker yields to the event
-    loop when its time *slice* is over.
+Scheduling: a fixed number of tasks await the handler directly, so a handler that never suspends runs without a task
+switch. If a handler suspends, its worker does too, and the next worker continues. Each arrival of messages wakes only
+one idle worker, the *spare* one. The spare worker runs only when the previous worker suspends or has no more messages,
+and then it wakes the next. So handlers that never suspend cost one wake per fetch, not one per worker. Such a worker
+yields to the event loop when its time *slice* is over.
 
-    A worker's task is used for many messages, so each handler must leave it unchanged. Two cheap checks find out: the
-    context is the same, and the task was not cancelled (see `WorkerTask`). A task that fails a check is replaced. It
-    cannot be repaired, because ``cancel()`` may leave a second CancelledError pending in Python 3.11 and 3.12, and a
-    context variable cannot be unset. If a handler leaks context variables, each of its messages gets its own context
-    from then on.
+Reuse of tasks: a worker's task is used for many messages, so each handler must leave it unchanged. Two cheap checks
+find out: the context is the same, and the task was not cancelled (see `WorkerTask`). A task that fails a check is
+replaced. Any entry in `WorkerState.stop_reasons` causes that, and the reason "spoiled" just says that the task must not
+be reused. The task cannot be repaired, because `cancel()` may leave a second CancelledError pending in Python 3.11 and
+3.12, and a context variable cannot be unset. If a handler leaks context variables, each of its messages gets its own
+context from then on.
 
-    A cancelled handler has failed, unless the runtime or the end of the event loop cancelled it. Without counting these
-    failures, such a message would be retried for ever.
+A cancelled handler has failed, unless the runtime or the end of the event loop cancelled it. Without counting these
+failures, such a message would be retried for ever.
 
-    Costs (CPU, CPython 3.11, in units of ``await h()``, about 0.1 us): a Settlement 0.8, the clock 0.5, the context
-    check 0.5, a lane 1.4, an iteration of the loop 23, waking a future 10, a task 40 to 60.
+Costs (CPU, CPython 3.11, in units of `await h()`, about 0.1 us): a Settlement 0.8, the clock 0.5, the context check
+0.5, a lane 1.4, an iteration of the loop 23, waking a future 10, a task 40 to 60.
 """
 
 from __future__ import annotations
@@ -58,6 +64,8 @@ __all__ = ["PoolCallbacks", "WorkerPool", "WorkerState"]
 GRACE_SECONDS = 5.0  # seconds that cancelled handlers may take to end
 CANCEL_INTERVAL = 1.0  # seconds between two cancellations of a handler that ignores them
 THREAD_WARNING_INTERVAL = 30.0  # seconds between two log records about handlers in threads
+# The seconds for which the workers together may run without letting the event loop iterate. An iteration costs 2 us,
+# which is 0.2 per cent of this.
 SLICE_SECONDS = 0.001  # seconds per iteration of the event loop (an iteration costs 2 us: 0.2 per cent)
 
 
@@ -84,13 +92,20 @@ class WorkerPool:
     """The workers for handlers that take one message. They read from `ready`, and append to `settle_queue`.
 
     `settle_signal` wakes the settler. Outcomes other than an acknowledgement go to `events`.
+
+    The pool has three states:
+
+    - Running: workers take messages from `ready`.
+    - Paused, from `pause` to `resume`: the messages lie in `paused_buffer`, so `ready` is empty and workers start
+      nothing.
+    - Stopping, after `discard_unstarted`: each worker returns when its handler has ended. `stop` waits for that.
     """
 
     def __init__(
         self, plan: PumpPlan, lanes: Lanes, events: PoolCallbacks, settle_signal: Signal, settle_queue: list[Settlement]
     ) -> None:
         self.call = plan.call  # the handler inside all its layers
-        self.policy = plan.policy
+        self.policy = plan.policy  # turns the result of a call into an outcome
         self.lanes = lanes
         self.worker_count = plan.workers
         self.timeout = plan.timeout
@@ -98,8 +113,10 @@ class WorkerPool:
         self._where = plan.where
         # The share in a template's quota of workers, or None.
         self.quota_member = None if plan.limiter is None else plan.limiter.member
-        self.snapshots = MessageSnapshots(plan.has_middleware)
+        self.snapshots = MessageSnapshots(plan.has_middleware)  # undoes a failed call's changes to its message
         self.ready: deque[Delivery] = deque()  # the messages that wait for a worker, in order
+        # Due retries stand at the head of `ready`. `RetryQueue` starts its search for their end at this index. It is
+        # reset when other messages are put first.
         self.retry_queue_bound = 0  # `RetryQueue` is at most this long; reset when other messages are put first
         self.workers: set[WorkerState] = set()  # the state of each worker
         self.idle_signals: list[Signal] = []  # one for each worker that waits for work
@@ -114,6 +131,8 @@ class WorkerPool:
         self.timeouts = 0  # the number of handlers that have timed out
         self.postponed = PostponedDeliveries(plan, lanes)
         self.expiry = Expiry(plan)
+        # Until this time of the clock, a worker may start a message without calling `may_start`. It is the end of the
+        # source's valid claims, or minus infinity while there are postponed messages.
         self.skip_checks_until = math.inf  # by the clock; before a later start, a worker calls `may_start`
         self._claims_valid_until = math.inf  # by the clock; see `PumpControl.claims_valid_for`
         self._check_claims: Callable[[], None] = lambda: None  # the source's function that marks its lost deliveries
@@ -176,7 +195,7 @@ class WorkerPool:
             if message is None:
                 if self.is_stopping:
                     return
-                # An idle worker keeps no body in memory.
+                # Clear the last call's variables, so that an idle worker keeps no body in memory.
                 snapshot = None
                 result = None
                 outcome = None
@@ -195,6 +214,7 @@ class WorkerPool:
                 self._settle_one(worker, message, outcome)
                 worker.finish_call()
 
+            # Replace this task if the handler has changed its context, or if it was cancelled.
             context = context_if_unchanged(context)
             if context is None or worker.stop_reasons:
                 return self.replace_worker(worker)
@@ -209,7 +229,10 @@ class WorkerPool:
         return self.clock()
 
     def _take_message(self, worker: WorkerState) -> Delivery | None:
-        """Return the worker's next message, with its lane. Park the messages whose lanes others have."""
+        """Return the worker's next message and take that message's lane. Return None if there is no message.
+
+        A message whose lane is already taken is parked in that lane and skipped.
+        """
         if worker.reserved:
             return worker.take_reserved()[0]
         if self.quota_member is not None and self.ready and not self._has_quota():
@@ -220,7 +243,7 @@ class WorkerPool:
             if lane is None:
                 return message
             if lane not in self.lanes.active:
-                self.lanes.active[lane] = None
+                self.lanes.active[lane] = None  # The lane is now taken, and nothing is parked in it.
                 return message
             self.lanes.park(lane, message)
         return None
@@ -229,6 +252,7 @@ class WorkerPool:
         """Return whether the template, if there is one, has a worker for a message that this task takes now."""
         if self.quota_member is None:
             return True
+        # `request_turn` queues this subscription for a shared worker. `review_soon` gives an unused turn up again.
         self.quota_member.review_soon()
         return self.quota_member.request_turn("pool")
 
@@ -239,6 +263,7 @@ class WorkerPool:
 
     def _check_message(self, worker: WorkerState, message: Delivery, now: float) -> bool:
         """Return whether a message goes to its handler. Otherwise it was postponed, is lost or has expired."""
+        # `may_start` lets the source check its claims.
         if now > self.skip_checks_until and not self.may_start(worker, [message]):
             return False
         if message.lost:
@@ -258,6 +283,7 @@ class WorkerPool:
         outcome = self.policy.outcome(message, result, worker.options)
         if outcome is not ACK and outcome is not SETTLED:
             self.snapshots.restore(message, snapshot)
+        # If the handler's thread was left running, that decides the outcome.
         return outcome if worker.abandoned_thread is None else worker.abandoned_thread.outcome_for(message, outcome)
 
     def _settle_one(self, worker: WorkerState, message: Delivery, outcome: Outcome) -> None:
@@ -282,7 +308,11 @@ class WorkerPool:
             self.lanes.active[message.lane] = parked
 
     def reserve(self, slot: WorkerState) -> Delivery | None:
-        """Take the next message of a worker that is about to finish one. Only for subscribers without lanes."""
+        """Reserve and return the next message for the worker `slot`, which is about to finish its current one.
+
+        The commit of the current message can then begin the next message's transaction. Return None if another worker
+        could start that message now, or if the message might not start at once. Only for subscribers without lanes.
+        """
         if (
             not self.ready
             or self.idle_signals
@@ -320,6 +350,8 @@ class WorkerPool:
         Remove the messages that the source reclaims, and the postponed ones. Return whether any are left.
         """
         if self.clock() > self._claims_valid_until:
+            # Reserve the messages during the check. If the source takes messages back, it then finds these too, and
+            # that empties the list `messages`.
             worker.reserve(messages)
             self._check_claims()
             worker.take_reserved()
@@ -332,8 +364,9 @@ class WorkerPool:
     def needs_claim_check(self, worker: WorkerState) -> bool:
         """Return whether the source must check its claims before this worker calls its handler. Thread-safe.
 
-        During an outage, a source keeps a message with an expired lease if its handler has started. So a repeated call
-        always needs the check.
+        The check is needed once the time for which the source has declared its claims valid is over. It is also always
+        needed if the phase is not "preparing", which means that middleware calls the handler a second time. That is
+        because, during an outage, a source keeps a message with an expired lease if its handler has started.
         """
         return worker.phase != "preparing" or self.clock() > self._claims_valid_until
 
@@ -350,23 +383,27 @@ class WorkerPool:
     def owns_messages(self, worker: WorkerState) -> bool:
         """Return whether this worker's messages certainly belong to this process. Thread-safe.
 
-        A source that pauses the workers instead of declaring its claims valid again does not know yet.
+        The answer is also False while the source is unsure. Such a source pauses the workers instead of declaring its
+        claims valid again.
         """
         if self.paused_buffer is not None and (self.in_doubt or self.clock() > self._claims_valid_until):
             return False
+        # In a shared transaction, only the message whose handler runs now matters.
         running = worker.message if worker.current_of_group is None else worker.current_of_group
         if isinstance(running, Delivery):
             return not running.lost
         return not any(message.lost for message in worker.messages)
 
     async def _end_slice(self, worker: WorkerState) -> float:
-        """End a slice, and return the current time.
+        """End a worker's time slice, start the next one, and return the current time.
 
-        Yield to the event loop, unless this worker has suspended since it started its last slice.
+        Yield to the event loop, unless this worker has suspended since it started its last slice. In that case the loop
+        has run anyway.
 
-        Handlers that wake together thus each free one payload and decode the next. If all freed theirs first, the
-        following allocations would start the garbage collector.
+        Not yielding then also helps when many handlers wake together. Each of them frees one payload and decodes the
+        next at once. If all freed their payloads first, the following allocations would start the garbage collector.
         """
+        # A reserved message without a lane comes from `reserve`. Its transaction may be open, so it must start at once.
         has_reserved = bool(worker.reserved) and worker.reserved[0].lane is None  # that message must start at once
         if self._slice_owner is worker and not has_reserved:
             await yield_to_loop()
@@ -392,14 +429,16 @@ class WorkerPool:
             raise
 
     def wake(self) -> None:
-        """Wake one worker, the spare one. Invariant: if there is work and an idle worker, a spare one is on its way.
+        """Wake one idle worker as the spare one, if messages are ready and no spare worker is waking yet.
 
-        Only an arrival (here) or the start of the spare worker can break it, so messages need no check.
+        The invariant is: if there is work and an idle worker, a spare worker is on its way. Only two events can break
+        it: the arrival of messages, and the start of the spare worker. Both call this method, so no check per message
+        is needed.
         """
         while self.idle_signals and self.ready and not self._is_spare_waking:
             if self.quota_member is not None and not self.quota_member.request_turn("pool"):
                 return
-            self._is_spare_waking = self.idle_signals.pop().set()
+            self._is_spare_waking = self.idle_signals.pop().set()  # False if nothing waits on that signal
 
     def _start_slice(self, worker: WorkerState) -> float:
         """Start a slice, and return the current time."""
@@ -417,7 +456,7 @@ class WorkerPool:
     def replace_worker(self, worker: WorkerState) -> None:
         """Replace a worker whose task was cancelled, or whose context a handler has changed."""
         self.replaced += 1
-        if not worker.stop_reasons and not self.isolates_contexts:
+        if not worker.stop_reasons and not self.isolates_contexts:  # No reason to stop, so the context has changed.
             self.isolates_contexts = True
             self.call = in_own_context(self.call)
             self.warn("the handler leaves context variables set; each of its messages gets a context of its own now")
@@ -430,6 +469,8 @@ class WorkerPool:
         """Return the result of a call that has raised `error`. The worker's reasons to stop may replace the error."""
         if worker.abandoned_thread is not None:
             error.add_note(worker.abandoned_thread.traceback_note)
+        # A cancellation by the timeout is a failure. One by a drain, a handover or the end of the loop is not. Any
+        # other cancellation is the handler's own error.
         if isinstance(error, asyncio.CancelledError):
             if worker.has_timed_out:
                 return self.timeout_error(worker, error)
@@ -437,7 +478,7 @@ class WorkerPool:
                 worker.record_stop("spoiled")
                 return RELEASE  # unsettled: no acknowledgement, no failure, no attempt
         elif ends_app(error):
-            # It ends the app by a drain. Raised from here, a SystemExit would end the loop and everything in it.
+            # The app is asked to drain and end. Raised from here, a SystemExit would end the loop and everything in it.
             worker.record_stop("spoiled")
             self._on_failure(error)
             if isinstance(error, KeyboardInterrupt):  # Ctrl-C may interrupt any handler
@@ -452,6 +493,7 @@ class WorkerPool:
     def timeout_error(self, worker: WorkerState, cancellation: BaseException) -> Exception:
         """Return the failure of an overdue handler. The traceback of `cancellation` shows where the handler hung."""
         timeout = worker.options.get("timeout", self.timeout)
+        # `publish_error` is set if a publish has used up the handler's time. That error is then reported instead.
         error = worker.publish_error or TimeoutError(f"the handler ran longer than {timeout} s and was cancelled")
         error.__cause__ = cancellation
         return error
@@ -490,7 +532,7 @@ class WorkerPool:
     def pause(self, but: Callable[[Delivery], bool] | None = None) -> None:
         """Start nothing new. Reserved, parked and ready messages go to `paused_buffer` in order.
 
-        Those that match `but` continue.
+        Messages that match `but` stay ready, and are still started.
         """
         parked = self.lanes.take_parked()  # first, because `_revoke_reserved` gives up lanes
         waiting = [*self._revoke_reserved(), *parked, *self.ready, *(self.paused_buffer or ())]
@@ -510,8 +552,9 @@ class WorkerPool:
         return reserved
 
     def take_last(self, count: int, must_stay: Callable[[Delivery], bool]) -> list[Delivery]:
-        """Remove and return the last `count` ready messages, the last one first, except those that
-        match `must_stay`.
+        """Remove and return the last `count` ready messages, the last one first.
+
+        Those among them that match `must_stay` remain ready.
         """
         last = [self.ready.pop() for _ in range(count)]
         self.ready.extend(delivery for delivery in reversed(last) if must_stay(delivery))
@@ -524,6 +567,7 @@ class WorkerPool:
         """
         ready = list(self.ready)
         last = ready[-count:]
+        # Choose the lanes to take, and the single messages that have no lane. Then split `ready` accordingly.
         lanes = {
             delivery.lane for delivery in last if delivery.lane is not None and delivery.lane not in self.lanes.active
         }
@@ -562,6 +606,7 @@ class WorkerPool:
         waiting = [
             worker
             for worker in self.workers
+            # `started_at` is infinite while the timeout does not count, because the call waits.
             if worker.started_at == math.inf or worker.phase in ("preparing", "refused")
         ]
         return [message for worker in waiting for message in worker.messages]
@@ -599,13 +644,15 @@ class WorkerPool:
         for worker in self.workers:
             if worker.message is not None and not worker.is_drained:
                 timeout = worker.options.get("timeout", self.timeout) or math.inf
+                # A handler that has timed out is cancelled again `CANCEL_INTERVAL` after its last cancellation, whose
+                # time `stop_reasons` keeps.
                 overdue_at = (
                     worker.stop_reasons["timeout"] + CANCEL_INTERVAL
                     if worker.has_timed_out
                     else worker.started_at + timeout
                 )
                 if overdue_at <= now:
-                    if not worker.awaits_store:
+                    if not worker.awaits_store:  # The timeout is suspended while the call waits for the store.
                         self._cancel_overdue(worker)
                     overdue_at = now + CANCEL_INTERVAL
                 next_check_at = min(next_check_at, overdue_at)
@@ -626,7 +673,7 @@ class WorkerPool:
         elif worker.in_thread:  # a thread cannot be cancelled, and was logged
             return
         elif not worker.ignores_cancellation:
-            worker.record_stop("stubborn")
+            worker.record_stop("stubborn")  # It has ignored its first cancellation.
             timeout = worker.options.get("timeout", self.timeout)
             self.warn(
                 f"the handler of message {worker.format_ids(3)} swallowed its cancellation after timeout={timeout:g} "
@@ -648,12 +695,14 @@ class WorkerPool:
         self._revoke_reserved()
 
     async def stop(self, deadline: float) -> None:
-        """Let running handlers finish until `deadline` (of the loop's clock), then cancel them. Call
-        `discard_unstarted` first.
+        """Let running handlers finish until `deadline` (of the loop's clock), and then cancel them.
 
-        A thread cannot be cancelled, and others must not get its delivery while it runs. So it is awaited, however long
-        it takes. It is left running `GRACE_SECONDS` after `abandon_threads_after`. Then `has_stuck_threads` is true,
-        and the source must not be closed, because that would release the delivery.
+        Call `discard_unstarted` first.
+
+        A thread cannot be cancelled, and no other process may get its delivery while it runs. So a thread is awaited,
+        however long it takes. The exception is a drain that sets `abandon_threads_after`: `GRACE_SECONDS` after that
+        time, threads are left running. Then `has_stuck_threads` is true, and the source must not be closed, because
+        that would release their deliveries.
         """
         while self.idle_signals:
             self.idle_signals.pop().set()

@@ -1,11 +1,16 @@
-"""Workers for handlers that take a list. They replace the loop of `WorkerPool`, and share the rest with it.
+"""Workers for handlers that take a list of messages. They replace the loop of `WorkerPool`, and inherit the rest.
 
-A worker takes up to `Batch.size` messages. If it has fewer, it *lingers*: it waits `Batch.wait` seconds for more. It
-decodes each message and calls the handler once. A message that cannot be decoded is settled alone and leaves the batch.
+A worker takes up to `Batch.size` ready messages. If it has fewer, it *lingers*: it waits up to `Batch.wait` seconds for
+more. It decodes each message and calls the handler once. A message that has expired or cannot be decoded leaves the
+batch, and gets an outcome of its own. Three rules limit what a batch contains:
 
-All messages of a batch have the same bundle (a partition of a log). Others stay ready. A batch takes the lanes (keys)
-of all its messages. It may contain several messages of one lane, in order. `streamfw.outcome` decides which of them
-come again. A message in `Policy.suspects` runs in a batch of its own.
+- All its messages have the same *bundle*, which is a partition of a log. Messages of other bundles stay ready.
+- A *lane* is the fetched deliveries of one key, which run in order. A batch takes the lanes of all its messages, and
+  may contain several messages of one lane. A message whose lane another worker has is *parked* in that lane.
+- A message in `Policy.suspects` runs in a batch of its own, so that a failure can be blamed on it.
+
+`streamfw.outcome` decides what becomes of each message. Its decision for one message is an `Ending`, and the list of
+them is a `Verdict`. A *template* is a subscriber with many subscriptions, which share a quota of workers.
 """
 
 from __future__ import annotations
@@ -47,6 +52,8 @@ class BatchWorkerPool(WorkerPool):
         self._transactional = plan.transactional
         self._retries_hold_key = plan.retries_hold_key and not plan.capabilities.overtaking
         self.hurry_count = 0  # each call of `hurry` changes it, which ends the lingering
+        # Set if a batch has lingered, and was put back because all workers of its template were busy. The next batch
+        # then does not linger again.
         self._has_lingered = False  # The next batch has had its wait, and then found its template's workers busy.
         # Workers that wait for more messages. Each arrival wakes all of them before idle workers. Messages that fit
         # into none of their batches are left for an idle worker.
@@ -107,7 +114,7 @@ class BatchWorkerPool(WorkerPool):
                 self._has_lingered = False
             elif len(messages) < self.batch.size and self.batch.wait and messages[0].message_id not in suspects:
                 await self._linger(messages)
-                if messages and not self._has_quota():
+                if messages and not self._has_quota():  # The template's workers became busy meanwhile.
                     self._has_lingered = True
                     self.requeue(worker.take_reserved())
                     continue
@@ -117,14 +124,17 @@ class BatchWorkerPool(WorkerPool):
             if messages:
                 await self._handle_batch(worker, messages)
                 worker.finish_call()
+            # Replace this task if the handler has changed its context, or if it was cancelled.
             if context_if_unchanged(initial_context) is None or worker.stop_reasons:
                 return self.replace_worker(worker)
             if self.clock() > self._slice_ends_at:
                 await self._end_slice(worker)
 
     def _collect(self, messages: list[Delivery]) -> None:
-        """Fill `messages` from the ready ones and take their lanes. Messages whose lane belongs to another worker are
-        parked there. Messages of another bundle stay ready."""
+        """Fill `messages` from the ready messages, and take their lanes.
+
+        A message whose lane belongs to another worker is parked in that lane. Messages of another bundle stay ready.
+        """
         if not self.lanes.active and not self.policy.suspects and self._collect_plain(messages):
             return
         own_lanes = {message.lane for message in messages}
@@ -149,7 +159,7 @@ class BatchWorkerPool(WorkerPool):
     def _collect_ready(self, messages: list[Delivery], own_lanes: set[Hashable]) -> None:
         """Add ready messages until the batch is full, and take their lanes. Stop at a message that must run alone."""
         ready = self.ready
-        table = self.lanes.active
+        active_lanes = self.lanes.active
         size = self.batch.size
         suspects = self.policy.suspects
         skipped: list[Delivery] = []
@@ -162,22 +172,23 @@ class BatchWorkerPool(WorkerPool):
             if messages and message.bundle != messages[0].bundle:
                 skipped.append(message)
                 continue
+            # A suspect neither joins other messages, nor is joined by them.
             if suspects and messages and not suspects.isdisjoint([message.message_id, messages[0].message_id]):
                 skipped.append(message)
                 break
             if lane is not None and lane not in own_lanes:
-                if lane in table:
+                if lane in active_lanes:
                     self.lanes.park(lane, message)
                     continue
-                table[lane] = None
+                active_lanes[lane] = None
                 own_lanes.add(lane)
             messages.append(message)
         ready.extendleft(reversed(skipped))
 
     def _collect_plain(self, messages: list[Delivery]) -> bool:
-        """Fill the batch from messages without lanes and of one bundle, at a third of the usual cost.
+        """The fast path of `_collect`: fill the batch from messages of one bundle and without lanes.
 
-        Return False, and take nothing, if there are other messages among them.
+        It has a third of the usual cost. If one of the next messages does not qualify, take nothing and return False.
         """
         ready = self.ready
         taken = [ready.popleft() for _ in range(min(self.batch.size - len(messages), len(ready)))]
@@ -194,7 +205,7 @@ class BatchWorkerPool(WorkerPool):
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self.batch.wait
         hurry_count = self.hurry_count
-        if self.ready and self.idle_signals:  # of another bundle
+        if self.ready and self.idle_signals:  # What is still ready belongs to another bundle.
             self.wake()
         woken = Signal()
         self.lingering.add(woken)
@@ -223,11 +234,13 @@ class BatchWorkerPool(WorkerPool):
 
     async def _handle_batch(self, worker: WorkerState, messages: list[Delivery]) -> None:
         """Check and decode a collected batch, call the handler, and settle each message."""
+        # `may_start` lets the source check its claims, and removes the messages that must not start now.
         if self.clock() > self.skip_checks_until and not self.may_start(worker, messages):
             return
         lanes = self._lanes_of(messages)
         owned = self._without_lost(messages)
         options = self.policy.options_of_batch(self._transactional, self._retries_hold_key)
+        # `endings` has the decisions for the messages that the handler does not get, by their `id`.
         for_handler, values, endings = self._check_batch(worker, options, owned)
         if for_handler and endings and self._commits_position:
             owned = self._settle_before(for_handler[-1], owned, endings)
@@ -238,12 +251,14 @@ class BatchWorkerPool(WorkerPool):
                 worker.record_uncalled([message for message in owned if id(message) in endings])
             result = await self._call_handler(worker, options, for_handler, values)
             worker.record_uncalled(())
-            if result is None and not endings:
+            if result is None and not endings:  # The common case: every message has succeeded.
                 self._acknowledge(owned, lanes)
                 return
             verdict = self.policy.verdict(options, for_handler, result, len(for_handler))
             if not all(ending.succeeded for ending in verdict):
-                self.snapshots.restore_all(for_handler, originals)
+                self.snapshots.restore_all(for_handler, originals)  # Undo changes to the messages.
+        # Merge both kinds of endings in the order of the batch. A message behind a retried one of its key must then be
+        # repeated too.
         if endings:
             endings.update(zip(map(id, for_handler), verdict, strict=True))
             verdict = keep_key_order(options, [endings[id(message)] for message in owned])
@@ -269,7 +284,7 @@ class BatchWorkerPool(WorkerPool):
     ) -> tuple[list[Delivery], list[object], dict[int, Ending]]:
         """Separate the messages that have expired or cannot be decoded from those that go to the handler.
 
-        Return the messages for the handler, their values, and the results of the others by their `id`.
+        Return the messages for the handler, their values, and the endings of the other messages by their `id`.
         """
         errors: dict[int, BaseException] = {}
         for message in self.expiry.candidates(messages):
@@ -279,6 +294,8 @@ class BatchWorkerPool(WorkerPool):
         if not errors:
             return messages, values, {}
         value_of = dict(zip(map(id, _without(messages, errors)), values, strict=True))
+        # Let the policy judge the errors. `Uncalled` has one entry for each message: its error, or None. The policy may
+        # also hold back messages without an error, so the verdict decides which go to the handler.
         verdict = self.policy.verdict(options, messages, Uncalled(map(errors.get, map(id, messages))), len(messages))
         endings = {id(ending.message): ending for ending in verdict if not ending.succeeded}
         for_handler = _without(messages, endings)
@@ -290,7 +307,7 @@ class BatchWorkerPool(WorkerPool):
         if decode is None:
             return list(messages)  # the handler takes the messages themselves, in its own list
         try:
-            if not isinstance(decode, KeyedDecoder):
+            if not isinstance(decode, KeyedDecoder):  # A `KeyedDecoder` also needs the key, so it takes the loop below.
                 return [decode(message.body) for message in messages]
         except Exception:
             pass  # find the faulty body below
@@ -306,8 +323,11 @@ class BatchWorkerPool(WorkerPool):
         return values
 
     def _settle_before(self, last: Delivery, messages: list[Delivery], endings: dict[int, Ending]) -> list[Delivery]:
-        """Settle the messages before `last` that have `endings`, and return all other messages. The batch's transaction
-        commits the position behind `last`, so the commit waits for these settlements."""
+        """Settle the messages before `last` that do not go to the handler, and return all other messages.
+
+        `last` is the last message for the handler. The batch's transaction commits the position in the log behind
+        `last`. That commit waits until all earlier messages are settled, so they cannot be settled after it.
+        """
         last_index = [id(message) for message in messages].index(id(last))
         earlier = [message for message in messages[:last_index] if id(message) in endings]
         self._settle_batch(earlier, self.policy.conclude([endings[id(message)] for message in earlier]), {})
@@ -317,16 +337,17 @@ class BatchWorkerPool(WorkerPool):
         self, worker: WorkerState, options: Options, messages: list[Delivery], values: list[object]
     ) -> object:
         """Call the handler with a batch, and return what it returns or raises."""
-        if self.policy.suspects and len(messages) == 1:
+        if self.policy.suspects and len(messages) == 1:  # It runs alone now, so it stops being a suspect.
             self.policy.suspects.discard(messages[0].message_id)
         batch = MessageBatch(list(messages), values)
         worker.start_call(batch, self.clock())
-        worker.share_call_number()
+        worker.share_call_number()  # Tasks that the handler starts then belong to this call.
         token = BATCH_CALL.set(BatchCall(options))
         try:
             result = await self.call(batch)
         except BaseException as error:
             result = self.result_of_error(worker, error)
+        # If the worker's coroutine is being closed, it no longer runs in its own context, and the reset would fail.
         if not worker.stop_reasons:  # a coroutine that is being closed has left its context
             BATCH_CALL.reset(token)
         return result
@@ -351,7 +372,7 @@ class BatchWorkerPool(WorkerPool):
                 self._settle_queue.append(Settlement(message, ACK))
             elif lane is None and isinstance(outcome, NotYet):
                 not_yet.append((message, outcome))
-            elif self._dispatch(message, outcome) and lane is not None:
+            elif self._dispatch(message, outcome) and lane is not None:  # True: it waits here, and keeps its lane.
                 behind_retry[lane] = []
         for message, outcome in reversed(not_yet):  # each returns to the front, so this keeps their order
             self._dispatch(message, outcome)

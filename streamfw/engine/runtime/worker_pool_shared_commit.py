@@ -1,14 +1,13 @@
-"""Workers whose single-message handlers share a transaction.
+"""Workers for `commit=SharedCommit(..)`: the handlers of several single messages share one transaction and one commit.
 
-Theory of operation
-    A worker takes a group of ready messages with their lanes (keys), calls their handlers one after another in one
-    transaction, and commits. It never waits for more messages. When the time is up, it commits early and requeues the
-    rest.
+A worker takes a *group* of ready messages, calls their handlers one after another in one transaction, and commits. It
+also takes their *lanes*, so that no other worker runs a later message of their keys. It never waits for more messages.
+When the group's time (`within`) is up, the worker commits early and requeues the rest.
 
-    A group has only one outcome: all acknowledged. Anything else rolls it back and counts for nothing, because sharing
-    may have caused it, by a lock or by what an earlier handler left behind. The messages are requeued in order, and the
-    one that failed then runs in a transaction of its own, where its outcome counts. If the commit failed, all of them
-    do. Savepoints would save the repetition, but cost every message a round trip.
+A group has only one outcome: all acknowledged. Anything else rolls the group back and uses no attempt, because the
+sharing may have caused the failure, by a lock or by what an earlier handler left behind. The messages are requeued in
+order. The message that failed then runs in a transaction of its own, where its outcome counts. If the commit itself
+failed, all messages of the group run alone. Savepoints would save the repetition, but cost every message a round trip.
 """
 
 from __future__ import annotations
@@ -49,6 +48,8 @@ class SharedWorkerPool(BatchWorkerPool):
         self._group_seconds = plan.sharing.within
         self._call_in_transaction = plan.sharing.transaction(self._call_each)
         self._group_size = self.batch.size  # the current limit of a group; it adapts to the handlers' speed
+        # The messages that must run alone, because they have failed in a group. They are kept by message id, because
+        # the source may deliver a message again.
         self._run_alone_ids: set[str] = set()  # message ids, because the source may deliver a message again
         self._contended_until = -math.inf  # no transaction is shared before this time
 
@@ -60,6 +61,7 @@ class SharedWorkerPool(BatchWorkerPool):
         ready = self.ready
         active_lanes = self.lanes.active
         run_alone_ids = self._run_alone_ids
+        # Divide the ready messages among this worker, the idle workers, and the worker that is just waking, if any.
         size = min(self._group_size, math.ceil(len(ready) / (1 + len(self.idle_signals) + self._is_spare_waking)))
         if self.paused_buffer is not None or self.clock() < self._contended_until:
             size = 1
@@ -67,7 +69,7 @@ class SharedWorkerPool(BatchWorkerPool):
         while ready and len(messages) < size:
             message = ready[0]
             lane = message.lane
-            if lane is not None and lane in active_lanes and lane not in own_lanes:
+            if lane is not None and lane in active_lanes and lane not in own_lanes:  # Another worker has this key.
                 self.lanes.park(lane, ready.popleft())
                 continue
             may_expire = self.expiry.checks_all or (message.may_expire and message.raw_headers is not None)
@@ -77,7 +79,7 @@ class SharedWorkerPool(BatchWorkerPool):
                 or (run_alone_ids and message.message_id in run_alone_ids)
                 or (may_expire and self._has_expired(message))
             ):
-                if messages:
+                if messages:  # End the group before this message. Otherwise take the message alone.
                     return
                 size = 1
             if lane is not None:
@@ -91,6 +93,7 @@ class SharedWorkerPool(BatchWorkerPool):
     async def _handle_batch(self, worker: WorkerState, messages: list[Delivery]) -> None:
         """Run a group or a single message, settle the messages that have an outcome, and requeue the others."""
         started_at = self.clock()
+        # `may_start` lets the source check its claims, and removes the messages that must not start now.
         if started_at > self.skip_checks_until and not self.may_start(worker, messages):
             return
         lanes = self._lanes_of(messages)
@@ -111,7 +114,11 @@ class SharedWorkerPool(BatchWorkerPool):
         self.enqueue_first(messages[len(outcomes) :])
 
     def _resize(self, handled: int, started_at: float) -> None:
-        """Limit the next group to what fits into its time, because other workers cannot start the rest."""
+        """Adapt the size of the next group, after `handled` messages have run since `started_at`.
+
+        A group should contain only what fits into its time, because other workers cannot start the rest meanwhile. The
+        size at most doubles.
+        """
         fitting = self._group_seconds * handled / max(self.clock() - started_at, 1e-6)
         self._group_size = min(self.batch.size, 2 * self._group_size, math.ceil(fitting))
 
@@ -132,6 +139,7 @@ class SharedWorkerPool(BatchWorkerPool):
         After a rollback, the result is empty, and the next groups are half as large.
         """
         snapshots = list(map(self.snapshots.take, messages))
+        # The worker keeps the whole list. `group` gets its own copy, which `_call_each` shortens.
         worker.start_call(MessageBatch(list(messages), []), self.clock())
         group = MessageBatch(list(messages), [])
         try:
@@ -143,26 +151,32 @@ class SharedWorkerPool(BatchWorkerPool):
         except BaseException as error:
             if isinstance(error, GeneratorExit) and asyncio.current_task(self._loop) is not worker.task:
                 raise  # the worker's coroutine is being closed
-            result = type(error)
+            result = type(error)  # The error counts for nothing. Its type is only logged.
         if result is ACK or result is SETTLED:
             return [self.policy.outcome(message, result) for message in group.messages]
         self.snapshots.restore_all(messages, snapshots)
         logger.debug("%s: a shared transaction was rolled back: %r", self._where, result)
         if len(self._run_alone_ids) > MAX_REMEMBERED_MESSAGES:
             self._run_alone_ids.clear()
+        # `group` now has only the message that failed, or all handled messages if the commit failed.
         self._run_alone_ids.update(message.message_id for message in group.messages)
         self._group_size = max(1, self._group_size // 2)
+        # The last step took so long that it may have waited for a lock.
         if self.clock() - worker.started_at >= LOCK_WAIT:
             self._contended_until = self.clock() + CONTENTION_SECONDS
         return []
 
     async def _call_each(self, group: MessageBatch) -> Outcome:
-        """Call the handlers in the open transaction. `group` keeps the handled messages, or the one that failed."""
+        """Call the handler for each message in the open transaction. Return `ACK` to commit, or `RELEASE` to roll back.
+
+        This method changes `group.messages` in place, and its callers read the list afterwards. After a success, the
+        list has the messages that were handled. After a failure, it has only the message that failed.
+        """
         worker = CURRENT_WORKER.get()
         messages = cast("list[Delivery]", group.messages)
         started_at = self.clock()
         expirable = self.expiry.candidates(messages)
-        worker.finish_shared_call()
+        worker.finish_shared_call()  # Clear the state of the group's own call before the first handler.
         initial_context = copy_context()
         for count, message in enumerate(messages, 1):
             succeeded = False
@@ -174,7 +188,9 @@ class SharedWorkerPool(BatchWorkerPool):
                     messages[:] = [message]
             if not succeeded:
                 return RELEASE
-            worker.restart_clock()
+            worker.restart_clock()  # Each handler gets the whole timeout. This sets `started_at` to now.
+            # Commit early if the group's time is up, if the source must check its claims, if the workers pause or stop,
+            # or if a handler has changed the context.
             is_time_up = (
                 worker.started_at - started_at >= self._group_seconds or worker.started_at > self.skip_checks_until
             )
@@ -184,7 +200,7 @@ class SharedWorkerPool(BatchWorkerPool):
                 or self.is_stopping
                 or context_if_unchanged(initial_context) is None
             ):
-                del messages[count:]
+                del messages[count:]  # This also ends the loop.
         self._resize(len(messages), started_at)
         return ACK
 
@@ -197,6 +213,7 @@ class SharedWorkerPool(BatchWorkerPool):
         finally:
             message.unit = None
             worker.finish_shared_call()
-        # A handler may have caught the error of a lock that only the sharing has caused.
+        # `watch.waited` tells that a statement has waited in vain for a lock. The handler may have caught that error
+        # and succeeded, but only the sharing may have caused it. So the group must not commit.
         waited = unit.watch is not None and unit.watch.waited
         return result is ACK and not worker.stop_reasons and not waited and not unit.was_ended()

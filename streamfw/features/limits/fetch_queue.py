@@ -1,15 +1,20 @@
 """Decides which subscriptions of a template may fetch, so that together they fetch no more than one subscriber would.
 
-The template has *capacity* for its free workers, and for the further calls that they can soon start
-(`WorkerQuota.calls_ahead`). Ready messages that wait for a worker use that capacity. Without capacity, a subscription
-waits in a queue before its next fetch. Each handler that ends *admits* the subscription with the fewest running
-handlers, and among equals the one whose last handler started earliest.
+A *template* is a subscriber with many subscriptions, such as one per tenant, which share its workers. If 1,000
+subscriptions each fetched a full prefetch for 4 workers, the process would hoard messages that others could handle.
 
-A fetch reserves nothing, because that of an idle subscription lasts for ever. So if the capacity is still free after
-`pace`, twice as many subscriptions are admitted. For the same reason, fetches may bring more than fits. The capacity is
-then negative, and the subscriptions release the excess.
+So the template has a *capacity*: its free workers, plus the further calls that they can soon start
+(`WorkerQuota.calls_ahead`). Fetched messages that wait for a worker use that capacity. Without capacity, a subscription
+waits in the `FetchQueue` before its next fetch. Each handler that ends *admits* one subscription, which may then fetch.
+It is the subscription with the fewest running handlers, and among equals the one whose last handler started earliest.
 
-The first fetch of a subscription is paced too. After a restart, all of them would claim their backlogs at once.
+An admitted fetch reserves no capacity, because the fetch of a subscription without messages never returns. So if the
+capacity is still free after `pace` seconds, twice as many subscriptions are admitted, and so on. For the same reason,
+the fetches may bring more than fits. The capacity is then negative, and the subscriptions give the excess back to the
+broker.
+
+The first fetch of a subscription always goes through the queue. Otherwise, after a restart, all subscriptions would
+claim their backlogs at once.
 """
 
 from __future__ import annotations
@@ -26,7 +31,7 @@ PACE: Final = 0.025  # seconds in which an admitted subscription usually gets it
 class FetchWaiter(Protocol):
     """A subscription that wants to fetch."""
 
-    last_start_at: float
+    last_start_at: float  # when its latest handler started
 
     @property
     def running(self) -> int:
@@ -73,7 +78,11 @@ class FetchQueue:
             self._timer = None
 
     def record_handler_end(self, is_slow: bool) -> None:
-        """Admit one subscription if a handler's end has left capacity. `is_slow`: nothing is fetched ahead."""
+        """Admit one subscription if a handler's end has left capacity.
+
+        `is_slow` is true if handlers are so slow that nothing is fetched ahead. The freed worker is then meant for the
+        admitted subscription.
+        """
         if self._waiters and self._has_capacity():
             self._admit(1, for_free_worker=is_slow)
 
@@ -83,6 +92,7 @@ class FetchQueue:
             self._admit_more(1)
 
     def _admit_more(self, count: int) -> None:
+        """End the wait for earlier admissions, and admit `count` subscriptions if capacity is still free."""
         self._timer = None
         if self._waiters and self._has_capacity():
             self._admit(count, for_free_worker=False)
@@ -91,7 +101,8 @@ class FetchQueue:
         """Let `count` subscriptions fetch, and start the timer that admits twice as many after `pace`."""
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(self.pace, self._admit_more, 2 * count)
-        # At most as many subscriptions as there are workers have a running handler, so this includes enough others.
+        # Only the head of a long queue is searched. At most `_workers` subscriptions have a running handler, so the
+        # head includes `count` subscriptions without one.
         head = islice(self._waiters, count + self._workers)
         for waiter in nsmallest(count, head, key=lambda waiter: (waiter.running, waiter.last_start_at)):
             del self._waiters[waiter]

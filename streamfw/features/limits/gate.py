@@ -1,7 +1,13 @@
 """The state of one `Limit` in one process. It is called a *gate*, because a handler must pass it to start.
 
-A limit with ``per=`` is a *rate*, and counts the starts within that period. One without counts the running handlers,
-each of which needs a *permit*. `Limiter` passes the gates, and `Reservations` keeps them in step with a store.
+There are two kinds of limits:
+
+- A limit with `per=` is a *rate*, such as 100 starts per minute. Its gate keeps the start times within that period.
+- A limit without `per=` bounds the running handlers. Each of them needs a *permit*.
+
+`Limiter` asks `Gate.delay` before a handler starts, and then calls `record_start` and `record_end`. If a limit applies
+over several processes, a store such as a database may have to grant the starts or permits first. `Reservations`
+requests them, and writes the answers into the gate.
 """
 
 from __future__ import annotations
@@ -21,7 +27,7 @@ SPARE_PERMIT_SECONDS = 30.0  # how long after the last start a process may keep 
 class PermitLease(msgspec.Struct):
     """The permits of one gate that a store has granted to this process. Times are those of the event loop.
 
-    - `permits`: how many the store counts for this process, since `renewed_at`.
+    - `permits`: how many permits the store counts for this process. They were last renewed at `renewed_at`.
     - `wanted`: how many more to request, for waiting workers.
     - `is_fresh`: a permit was granted or used since the last check for unused ones.
     - `is_waiting`: the last request has left the process without any permit.
@@ -46,11 +52,11 @@ class PermitLease(msgspec.Struct):
 
 
 class TimeSlice(msgspec.Struct):
-    """The state of this process at a rate that processes use in turns.
+    """This process's turn at a rate that several processes use in turns, so that a busy process cannot keep all of it.
 
-    - `is_waiting`: its last request was refused.
-    - `is_over`: its turn has ended because another process waits, so its next request reserves nothing.
-    - `check_at`: when it checks for waiting processes again.
+    - `is_waiting`: the process's last request was refused.
+    - `is_over`: its turn has ended because another process waits. Its next request then reserves nothing.
+    - `check_at`: when it next asks the store whether other processes wait.
     """
 
     is_waiting: bool = False
@@ -61,9 +67,14 @@ class TimeSlice(msgspec.Struct):
 class Gate:
     """One limit, of the whole subscriber or of one `key`. Times are those of the event loop.
 
-    `count` is this process's share. For a stored rate, `reserved` handlers may start until `reserved_until`, and the
-    store is not asked again before `refused_until`. If the store also counts running handlers, `lease` has this
-    process's permits. A rate at which processes take turns has a `time_slice`.
+    `count` is how much of the limit this process may use. A gate has one of three forms:
+
+    - Not `stored`: the gate alone decides, by its running handlers or its `start_times`.
+    - A stored rate: the store has also granted `reserved` starts, which are valid until `reserved_until`. If processes
+      take turns at the rate, the gate has a `time_slice`.
+    - Stored permits: `lease` has the permits that the store has granted to this process.
+
+    After the store has refused a request, it is not asked again before `refused_until`.
     """
 
     __slots__ = (
@@ -96,20 +107,24 @@ class Gate:
     def delay(self, now: float) -> float:
         """Return the seconds until another handler may start.
 
-        The result is infinite if that needs the end of a running handler, or more permits.
+        The result is infinite if no wait helps: a running handler must end first, or this process's share must grow.
+        Even at 0, the store may still have to grant the start; see `needs_reservation`.
         """
+        # This process has room. But if it needs the store, it must wait out the store's last refusal.
         if self.used(now) < self.count:
             if self.lease is not None and not self.needs_reservation(now):
                 return 0.0
             return max(0.0, self.refused_until - now)
         if self.limit.per is None or not self.count:
             return math.inf
+        # The rate is used up. There is room again when the `count`-th latest start leaves the period.
         return self.start_times[-self.count] + self.limit.per - now
 
     def needs_reservation(self, now: float) -> bool:
         """Return whether the store must be asked before a handler starts."""
         if self.lease is not None:
             return self._running >= self.lease.permits or now >= self.reserved_until
+        # A stored rate needs the store unless a reserved start is left and still valid.
         return not (self.reserved and now < self.reserved_until) and self.stored
 
     def record_start(self, now: float) -> None:

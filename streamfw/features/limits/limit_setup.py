@@ -1,6 +1,18 @@
-"""Decides at build where each limit of a subscriber is counted, and makes the subscriber's `Limiter`.
+"""Decides where each limit of a subscriber is counted, and makes the subscriber's `Limiter`. This happens when the app
+is built.
 
-A limit is counted in the process alone, divided among processes by the subscriber's source, or kept in a store.
+A limit is counted in one of three ways:
+
+- In each process alone (`each_process=True`).
+- By the subscriber's source, which divides the limit among the processes. A source may support two *kinds* of limits:
+  "group" for the whole subscriber, and "key" for each key.
+- In a *store*: a broker, usually on a database, that keeps the counts for all processes. It keeps rates (`RateStore`),
+  and the kinds that the source does not support. A broker that is a `PermitStore` can also keep its own subscribers'
+  *permits*, the rights to run one handler each.
+
+`find_shared_limits` runs once for the app, and finds the limits that several subscribers count together. Then each
+subscriber gets a `LimitSetup`. A *template* is a subscriber with many subscriptions. A `process_local` broker lives in
+memory, so other processes cannot see it.
 """
 
 from __future__ import annotations
@@ -30,20 +42,22 @@ def find_shared_limits(
     app_store: str | None,
     warn: Callable[[str], None],
 ) -> dict[tuple[int, int], SharedLimit]:
-    """Return the limits that subscribers share, by the `id` of the handler and of the limit.
+    """Return the limits that subscribers share, by the key `(id(handler), id(limit))`.
 
     `declared` includes the subscribers of other processes, so that all find the same name and store. `connection`
     returns the connection of a broker while the app runs.
     """
     shared: dict[tuple[int, int], SharedLimit] = {}
     for limit, subscribers in _counting_together(declared, warn):
-        if isinstance(limit, NamedLimit):
+        if isinstance(limit, NamedLimit):  # It has its own name, and is kept in the subscribers' broker.
             named = SharedLimit(limit.name, partial(connection, subscribers[0].broker_name), MemoryRates())
             shared.update({(id(declaration.handler), id(limit)): named for declaration in subscribers})
             continue
+        # A limit of a single subscriber is not shared, unless it covers the subscriptions of a template.
         spans_subscriptions = subscribers[0].template is not None and limit.shared is not False
         if len(subscribers) == 1 and not spans_subscriptions:
             continue
+        # Choose the store: the limit's own, or else the app's, or else a broker of these subscribers.
         own_brokers = [declaration.broker_name for declaration in subscribers]
         durable = [name for name in own_brokers if name not in brokers or not brokers[name].process_local]
         candidates = () if limit.each_process else (limit.store, app_store, *(durable or own_brokers))
@@ -60,6 +74,7 @@ def find_shared_limits(
                 f"it{SET_STORE_HINT}"
             )
         store_connection = None if store is None else partial(connection, store)
+        # The name must be the same in all processes, so it uses the limit's position in `limit=` and not its `id`.
         position = list(_limits_by_id(subscribers[0])).index(id(limit))
         shared_limit = SharedLimit(f"{app_name} {subscribers[0].where} {position}", store_connection, MemoryRates())
         shared.update({(id(declaration.handler), id(limit)): shared_limit for declaration in subscribers})
@@ -75,7 +90,12 @@ def _limits_by_id(declaration: Declaration) -> dict[int, Limit]:
 def _counting_together(
     declared: Sequence[Declaration], warn: Callable[[str], None]
 ) -> Iterator[tuple[Limit, list[Declaration]]]:
-    """Yield each limit with the subscribers that count as one under it; see `Limit.shared`."""
+    """Yield each limit with a group of subscribers that are counted together under it.
+
+    With `shared=True`, all subscribers that have the same `Limit` object form one group. With `shared=False`, each is
+    alone. By default, the subscribers of one function form a group.
+    """
+    # By the `id` of a limit: that limit, and its groups of subscribers.
     users: dict[int, tuple[Limit, list[list[Declaration]]]] = {}
     for declaration in sorted(declared, key=lambda declaration: declaration.where):
         for limit in _limits_by_id(declaration).values():
@@ -97,7 +117,10 @@ def _counting_together(
 
 
 class LimitSetup:
-    """The limits of one subscriber. Those that its source cannot enforce are kept in the app's `store`."""
+    """The limits of one subscriber.
+
+    `store` is the name of the app's store, which keeps what the source cannot enforce.
+    """
 
     def __init__(
         self, declaration: Declaration, capabilities: Capabilities, brokers: Mapping[str, Broker], store: str | None
@@ -117,7 +140,8 @@ class LimitSetup:
             limit.kind for limit in self._limits if limit.kind is not None and limit.kind not in supported_kinds
         }
         self._with_named_store = [limit for limit in self._limits if limit.store is not None]
-        # The name of the broker that stores the rates, if any.
+        # The name of the broker that stores the rates, if any. It is the store that a limit names, or else the
+        # subscriber's own broker if that can store rates, or else the app's store.
         self._rate_store = (
             self._with_named_store[0].store
             if self._with_named_store
@@ -133,13 +157,20 @@ class LimitSetup:
     def make_limiter(
         self, connection: Callable[[str], Connection], shared_in_app: Mapping[tuple[int, int], SharedLimit]
     ) -> Limiter | None:
-        """Return the limiter, if there are limits. `connection` returns that of a broker while the app runs."""
+        """Return the limiter, or None if the subscriber has no limits.
+
+        `connection` returns the connection of a broker, by name, while the app runs. `shared_in_app` is the result of
+        `find_shared_limits`.
+        """
+        # Pick the shared limits that belong to this handler and to this subscriber, by the `id` of the limit.
         shared = {
             limit_id: shared_limit
             for (handler_id, limit_id), shared_limit in shared_in_app.items()
             if handler_id == self._handler_id
         }
         shared = {id(limit): shared[id(limit)] for limit in self._limits if id(limit) in shared}
+        # A shared limit brings its store. The other limits need one for a rate over all processes, or for a kind that
+        # the source cannot enforce.
         needs_own_store = any(
             limit.is_shared_rate or limit.kind in self._unsupported_kinds
             for limit in self._limits
@@ -147,22 +178,27 @@ class LimitSetup:
         )
         store_name = self._rate_store or self._broker
         if self._broker_has_permits and store_name in self._brokers and self._brokers[store_name].process_local:
-            store_name = self._broker  # other processes have other memory
+            store_name = self._broker  # Other processes cannot see a store in memory.
         store = partial(connection, store_name) if needs_own_store else None
         broker = partial(connection, self._broker) if self._broker_has_permits else None
         reservations = Reservations(self._where, store, shared, broker)
         return create_limiter(self._limits, reservations, self._unsupported_kinds) if self._limits else None
 
     def useful_workers(self, workers: int) -> int:
-        """Return how many of the workers can run at once. Further ones would keep messages from free processes."""
+        """Return how many of the workers can run at once under the limits for each process.
+
+        Further workers would only keep messages from other processes that are free.
+        """
         counts = [
             limit.count for limit in self._limits if limit.each_process and limit.per is None and limit.by is None
         ]
         return min([workers, *counts])
 
     def from_store(self) -> Iterator[str]:
-        """Yield what the app's store keeps; see `BuiltSubscriber.from_store`."""
-        if self._rate_store == self._store != self._broker:
+        """Yield "limit" and "rate" if the app's store keeps these for this subscriber; see
+        `BuiltSubscriber.from_store`.
+        """
+        if self._rate_store == self._store != self._broker:  # The app's store has the rates, and is another broker.
             if self._unsupported_kinds:
                 yield "limit"
             if any(limit.is_shared_rate for limit in self._limits):

@@ -1,19 +1,25 @@
-"""Enforces the limits of a subscriber while it runs; see `Limit`.
+"""Enforces the limits of a subscriber while it runs, such as 5 handlers at once, or 100 starts per minute for each key.
 
-Each limit is a *gate*, which knows how many handlers run, or when the last ones started. For limits of the whole
-subscriber, a worker waits before its handler starts. So no more messages are fetched than can be handled soon. For
-limits of a key, the message is *parked* instead: it waits without a worker, which takes another one. A handler passes
-all its gates at the moment it starts, so a wait for one limit uses up nothing of another.
+`with_limits` wraps the handler. Before each call it awaits `Limiter.acquire`, and afterwards it calls
+`Limiter.release`. The state of each `Limit` is a *gate*, which knows how many handlers run, or when the last ones
+started. A handler passes all its gates at the moment it starts, so a wait for one limit uses up nothing of another. A
+message that cannot start waits in one of three ways:
 
-A parked message may also be *deferred*: it goes back to its source as a retry with a short delay.
+- For a limit of the whole subscriber, its worker waits with it. So no more messages are fetched than can be handled
+  soon.
+- For a limit of a key, the message is *parked*: it waits in the process without a worker, which takes another message.
+  The limiter *resumes* it when its key has room.
+- A parked message may be *deferred*: it goes back to its source as a retry with a short delay.
 
-If a limit applies over several processes, the source says how many permits this one has (`Permits`). Rates are also
-stored (`Reservations`), and so are the kinds of limits that the source cannot divide.
+If a limit applies over several processes, the source says how many *permits* (rights to run one handler) this process
+has; see `Permits`. Rates are also kept in a store, and so are the kinds of limits that the source cannot divide.
+`Reservations` talks to that store.
 
-A *lock* is a `NamedLimit` of one running handler per key. The messages that wait for a lock stay in their table, if the
-source requests the permits before it claims (`Locks`).
+A *lock* is a `NamedLimit` of one running handler per key. If the source requests the locks before it claims (`Locks`),
+the messages that wait for a lock stay in their table.
 
-The subscription of a template always has a limiter, whose last gate is the `WorkerQuota` of that template.
+A *template* is a subscriber with many subscriptions, which share its workers. Each of them has a limiter, whose last
+gate is the template's `WorkerQuota`. The *pump* is the subscriber's loop, which fetches messages and runs the workers.
 """
 
 from __future__ import annotations
@@ -70,10 +76,17 @@ class _KeyState:
 
 
 class Limiter:
-    """The limits of one subscriber. It outlasts a pause of that subscriber.
+    """The limits of one subscriber. It outlasts a pause of that subscriber, which ends one pump and later starts
+    another.
 
-    It implements `Permits` for the source, except for the kinds of limits in `in_store`, which `reservations` alone
-    enforces. The reservations may also take over the limits of the group; see `connect`.
+    It has three users, each with its own section of methods:
+
+    - The pump calls `connect` and `open` at its start, `interrupt` when it pauses, and `close` at its end.
+    - The source reads `total` and `in_use`, and calls `allow`. That is the protocol `Permits`.
+    - The workers call `acquire`, and then `release` or `park`.
+
+    `in_store` names the kinds of limits ("group", "key") that the source cannot enforce. `reservations` alone enforces
+    these. The reservations may also take over the limits of the group; see `connect`.
     """
 
     def __init__(
@@ -84,14 +97,14 @@ class Limiter:
         limits = _strictest(limits, self._shared)
         self._stored_kinds = in_store
         self._key_limits = [limit for limit in limits if limit.by == "key"]
-        # Those for the whole subscriber.
+        # The gates of the limits for the whole subscriber.
         self._gates = [Gate(limit, None, self._is_stored(limit)) for limit in limits if limit.by is None]
 
         # The permits that the source divides among the group's processes; see `Permits`.
         self.total = None if "group" in in_store else _total_of_group(limits)
-        # Those of `_gates` that apply over all processes.
+        # The gates among `_gates` that apply over all processes.
         self._group_gates = [] if self.total is None else [gate for gate in self._gates if gate.limit.kind]
-        # All messages of a key must go to one process; see `Permits`.
+        # Whether all messages of a key must go to one process; see `Permits`.
         self.by_key = "key" not in in_store and any(map(_needs_one_process_per_key, limits))
         self.running_per_key = _running_per_key(limits)  # the most handlers of one key at a time, or None
         self.counts_running_by_key = self.by_key and self.running_per_key is not None
@@ -117,7 +130,7 @@ class Limiter:
         self._uncounted_delay = 0.0  # the longest of their delays that `_all_back_at` does not include yet
         self._is_open = True  # False once the pump stops
         self.deadline = math.inf  # of a drain, by the loop's clock; no worker waits for a rate beyond it
-        self.member: QuotaMember | None = None  # only the subscription of a template has one
+        self.member: QuotaMember | None = None  # set only for the subscription of a template
 
     def join_quota(self, quota: WorkerQuota) -> None:
         """Make each handler also wait for a worker of its template."""
@@ -184,7 +197,7 @@ class Limiter:
 
     @property
     def trouble(self) -> str | None:
-        """The reason why workers wait for the store of the rates."""
+        """The error of the store, for health, if workers or messages wait for that store. Otherwise None."""
         return (
             self._active_reservations.trouble
             if self._active_reservations is not None and (self._waiting_workers or self.awaited)
@@ -193,7 +206,10 @@ class Limiter:
 
     @property
     def waiting_count(self) -> int:
-        """The number of messages that wait for a limit outside of the lanes: with a worker, or at their source."""
+        """The number of messages that wait for a limit with a worker, or at their source.
+
+        Parked messages do not count.
+        """
         now = time.monotonic()
         return len(self._waiting_workers) + sum(
             [count for second, count in list(self._deferred_counts.items()) if second > now]
@@ -203,9 +219,11 @@ class Limiter:
     def share_is_used(self) -> bool:
         """Whether a further message would wait for a limit, while another process might begin it."""
         now = asyncio.get_running_loop().time()
+        # The gates at which other processes may have room of their own.
         shares = [gate for gate in self._gates if gate.limit.each_process or gate.count < gate.limit.count]
         if any(gate.used(now) + len(self._waiting_workers) >= gate.count for gate in shares):
             return True
+        # Or the store has refused more permits, which other processes have.
         return bool(self._waiting_workers) and any(gate.refused_until > now for gate in self._group_gates)
 
     def interrupt(self, close: bool = False) -> None:
@@ -230,6 +248,7 @@ class Limiter:
             return _MIN_DEFER_DELAY
         now = asyncio.get_running_loop().time()
         key.parked.pop(id(message), None)
+        # Wait until the key's rate has room, and a little longer than the key's previous deferred message.
         delay = max(
             _MIN_DEFER_DELAY,
             _finite_delay_of(key.gates, now),
@@ -245,7 +264,8 @@ class Limiter:
     def are_all_deferred_due(self) -> bool:
         """Return whether all messages of `defer_to_source` are due again.
 
-        Call this only when their settlements are stored, because a delay starts then.
+        A delay starts only when the source has stored the settlement. So call this only after that: it counts the
+        latest delays from now.
         """
         now = time.monotonic()
         self._all_back_at = max(self._all_back_at, now + self._uncounted_delay)
@@ -262,7 +282,10 @@ class Limiter:
         self._deferred_counts[second] += 1
 
     def forget(self, message: Delivery) -> None:
-        """Resume the next message of a key at once, if the resumed one will never start."""
+        """Record that a message will never start.
+
+        If it was just resumed, resume the next message of its key at once.
+        """
         if message.key is not None and (key := self._keys.get(message.key)) is not None and key.resumed is message:
             self._resume_next(key)
 
@@ -273,11 +296,13 @@ class Limiter:
 
     @property
     def keeps_jobs_at_source(self) -> bool:
-        """Whether jobs that cannot start should wait at their source.
+        """Whether jobs that cannot start should wait at their source, and not in this process.
 
-        They do under a `NamedLimit`, because only there does a unique job keep further messages with its unique key
-        from being published. A blocking test publishes nothing meanwhile, and its ``settle`` would not wait for the
-        message.
+        They should if all limits are a `NamedLimit` by key. A unique job keeps further messages with its unique key
+        from being published only while it waits at its source.
+
+        A blocking test is the exception. It publishes nothing meanwhile, and its `settle` would not wait for a message
+        at the source.
         """
         return self.only_named_keys and SYNC_TEST_THREAD.get() is None
 
@@ -292,6 +317,7 @@ class Limiter:
         """How many of the group's `total` permits this process needs at the moment. See `Permits.in_use`."""
         now = asyncio.get_running_loop().time()
         total = self.total or 0
+        # Each gate's use is scaled from its own count to `total`. The fullest gate decides.
         return max(
             (math.ceil(gate.used(now) * total / gate.limit.count) for gate in self._gates if gate.limit.kind), default=0
         )
@@ -312,6 +338,7 @@ class Limiter:
         if not self._is_open or self._active_reservations is None:
             return set()
         now = asyncio.get_running_loop().time()
+        # Ask the store only for the keys that are free in this process. A refusal gives the key's gates a delay.
         self._forget_unused_keys(now)
         gates = {name: self._key_state(name).gates for name in keys}
         free = {name: key_gates for name, key_gates in gates.items() if _delay_of(key_gates, now) <= 0}
@@ -328,40 +355,48 @@ class Limiter:
     async def acquire(self, message: Delivery | None = None, slot: WorkerState | None = None) -> bool:
         """Wait until the handler may start, and count it in all its gates. Workers are served in order.
 
-        Return False if the wait was interrupted, if the message has to wait for its key, or if the deadline of the
-        worker's `slot` has passed. After True, call `release` when the handler ends. `message` is None for a batch.
+        Return False if the wait was interrupted, if the message has to wait for its key, or if the message has expired.
+        `slot` is the state of the calling worker. After True, call `release` when the handler ends. `message` is None
+        for a batch.
         """
         clock = asyncio.get_running_loop().time
-        # With limits of keys alone, a drain can still finish the messages that keep a log's position from advancing.
+        # A stopping pump waits for no limit of the whole subscriber. But with limits of keys alone, a drain can still
+        # finish the messages that keep a log's position from advancing.
         if not self._is_open and self._gates:
             return False
         self._forget_unused_keys(clock())
         signal = Signal()
         self._waiting_workers[signal] = message
         try:
+            # Each round checks everything again. `interrupt` ends the loop by removing the signal.
             while signal in self._waiting_workers:
                 if slot is not None and slot.deadline and slot.is_past_deadline():
                     return False
                 now = clock()
                 key = self._key_state_of(message)
+                # The key is at its limit. The caller parks the message.
                 if key is not None and _delay_of(key.gates, now) > 0:
                     return False
                 gates = self._gates if key is None else self._gates + key.gates
                 if not gates and self.member is None:
                     return True
 
+                # Only the first worker in the queue watches the gates. The others sleep until they are first.
                 is_first = next(iter(self._waiting_workers)) is signal
                 delay = _delay_of(self._gates, now) if is_first else math.inf
                 outlasts_drain = self.deadline < now + delay < math.inf
                 if outlasts_drain:
                     return False
+                # Wait for the first obstacle: the gates, then a worker of the template, then the store. If there is
+                # none, start.
                 if delay > 0:
                     if is_first and self.member is not None:
-                        self.member.withdraw("limiter")
+                        self.member.withdraw("limiter")  # Leave the template's worker to others meanwhile.
                     await (signal.wait() if delay == math.inf else signal.wait_for(max(delay, _MIN_TIMER_SECONDS)))
                 elif self.member is not None and not self.member.request_turn("limiter"):
                     await signal.wait()
                 elif self._active_reservations is not None and any(gate.needs_reservation(now) for gate in gates):
+                    # A drain does not wait for a failing store.
                     if not self._is_open and self._active_reservations.trouble:
                         return False
                     self._active_reservations.request(self._gates_to_reserve)
@@ -389,13 +424,17 @@ class Limiter:
             self._resume_next(key)
 
     def park(self, message: Delivery) -> float:
-        """Return the seconds that a message waits after `acquire` has refused it. Its key resumes it earlier."""
+        """Park a message that `acquire` has refused, and return the seconds for which the pump should delay it.
+
+        That delay is very long, because the key resumes the message as soon as it has room. If the message does not
+        wait here for its key, it is not parked, and the delay is short.
+        """
         now = asyncio.get_running_loop().time()
         key = self._key_state_of(message)
         if key is None or self.are_claimed or not self._is_open or _delay_of(key.gates, now) <= 0:
             return _INTERRUPTED_DELAY
         key.parked[id(message)] = message
-        if key.resumed is message:
+        if key.resumed is message:  # It was refused again, so it keeps its place at the front.
             key.parked.move_to_end(id(message), last=False)
         key.resumed = None
         self._resume_later(key, _delay_of(key.gates, now))
@@ -437,12 +476,14 @@ class Limiter:
         """
         if len(self._keys) < self._prune_at_size:
             return
+        # The keys of the running requests.
         in_flight = (
             {gate.key for gate in chain(*self._active_reservations.in_flight)}
             if self._active_reservations is not None
             else set()
         )
         self._keys = {name: key for name, key in self._keys.items() if name in in_flight or _is_key_in_use(key, now)}
+        # The threshold grows with the keys in use, so that pruning costs constant time per key.
         self._prune_at_size = _PRUNE_KEYS_FROM + 2 * len(self._keys)
 
     def _resume_next(self, key: _KeyState) -> None:
@@ -451,9 +492,9 @@ class Limiter:
         delay = _delay_of(key.gates, asyncio.get_running_loop().time())
         while delay <= 0 and key.parked:
             _, message = key.parked.popitem(last=False)
-            if self._resume(message):
+            if self._resume(message):  # False: the message has left the process, so try the next.
                 key.resumed = message
-                delay = _RESUME_TIMEOUT
+                delay = _RESUME_TIMEOUT  # Resume the next one then, unless this one starts earlier.
         self._resume_later(key, delay)
 
     def _resume_later(self, key: _KeyState, delay: float) -> None:
@@ -469,19 +510,23 @@ class Limiter:
         now = asyncio.get_running_loop().time()
         if not self._waiting_workers:
             return []
-        # Without limits of the whole subscriber, no waiting worker has to wait for another.
+        # How many of the next messages will certainly start. Without limits of the whole subscriber, no waiting worker
+        # has to wait for another.
         certain_count = 1 if self._gates else len(self._waiting_workers)
-        # As many as have started recently.
+        # How many more will probably start soon: as many as have started recently.
         likely_count = sum(started_at > now - _RESERVE_AHEAD_SECONDS for started_at in self._recent_starts)
         gates = list(self._gates)
         for gate in gates:
             if gate.lease is not None:
                 gate.lease.wanted = len(self._waiting_workers)
+        # Add the gates of these messages' keys. For a message that is only likely to start, an unused reservation must
+        # be cheap.
         for position, message in enumerate(
             islice(chain(self._waiting_workers.values(), self._upcoming()), certain_count + likely_count)
         ):
             if (key := self._key_state_of(message)) is not None and _delay_of(key.gates, now) <= 0:
                 gates += [gate for gate in key.gates if position < certain_count or _is_cheap_to_reserve(gate.limit)]
+        # Keep each gate once, and only if it needs the store and may ask it now.
         needed = {
             (id(gate.limit), gate.key): gate for gate in gates if gate.needs_reservation(now) and gate.delay(now) <= 0
         }
@@ -505,6 +550,7 @@ def _is_key_in_use(key: _KeyState, now: float) -> bool:
 
 
 def _total_of_group(limits: Sequence[Limit]) -> int | None:
+    """Return the smallest count of the limits for the whole group, or None if there is no such limit."""
     return min((limit.count for limit in limits if limit.kind == "group"), default=None)
 
 
@@ -536,6 +582,7 @@ def _strictest(limits: Sequence[Limit], shared: Collection[int]) -> list[Limit]:
     """
     strictest: dict[object, Limit] = {}
     for limit in limits:
+        # A limit that is shared with other subscribers is never merged with another.
         identity = id(limit) if id(limit) in shared else (limit.per, limit.by, limit.each_process)
         if identity not in strictest or limit.count < strictest[identity].count:
             strictest[identity] = limit
@@ -543,7 +590,10 @@ def _strictest(limits: Sequence[Limit], shared: Collection[int]) -> list[Limit]:
 
 
 def choose_by_key(with_key: Call, without_key: Call) -> Call:
-    """Return a call in which messages without a key do not pay for the limits of keys."""
+    """Return a call that uses `with_key` for a message with a key, and `without_key` for any other.
+
+    So messages without a key skip the cost of the limits of keys.
+    """
 
     def choose(message: Any) -> Any:
         return without_key(message) if message.key is None else with_key(message)
@@ -558,20 +608,22 @@ def with_limits(call: Call, limiter: Limiter, batch: bool) -> Call:
     """
 
     async def call_within_limits(message: Any) -> Any:
-        slot = CURRENT_WORKER.get()
+        worker = CURRENT_WORKER.get()
         single_message = None if batch else message
-        slot.stop_clock()
-        if not await limiter.acquire(single_message, slot):
+        worker.stop_clock()
+        if not await limiter.acquire(single_message, worker):
             return NotYet(_INTERRUPTED_DELAY if batch else limiter.park(message))
         member = limiter.member
         started_at = 0.0 if member is None else member.last_start_at
         try:
-            if not batch and message.lost:  # while it waited; another process may have it by now
+            if not batch and message.lost:  # Its claim has ended during the wait, so another process may have it.
                 return NotYet(_INTERRUPTED_DELAY)
-            slot.start_clock(in_thread=False)
+            worker.start_clock(in_thread=False)
             return await call(message)
         finally:
-            if slot.abandoned_thread is None:  # otherwise the handler still runs, and its permits end as after a kill
+            # An abandoned thread still runs the handler. Its permits are not released, and end as after a kill of the
+            # process.
+            if worker.abandoned_thread is None:  # otherwise the handler still runs, and its permits end as after a kill
                 limiter.release(single_message)
             if member is not None:
                 member.finish_call(time.monotonic() - started_at)

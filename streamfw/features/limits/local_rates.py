@@ -1,4 +1,9 @@
-"""Stores the rates of limits in memory, for the memory broker and for limits that are shared only within a process."""
+"""Stores the rates of limits in memory, for the memory broker and for limits that are shared only within a process.
+
+It does in memory what a database does for a rate over several processes. A *member* is one user of a rate, such as a
+subscriber. It sends a `RateClaim` with its own recent starts and the number of further starts that it wants. It is
+granted what the other members leave of the rate.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +28,7 @@ class MemoryRates:
     async def reserve(self, scope: str, member: str, claims: Sequence[RateClaim]) -> Sequence[RateGrant]:
         """Grant each claim what the other members leave of its rate. See `Rates.reserve`."""
         now = asyncio.get_running_loop().time()
+        # Drop the rates whose entries have all expired. `use[2]` is when an entry stops counting.
         if len(self._uses) > self._prune_at_size:
             self._uses = {name: uses for name, uses in self._uses.items() if any(use[2] > now for use in uses)}
             self._prune_at_size = _PRUNE_RATES_FROM + 2 * len(self._uses)
@@ -30,8 +36,10 @@ class MemoryRates:
 
     def _grant(self, member: str, claim: RateClaim, now: float) -> RateGrant:
         """Grant one claim, and replace the member's entries with its earlier starts and the grant."""
+        # The entries of other members that still count.
         others = [use for use in self._uses.get(claim.name, ()) if use[0] != member and use[2] > now]
         granted = max(0, min(claim.wanted, claim.room - sum(count for _, count, _ in others)))
         own_uses = [*zip(claim.counts, claim.seconds, strict=True), (granted, claim.lasts)]
         self._uses[claim.name] = others + [(member, count, now + seconds) for count, seconds in own_uses if count]
+        # The second field is the seconds until the first entry of another member stops counting.
         return RateGrant(granted, min((until - now for _, _, until in others), default=0.0))

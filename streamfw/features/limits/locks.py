@@ -1,13 +1,19 @@
-"""Gives a subscriber with busy workers its turn at a lock. A *lock* is a `NamedLimit` of one running handler per key.
+"""Keeps a subscriber with busy workers from starving at a lock that it shares with other subscribers.
 
-Subscribers take turns at a lock as long as they keep requesting it; see `reservations`. One with a backlog requests it
-only at the moment when a worker is free, and another subscriber may have the lock at each of these moments.
+A *lock* is a `NamedLimit` of one running handler per key. Subscribers take turns at a lock as long as they keep
+requesting it from the store; see `reservations`. But a subscriber with a backlog requests the lock only at the moments
+when a worker is free. If it is refused, the worker starts another message. Another subscriber may have the lock at each
+of these moments, and then the locked message never runs.
 
-So a refused lock is also requested in the background. If its permit then goes back unused, and the next request is
-refused again, the subscriber has missed a turn, and is *owed* one. One worker then takes the message and waits for the
-lock, instead of starting a later message. That goes on while further messages of the lock follow.
+`_LockLimiter` solves that in steps:
 
-No lock is kept for a busy worker, and no worker waits for a lock that one handler has had all the time.
+- A refused lock is also requested in the background.
+- If the lock is granted while all workers are busy, it goes back unused.
+- If the next request is then refused again, the subscriber has missed a turn, and is *owed* one.
+- One worker then takes the message and waits for the lock, instead of starting a later message. That goes on while
+  further messages of the lock follow.
+
+So no lock is kept for a busy worker, and no worker waits for a lock that one handler has had all the time.
 """
 
 from __future__ import annotations
@@ -29,7 +35,8 @@ from .limiter import Limiter, _is_lock
 from .reservations import MAX_GATES_PER_REQUEST, Reservations
 
 _POLL_INTERVAL: Final = 0.05  # seconds; the gate decides when the store gets a new request
-_TURN_TIMEOUT: Final = 10.0  # seconds for which a worker waits for a turn; the holder may need that worker
+# The most seconds that a worker waits for a turn, because the lock's holder may need that worker.
+_TURN_TIMEOUT: Final = 10.0
 
 
 def create_limiter(limits: Sequence[Limit], reservations: Reservations, in_store: Collection[LimitKind]) -> Limiter:
@@ -99,7 +106,8 @@ class _LockLimiter(Limiter):
         return granted.union(owed[:1])
 
     def record_front(self, keys: Collection[str]) -> None:
-        """Forget the waits for all keys except these. See `Locks.record_front`.
+        """Forget the waits for all keys except `keys`, which are at the front of the source's queue. See
+        `Locks.record_front`.
 
         No turn is owed for a message that was cancelled, or has run in another process.
         """
@@ -141,6 +149,7 @@ class _LockLimiter(Limiter):
         return is_owed and not self._has_waiting_worker and not self._runs_here(key)
 
     def _runs_here(self, key: str) -> bool:
+        """Return whether a handler of this subscriber has the lock now."""
         now = asyncio.get_running_loop().time()
         return any(gate.used(now) for gate in self._key_state(key).gates)
 
@@ -172,7 +181,8 @@ class _LockLimiter(Limiter):
     def _record_refusal(self, key: str, in_background: bool = False) -> None:
         """Record that a lock was refused, and start the background requests.
 
-        A refusal after a grant makes a turn owed.
+        A refusal after a grant makes a turn owed. If the last owed turn ended more than `_TURN_TIMEOUT` seconds ago,
+        the wait starts again without one.
         """
         if not self._is_open or not self.keeps_jobs_at_source or self._runs_here(key):
             return
@@ -185,12 +195,13 @@ class _LockLimiter(Limiter):
             self._waits[key] = wait
         if not in_background:
             wait.refused_at = now
-        if len(self._waits) > MAX_GATES_PER_REQUEST:
+        if len(self._waits) > MAX_GATES_PER_REQUEST:  # Keep only as many as fit into one request.
             del self._waits[next(iter(self._waits))]
         self._background_requests.repeat("asking for locks", self._request_for_busy_workers, _POLL_INTERVAL)
 
     async def _request_for_busy_workers(self) -> StepResult:
         """Request the refused locks that no claim and no worker keeps requesting. Stop once all have been granted."""
+        # A source that waits for a lock polls it every `LOCK_POLL_SECONDS`. An older refusal shows that it has stopped.
         stale_before = asyncio.get_running_loop().time() - 1.5 * LOCK_POLL_SECONDS
         keys = [key for key, wait in self._waits.items() if not wait.was_granted and wait.refused_at < stale_before]
         await self._request_locks(keys, in_background=True)

@@ -1,16 +1,23 @@
 """One subscription's use of the workers and of the fetch capacity that it shares with the others of its template.
 
-The subscription has its *turn* when the `WorkerQuota` has a free worker for it. Three of its parts can need that turn,
-and it stays in the quota's queue while any of them does:
+A *template* is a subscriber with many subscriptions, which together may run only its `workers` handlers at once. Each
+subscription has its own *pump*: a loop with a fetcher and a *pool* of worker tasks. `WorkerQuota` counts the running
+handlers of all of them, and a `QuotaMember` represents one subscription there.
 
-- The *pool* takes a ready message only at its turn. So waiting messages stay ready, and can go back to the broker.
-- The *limiter* uses the turn. It waits with a message only after a limit, or behind an earlier one of its key.
-- After a crash, the *source* waits for the turn before it records that a message starts.
+The subscription has its *turn* when the quota has a free worker for it. Three of its parts can request that turn, and
+it stays in the quota's queue while any of them does:
 
-A call that does not suspend keeps no other subscription from its worker. So after such a call, the next one skips the
-queue if a worker is free. Otherwise each message would cost an iteration of the event loop and a settlement of its own.
+- "pool": the pool takes a ready message only at its turn. So waiting messages stay in the queue of ready messages, from
+  which they can go back to the broker.
+- "limiter": the limiter uses the turn when the handler starts. It has to wait for the turn only if the message has
+  waited for a limit, or behind an earlier message of its key.
+- "source": after a crash, the source waits for the turn before it records that a message starts.
 
-Before each fetch, the subscription may also have to wait in a second queue, the `FetchQueue`.
+A call that does not suspend is *quick*. It keeps no other subscription from a worker. So after such a call, the next
+one skips the queue if a worker is free. Otherwise each message would cost an iteration of the event loop and a
+settlement of its own.
+
+Before each fetch, the subscription may also have to wait in a second queue, the `FetchQueue`, until it is *admitted*.
 """
 
 from __future__ import annotations
@@ -44,17 +51,17 @@ class MemberPool(Protocol):
 
 
 class QuotaMember:
-    """One subscription in the quota of its template. It lasts as long as its limiter, and has a `pool` while a pump
-    runs.
+    """One subscription in the quota of its template. It lasts as long as its limiter.
 
-    `must_keep_ready`: some ready messages could not go back to the broker, as behind a running one of their key.
+    It has a `pool` only while a pump runs. The pump sets `must_keep_ready` if some ready messages could not go back to
+    the broker, for example because an earlier message of their key is running.
     """
 
     def __init__(self, quota: WorkerQuota, wake_limiter: Callable[[], None]) -> None:
         self.quota = quota
         self.pool: MemberPool | None = None  # None while no pump runs
         self.must_keep_ready = False
-        self.last_start_at = -math.inf  # of its latest handler, by the monotonic clock
+        self.last_start_at = -math.inf  # when its latest handler started, by the monotonic clock
         self._messages_per_call = 1  # the most messages in one call of the handler
         self._wake_limiter = wake_limiter
         self._wake_fetcher: Callable[[], object] = lambda: None  # set by `open`
@@ -124,11 +131,14 @@ class QuotaMember:
         self._is_quick = False
         self._has_just_started = True
         if not was_quick and self.pool is not None and self.pool.ready:
-            self.request_turn("pool")  # at once, so that these messages keep counting against the capacity
+            # Queue again at once, so that the ready messages keep counting against the capacity.
+            self.request_turn("pool")
         self.review_soon()
 
     def finish_call(self, seconds: float) -> None:
         """Free the worker of a handler that has ended after `seconds`, and let another subscription fetch."""
+        # `_has_just_started` is cleared in the next iteration of the loop. If it is still set, the call has not
+        # suspended.
         self._is_quick = self._has_just_started and self.running == 1
         self._has_just_started = False
         self.quota.record_duration(seconds)
@@ -148,6 +158,10 @@ class QuotaMember:
             self._review_handle = asyncio.get_running_loop().call_soon(self._review_turn)
 
     def _review_turn(self) -> None:
+        """Wake the pool for its turn, or leave the queue if no ready message needs a worker.
+
+        Then use free fetch capacity.
+        """
         self._review_handle = None
         self._has_just_started = False
         if self.pool is not None and not self.pool.wake_for_quota():
@@ -155,7 +169,11 @@ class QuotaMember:
         self.quota.fetch_queue.admit_if_idle()
 
     def reserve(self, wake: Callable[[], object]) -> bool:
-        """Return whether a worker is reserved for the next fetched message. Otherwise `wake` is called at the turn."""
+        """Request the turn for the source, and return whether a worker is now reserved for the next fetched message.
+
+        If the turn comes later, `wake` is called. The request lapses after `_RESERVATION_SECONDS` unless it is
+        repeated.
+        """
         if self.pool is None or self.pool.ready:
             return False
         if self._reservation_timer is not None:
@@ -179,6 +197,7 @@ class QuotaMember:
         Due retries and other messages that must stay in the process use none, or they could keep the other
         subscriptions out for long.
         """
+        # `Delivery.has_turn` marks a due retry. It is unrelated to the turn at the quota.
         if self.pool is None or not self.pool.ready or self.pool.ready[0].has_turn or self.must_keep_ready:
             return 0
         return math.ceil(len(self.pool.ready) / self._messages_per_call)
@@ -188,6 +207,7 @@ class QuotaMember:
         fetch_queue = self.quota.fetch_queue
         if not self._is_admitted and not fetch_queue.request_fetch(self, is_first=not self._has_fetched):
             return 0
+        # Fetch for all free workers, or for just one if other subscriptions wait too.
         workers = 1 if fetch_queue.has_waiters else max(1, self.quota.free)
         return (workers + self.quota.calls_ahead) * self._messages_per_call
 
@@ -212,14 +232,16 @@ class QuotaMember:
     def messages_to_release(self, surplus: int) -> int:
         """Return how many of the ready messages to release, if a plain subscriber would release `surplus`.
 
-        Retries and the later messages of a key need no fetch, and may take each worker that was meant for this
-        subscription. So it keeps the messages that it has fetched for such a worker.
+        The subscription releases only what exceeds the template's capacity. It always keeps the messages that it has
+        fetched for a freed worker. Retries and the later messages of a key need no fetch, so they could otherwise take
+        each worker that was meant for this subscription.
         """
         if self.quota.free and not any(slot.is_busy for slot in self.slots()):
             return 0  # They wait only for the event loop.
-        if "pool" not in self._requesters or not self.waiting_calls:
+        if "pool" not in self._requesters or not self.waiting_calls:  # Its messages do not wait for the quota.
             return surplus
         assert self.pool is not None
         kept = self._messages_per_call if self._is_owed_worker else 0
+        # A negative capacity is the number of calls by which the template has fetched too much.
         beyond_capacity = -self.quota.capacity(at_least=-self.waiting_calls) * self._messages_per_call
         return max(0, min(surplus, beyond_capacity, len(self.pool.ready) - kept))

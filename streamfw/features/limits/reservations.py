@@ -1,28 +1,33 @@
 """Reserves the starts of handlers in a store, so that a limit applies over all processes and outlives each of them.
 
-The `Limiter` of a subscriber requests a reservation when one of its gates, the state of a limit in this process, needs
-one.
+For example, three processes share a limit of 100 starts per minute. Each must ask the store, usually a database, before
+it starts handlers. A *gate* is the state of one limit in this process. When a gate needs a reservation, the
+subscriber's `Limiter` calls `Reservations.request`. One round trip is an *exchange*: the process sends a *claim* for
+each gate, with what it uses and what more it wants, and gets a *grant* back.
 
-*Rates.* A start is stored before it happens, so a kill forgets none. A process counts its own starts exactly (`Gate`),
-and the store counts those of all other processes, living or not. Each request replaces the process's entry with its
-real starts and one new reservation. So a request can be repeated, and an unused reservation is released by the next
-one, or when the subscriber stops.
+*Rates* (limits with `per`). A start is stored before it happens, so a kill forgets none. A process counts its own
+starts exactly, and the store counts the starts of all other processes, living or not. Each request replaces the
+process's entry with its real starts and one new reservation. So a request can be repeated. An unused reservation is
+released by the next request, or when the subscriber stops.
 
-A reservation is valid for a short time from before its request, and counts for others until a period after that. Its
-size doubles while it is used up in time, up to a tenth of the rate, which is the most that a kill can waste.
+A reservation can be used for a short time, counted from before its request. It counts against other processes until one
+period after that. Its size doubles while it is used up in time, up to a tenth of the rate, which is the most that a
+kill can waste.
 
-*Permits.* The permits of a limit without `per` are stored in the same way: a running handler has a lease of `LEASE`
-seconds, which is renewed. Unused permits go back within two ticks. A process that gets none records in a second entry
-that it waits. One that has had permits and sees such an entry leaves out one request, so that the processes take turns.
+*Permits* (limits without `per`). A permit is the right to run one handler. It is stored like a start that counts for a
+lease of `LEASE` seconds, which is renewed while the handler runs. Unused permits go back within twice `_TICK_SECONDS`.
+A process that gets no permit records in a second entry that it waits. A process that has had permits and sees such an
+entry leaves out one request, so that the processes take turns.
 
-*Ledgers.* The limits of one subscriber may be counted in several places, each called a ledger here: a scope in a store,
-or the broker. Each has its own renewal, which never waits for another. Subscribers that share a limit treat each other
-like separate processes, under a common scope.
+*Ledgers.* The limits of one subscriber may be counted in several places, each called a ledger here: the broker, or a
+*scope* (a namespace) in a store. Each ledger has its own renewal, which never waits for another. Subscribers that share
+a limit treat each other like separate processes, under a common scope.
 
-*Permits in the broker.* A broker with a `PermitStore` has the permits of its subscribers itself, for as long as their
-leases. So that a message costs no request there, a process keeps its unused permits and renews them every second. It
-releases them like any other once it has seen that permits are scarce. On such a broker, processes also take turns at a
-rate. Otherwise a busy process would keep the rate for ever, because it knows best when its own starts stop counting.
+*Permits in the broker.* A broker with a `PermitStore` keeps the permits of its subscribers itself, for as long as their
+leases. So that a message costs no request there, a process keeps its unused permits and renews them every second. Once
+it has seen that permits are scarce, it releases unused ones as described above. On such a broker, processes also take
+turns at a rate (`TimeSlice`). Otherwise a busy process would keep the rate for ever, because it knows best when its own
+starts stop counting.
 
 *Costs.* A busy process queries the store about once a second, for many keys in one statement. A waiting process does so
 five times a second. On a `PermitStore`, a process keeps unused permits for 30 seconds, so another process may wait a
@@ -68,7 +73,7 @@ logger = logging.getLogger("streamfw")
 MAX_GATES_PER_REQUEST = 500
 _MIN_VALID_SECONDS = 1.0  # how long a reservation can be used, unless the store is slow
 _MAX_REFUSAL_DELAY = 5.0  # seconds until the next request, because others may release reservations
-_ERROR_DELAY = 0.5  # seconds
+_ERROR_DELAY = 0.5  # seconds until the next request after an error of the store
 LEASE = PERMIT_LEASE_SECONDS  # the permits of a killed process are free after its term
 _TICK_SECONDS = 0.05  # between two checks for permits to release or to renew
 _POLL_INTERVAL = 0.2  # seconds until a process without a permit requests one again
@@ -96,7 +101,7 @@ class _Ledger:
         self.scope = scope
         self.lock = asyncio.Lock()  # one exchange with a ledger runs at a time
         self.tasks = owner.child()  # renews the permits
-        self.trouble = Trouble(logger, f"{where}: storing its rate")
+        self.trouble = Trouble(logger, f"{where}: storing its rate")  # logs an outage, and keeps its text for health
         self.leased: dict[Gate, PermitLease] = {}  # the gates that have permits here
 
 
@@ -106,6 +111,9 @@ class Reservations:
     - `store`: returns the connection for its own limits. It is None if none of them needs a store.
     - `shared`: the limits that it shares with other subscribers, by the `id` of their `Limit`.
     - `broker`: returns the connection to its own broker, if that can take over the limits of its group.
+
+    The limiter calls `open` and perhaps `take_over` before the source opens. It then calls `start`, `request` whenever
+    a gate needs the store, and finally `close`. Permits are renewed in the background.
     """
 
     def __init__(
@@ -123,12 +131,12 @@ class Reservations:
         self._parts = 0  # the smallest count of the group's limits; see `PermitClaim`
         self._all_stored = False  # whether `open` has reached the store of every limit
         self._member_id = os.urandom(8).hex()  # names this subscriber's entries in the store
-        self._scope = ""  # of its own limits: a digest of its name and group
+        self._scope = ""  # the scope of its own limits: a digest of its name and group
         self._rates: Rates | None = None  # the store for that scope, after `open`
         self._valid_seconds = _MIN_VALID_SECONDS  # how long a reservation can be used; it grows if the store is slow
         self.in_flight: list[Sequence[Gate]] = []
         """The gates of each request that is under way."""
-        self.start(Supervisor(), lambda: None)
+        self.start(Supervisor(), lambda: None)  # placeholders, so that the attributes exist before the first run
 
     def start(self, owner: Supervisor, on_reply: Callable[[], None]) -> None:
         """Start a run of the subscriber. `on_reply` is called after each request and renewal."""
@@ -161,7 +169,7 @@ class Reservations:
             logger.warning(text, self._where, error)
             self._rates = None
             self._all_stored = False
-        if self._rates is None and self.shared:
+        if self._rates is None and self.shared:  # Only shared limits are stored. Still report that there is a store.
             self._rates = next(iter(self.shared.values())).rates
         return self._rates is not None
 
@@ -180,10 +188,9 @@ class Reservations:
             return rates
 
     async def take_over(self, subscription: Subscription, gates: Sequence[Gate]) -> bool:
-        """Enforce the `gates` of the whole group with permits in the broker, in place of the source. Call it after
-        `open`.
+        """Enforce the `gates` of the whole group with permits in the broker, so that the source need not divide them.
 
-        Return False if the source has to divide the limits after all. Raises `BrokerError`.
+        Call it after `open`. Return False if the source has to divide the limits after all. Raises `BrokerError`.
         """
         if self.broker is None or not self._all_stored:
             return False
@@ -194,7 +201,7 @@ class Reservations:
         if self._permits is None:
             return False
         for gate in gates:
-            gate.count = gate.limit.count
+            gate.count = gate.limit.count  # No fixed share any more: the store decides.
             if gate.limit.per is not None:
                 gate.time_slice = TimeSlice()
             elif not gate.stored:
@@ -251,12 +258,15 @@ class Reservations:
         """
         async with ledger.lock:
             now = asyncio.get_running_loop().time()
-            # A request may have got unused permits here, and still wait for another ledger.
+            # Leave unused permits alone while a request runs. It may have got them here, and still wait for another
+            # ledger.
             due = self._due_gates(ledger, now, with_unused=not self._requests.tasks)
+            # Permits that are not all in use stop being fresh. So the next check releases them, unless one is used
+            # meanwhile.
             for gate, lease in ledger.leased.items():
                 lease.is_fresh = lease.is_fresh and gate.used(now) >= lease.permits
             if due:
-                await self._exchange_with(ledger, dict.fromkeys(due, False))
+                await self._exchange_with(ledger, dict.fromkeys(due, False))  # False: request no more
                 self._on_reply()
         return _TICK_SECONDS if ledger.leased else DONE
 
@@ -285,7 +295,7 @@ class Reservations:
         leased = {gate: lease for ledger in self._ledgers.values() for gate, lease in ledger.leased.items()}
         reserved = [gate for gate in gates if gate.reserved or gate.reserved_until > now or gate in leased]
         for lease in leased.values():
-            lease.spares_until = -math.inf
+            lease.spares_until = -math.inf  # Keep no unused permits.
         for first in range(0, len(reserved), MAX_GATES_PER_REQUEST):
             await self._exchange(reserved[first : first + MAX_GATES_PER_REQUEST], wants_more=False)
 
@@ -335,6 +345,8 @@ class Reservations:
         used = gate.used(sent_at)
         term = self._permits.term
         valid_seconds = min(self._valid_seconds + self._renew_interval(lease), VALID_FOR * term)
+        # The store replaces this process's permits with `used` plus the grant. So unused permits must be requested
+        # again to be kept.
         wanted = _permits_wanted(lease, wants_more)
         if lease.keeps_spares(sent_at):
             wanted = max(wanted, lease.permits - used)
@@ -346,23 +358,26 @@ class Reservations:
             lasts=term,
             waits=self._valid_seconds,
         )
-        gate.reserved_until = -math.inf
+        gate.reserved_until = -math.inf  # No handler starts while the request is under way.
         grant = await self._permits.reserve(claim)
         now = clock()
         self._record_permits(gate, lease, used, wanted, grant.count, sent_at, valid_seconds, wants_more)
-        lease.is_contended = grant.awaited
+        lease.is_contended = grant.awaited  # Another process waits for a permit.
         if grant.awaited or grant.exhausted:
             lease.scarce_until = now + _SCARCE_SECONDS
+        # A reservation must outlast a slow reply, so it is valid for three round trips.
         self._valid_seconds = max(_MIN_VALID_SECONDS, 3 * (now - sent_at))
 
     async def _exchange_in_store(self, rates: Rates, scope: str, gates: Sequence[tuple[Gate, bool]]) -> None:
         """Send the claims of these gates to a store in one request, and record the grants.
 
-        Each gate says if it wants more.
+        `gates` has pairs of a gate and whether it wants more. A gate has one claim, and perhaps a second one that asks
+        whether other processes wait (`_waiter_claim`).
         """
         clock = asyncio.get_running_loop().time
         sent_at = clock()
         claims = [self._claims_of(gate, sent_at, wants_more) for gate, wants_more in gates]
+        # The request replaces the old reservations, so they must not be used from now on.
         for gate, _ in gates:
             gate.reserved = 0
             gate.reserved_until = -math.inf
@@ -372,21 +387,22 @@ class Reservations:
         now = clock()
         for (gate, wants_more), gate_claims in zip(gates, claims, strict=True):
             grant, *waiter_grants = (next(grants) for _ in gate_claims)
-            if gate.lease is not None:
+            if gate.lease is not None:  # a limit of running handlers
                 used = sum(gate_claims[0].counts)
                 wanted = gate_claims[0].wanted
                 self._record_permits(
                     gate, gate.lease, used, wanted, grant.count, sent_at, self._valid_seconds, wants_more
                 )
                 gate.lease.is_contended = any(waiter_grant.pause > 0 for waiter_grant in waiter_grants)
-            elif grant.count:
+            elif grant.count:  # a rate, with new starts granted
                 gate.reserved = grant.count
                 gate.reserved_until = sent_at + self._valid_seconds
-            elif wants_more:
+            elif wants_more:  # a rate that was refused: ask again when the next start stops counting
                 own_start_expires_at = gate.start_times[0] + (gate.limit.per or 0) if gate.start_times else math.inf
                 gate.refused_until = min(now + grant.pause, now + _MAX_REFUSAL_DELAY, own_start_expires_at)
             if gate.time_slice is not None and wants_more:
                 _update_time_slice(gate, gate.time_slice, grant, waiter_grants, now)
+        # A reservation must outlast a slow reply, so it is valid for three round trips.
         self._valid_seconds = max(_MIN_VALID_SECONDS, 3 * (now - sent_at))
 
     def _record_permits(
@@ -408,10 +424,13 @@ class Reservations:
         lease.permits = used + granted
         lease.renewed_at = sent_at
         lease.is_fresh = True
+        # A process that has requested nothing starts no further handler. So waiting processes get the permits that its
+        # handlers free.
         usable = bool(wanted and lease.permits)  # otherwise waiting processes get those that handlers free
         if usable:
             gate.reserved_until = sent_at + valid_seconds
         lease.is_waiting = not usable if wants_more else lease.is_waiting
+        # After yielding its turn, the process waits longer than the others poll, so that one of them gets the permit.
         if wants_more and not granted:
             gate.refused_until = asyncio.get_running_loop().time() + (
                 _POLL_INTERVAL if wanted else 1.5 * _POLL_INTERVAL
@@ -433,6 +452,7 @@ class Reservations:
             return [claim]
         if (lease := gate.lease) is None:
             return [self._rate_claim(gate, now, wants_more)]
+        # Permits are stored as a rate: the running handlers are starts that count for one term of the lease.
         name = _digest(self._scope_of(gate.limit), "running", gate.key)
         used = gate.used(now)
         wanted = _permits_wanted(lease, wants_more)
@@ -440,7 +460,8 @@ class Reservations:
         remaining = gate.limit.count - used
         lasts = self._valid_seconds + term
         claims = [RateClaim(name=name, room=int(remaining), wanted=wanted, lasts=lasts, counts=[used], seconds=[term])]
-        # The permit of a lock often goes back just before the next claim, which must know whose turn it is.
+        # Add the second claim if this process waits, or may have to yield its permits. A lock's permit often goes back
+        # just before the next request, which must already know whose turn it is.
         if lease.is_waiting or (lease.permits and (wants_more or used or isinstance(gate.limit, NamedLimit))):
             claims.append(_waiter_claim(name, wants_more and lease.is_waiting, 3 * _POLL_INTERVAL))
         return claims
@@ -452,6 +473,8 @@ class Reservations:
         per = float(gate.limit.per or 0)
         # While the last reservation is still valid, reserve as many as have started, up to a tenth of the rate.
         ahead = min(used, limit.count // 10, gate.count - used) if now < gate.reserved_until else 0
+        # Report the starts in groups of `step`, to bound the claim's size. Each value of `ends` is the position just
+        # after a group in `start_times`.
         step = math.ceil(used / _MAX_START_GROUPS) or 1
         ends = range(used, 0, -step)  # each group of starts counts as long as its last one
         return RateClaim(
@@ -477,7 +500,11 @@ def _has_surplus(gate: Gate, lease: PermitLease, now: float) -> bool:
 
 
 def _waiter_claim(name: str, is_waiting: bool, seconds: float) -> RateClaim:
-    """Return the claim that records whether this process waits. Its grant has a `pause` if another process does."""
+    """Return the claim that records whether this process waits. Its grant has a `pause` if another process waits.
+
+    It uses a second entry, whose name is the limit's with "-" appended. A waiting process reports one start there,
+    which counts for `seconds`. `RateGrant.pause` is positive as long as a start of another process counts.
+    """
     return RateClaim(name=f"{name}-", room=0, wanted=0, lasts=0.0, counts=[int(is_waiting)], seconds=[seconds])
 
 
@@ -490,16 +517,19 @@ def _update_time_slice(
     waiting process.
     """
     poll_interval = _poll_interval_of(gate.limit)
+    # The turn was over, and this request has reserved nothing. Stay away for longer than the others poll.
     if time_slice.is_over:
         time_slice.is_over = False
         time_slice.check_at = now + _TIME_SLICE_SECONDS
         gate.refused_until = now + 1.5 * poll_interval
         return
+    # Refused: poll again, and soon tell the store that this process waits.
     if not grant.count:
         soonest = now + (gate.limit.per or 0) / 20  # so that one request serves several starts
         gate.refused_until = min(max(gate.refused_until, soonest), now + poll_interval)
         if waiter_grants or not time_slice.is_waiting:
             time_slice.check_at = now + poll_interval / 2
+    # Granted. If this process has waited, its turn begins. Otherwise its turn ends if another process waits.
     elif waiter_grants or time_slice.is_waiting:
         time_slice.is_over = not time_slice.is_waiting and waiter_grants[0].pause > 0
         time_slice.check_at = now + _TIME_SLICE_SECONDS

@@ -1,11 +1,15 @@
 """Shares the `workers` of a template among its subscriptions.
 
-A template is a subscriber with placeholders in its name, for which the app adds subscriptions while it runs. Each
-subscription has its own pump, and a `QuotaMember` that requests a worker from the quota before a handler starts.
+A *template* is a subscriber with placeholders in its name, for which the app adds subscriptions while it runs. With
+`workers=4` and 1,000 subscriptions, still only 4 handlers may run at once. Each subscription has its own loop and
+worker tasks. Its `QuotaMember`, here called a *member*, requests a worker from the quota before a handler starts.
 
 A member is in the queue only once, however many of its messages wait. A free worker goes to the subscription with the
 fewest running handlers, and among equals to the one that has waited longest. It is then that member's *turn*. So
 neither many nor slow messages starve the others.
+
+The quota also computes its *capacity*: for how many calls messages may be fetched. `FetchQueue` divides that among the
+subscriptions.
 """
 
 from __future__ import annotations
@@ -25,13 +29,18 @@ _FETCH_AHEAD_SECONDS: Final = 0.1  # how much work is fetched ahead
 _LATEST_CALL_WEIGHT: Final = 0.1  # in the moving mean of the duration
 _MIN_CALL_SECONDS: Final = 1e-5  # the least that a call counts
 _MAX_CALL_SECONDS: Final = 1.0  # the most that a call counts, so that the mean soon forgets a single slow call
-# Seconds. It is longer than the interval at which a source checks `WorkerQuota.is_saturated`, so that the source
-# notices each handler that ends.
+# The seconds without a handler's end after which busy workers count as saturated. This is longer than the interval at
+# which a source checks `WorkerQuota.is_saturated`, so that the source notices each handler that ends.
 _SATURATED_AFTER: Final = 0.3
 
 
 class Contender(Protocol):
-    """A subscription, as the quota sees it. `QuotaMember` implements and describes the methods."""
+    """A subscription, as the quota sees it. `QuotaMember` implements the methods.
+
+    - `waiting_calls`: how many handler calls its fetched messages need.
+    - `slots`: returns the states of its worker tasks.
+    - `offer_turn`: tells it that a worker is free for it.
+    """
 
     @property
     def waiting_calls(self) -> int: ...
@@ -110,8 +119,10 @@ class WorkerQuota:
         """
         if self._mean_duration is None:
             return 0
+        # If all workers have been busy for longer than the mean, the calls have become slower.
         all_busy_for = 0.0 if self.free else time.monotonic() - self._last_start_at
         duration = max(self._mean_duration, all_busy_for, _MIN_CALL_SECONDS)
+        # The calls that all workers finish in `_FETCH_AHEAD_SECONDS`, without those that run now.
         return max(0, int(self._size * _FETCH_AHEAD_SECONDS / duration) - self._size)
 
     def has_capacity(self) -> bool:
@@ -131,12 +142,11 @@ class WorkerQuota:
         return remaining
 
     def _next_members(self) -> list[Contender]:
-        """Return the members whose turn it is: one for each free worker, those with the fewest running
-        handlers first.
-        """
+        """Return the members whose turn it is: one for each free worker. The fewest running handlers come first."""
         if not self.free:
             return []
-        # This many include enough members without a handler, so the rest of a long queue need not be searched.
+        # Only the head of a long queue is searched. It is long enough to include one member without a running handler
+        # for each free worker.
         head = islice(self._queue, self.free + len(self._running))
         return nsmallest(self.free, head, key=self.running_of)
 

@@ -1,8 +1,13 @@
-"""Stores when a firing of a schedule was last published. The scheduler writes this time, and the dashboard shows it.
+"""Stores when a firing (one run) of a schedule was last published. The scheduler writes this time, and the dashboard
+shows it.
 
-The time that the store keeps for the schedule itself is no substitute. It also moves at the first start, with a new
-rule, and for a skipped firing, and a manual firing does not advance it. So the store keeps a second time, under a name
-that no schedule has.
+The store already keeps one time for each schedule, from which the next firing is computed. But that time is not the
+time of the last run. It also moves at the first start, with a new rule, and for a skipped firing, and a manual firing
+does not advance it.
+
+So the last run is stored as the time of a second, made-up schedule with the name "run.<name>". Two methods of
+`ScheduleStore` serve for that. `fired(name, default)` reads a schedule's time. `fire(name, old, new, messages)` sets
+the time if it is still `old`, and publishes the messages.
 """
 
 from __future__ import annotations
@@ -16,7 +21,7 @@ from streamfw.errors import BrokerError
 from streamfw.util.clock import wall_time
 
 logger = logging.getLogger("streamfw")
-_NEVER: Final = 0.0
+_NEVER: Final = 0.0  # the stored time of a schedule that has never run
 
 
 def _last_run_key(schedule: str) -> str:
@@ -24,7 +29,10 @@ def _last_run_key(schedule: str) -> str:
 
 
 async def store_time(store: ScheduleStore) -> float:
-    """Return the time of a store, which all machines share."""
+    """Return the current time by the store's clock, which all machines share.
+
+    Without such a clock, use the local one.
+    """
     return await store.jobs().now() if isinstance(store, JobStore) else wall_time()
 
 
@@ -36,6 +44,7 @@ async def last_run(store: ScheduleStore, schedule: str) -> float | None:
 async def record_run(store: ScheduleStore, schedule: str) -> None:
     """Record that a firing was published. A failure is only logged, because the caller must not fire again."""
     try:
+        # Replace the stored time with the current time, and publish nothing.
         await store.fire(
             _last_run_key(schedule), await store.fired(_last_run_key(schedule), _NEVER), await store_time(store), []
         )

@@ -33,6 +33,7 @@ class _DefaultText(str):
     __slots__ = ()
 
 
+# The default of `tz=`. It means UTC, but shows that the user has named no zone.
 NO_ZONE: Final[str] = _DefaultText("UTC")
 
 
@@ -104,6 +105,7 @@ class Every(Schedule):
     def between(self, last: float, now: float) -> list[float]:
         """See `Schedule.between`."""
         count = int((now - last) / self.seconds)
+        # Keep only the last `MAX_MISSED_FIRINGS` of the `count` due times.
         return [last + self.seconds * number for number in range(max(1, count - MAX_MISSED_FIRINGS + 1), count + 1)]
 
     @property
@@ -136,7 +138,7 @@ class Cron(Schedule):
         overlap: Overlap = "allow",
         identity: str | None = None,
     ) -> None:
-        self.names_zone = tz is not NO_ZONE
+        self.names_zone = tz is not NO_ZONE  # whether the user has given `tz=`
         self.expression = expression
         self.tz = tz if self.names_zone else "UTC"
         self.missed = missed
@@ -151,7 +153,10 @@ class Cron(Schedule):
         """Yield the due times after `last`."""
         from cronsim import CronSim
 
-        # Fixed times of day are found on the wall clock. cronsim does that only for expressions without seconds.
+        # An expression whose minute and hour do not begin with "*" has fixed times of day. These are matched against
+        # the wall clock without a zone, and then converted, which handles a change of the clocks. cronsim does that
+        # itself only for expressions without seconds. `[-5:-3]` is the minute and the hour, whether or not a field for
+        # seconds comes first.
         has_fixed_time = not any(field.startswith("*") for field in self.expression.split()[-5:-3])
         start = self.local(last)
         for match in CronSim(self.expression, start.replace(tzinfo=None) if has_fixed_time else start):
@@ -163,9 +168,11 @@ class Cron(Schedule):
     def _first_timestamp_at(self, wall_clock: datetime) -> float:
         """Return when the clocks first show this time, or jump over it."""
         while True:
+            # fold=0: the first of a repeated hour.
             moment = wall_clock.replace(tzinfo=ZoneInfo(self.tz), fold=0).timestamp()
             if self.local(moment).replace(tzinfo=None) == wall_clock:
                 return moment
+            # This time does not exist, because the clocks went forward. Try the next minute.
             wall_clock = wall_clock.replace(second=0) + timedelta(minutes=1)
 
     def after(self, last: float) -> float:
@@ -174,7 +181,8 @@ class Cron(Schedule):
 
     def between(self, last: float, now: float) -> list[float]:
         """See `Schedule.between`."""
-        # The window grows, so that we need not count all firings of frequent work during a long pause.
+        # Search backwards from `now` in a growing window, until it has enough due times or reaches `last`. So frequent
+        # work after a long pause does not need all its firings computed.
         window_seconds = float(MAX_MISSED_FIRINGS)
         while True:
             due_times = deque(
@@ -215,7 +223,7 @@ class Cron(Schedule):
 
     def warnings(self) -> list[str]:
         """See `Schedule.warnings`."""
-        fields = self.expression.split()[-5:]
+        fields = self.expression.split()[-5:]  # without a field for seconds
         if len(fields) < 5:
             return []
         warnings: list[str] = []

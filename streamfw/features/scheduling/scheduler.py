@@ -1,12 +1,14 @@
-"""Publishes the firings of an app's schedules.
+"""Publishes the firings of an app's schedules. A *firing* is one run of a function with `@every` or `@cron`.
 
-Theory of operation
-    A schedule is a queue with one subscriber, and a firing is a message in it. The broker stores when the schedule
-    fired last. Every process of the app waits for the next time. Then it publishes the firing and moves that time in
-    one step, if no other process has moved it. So each firing is published once, whatever process dies when.
+A schedule is a queue with one subscriber, and a firing is a message in it. The broker stores when the schedule fired
+last (`ScheduleStore.fired`). Every process of the app waits for the next due time. Then it calls `ScheduleStore.fire`,
+which is a compare-and-set: it publishes the firing and moves the stored time in one step, unless another process has
+moved that time first. So each firing is published once, whatever process dies when.
 
-    The wall clock decides, because a time of day is meant. It is read again at least once per minute. A test with a
-    virtual clock moves it too.
+A paused schedule publishes no firings, so its pause counts as missed time.
+
+The wall clock decides, because a time of day is meant. It is read again at least once per minute. A test with a virtual
+clock moves it too.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ _RULE_CHANGED_WARNING: Final = (
 _HEADERS: Final = Headers({CONTENT_TYPE: "application/json"})
 
 
-# A paused schedule publishes no firings, so its pause counts as missed time.
+# The scheduler needs only this part of a subscriber, to find out whether the schedule is paused.
 
 
 class ScheduleSubscriber(Protocol):
@@ -60,6 +62,8 @@ async def is_paused(schedule: Schedule, subscriber: ScheduleSubscriber, store: C
     """Return whether a firing, or the task that it enqueues, would wait for the end of a pause."""
     if subscriber.is_paused_anywhere():
         return True
+    # Ask the store too. A subscriber notices a stored pause only after seconds, and the task's subscriber may be in
+    # another process.
     try:  # a subscriber notices a stored pause only after seconds, and that of the task may be in another process
         stored_pauses = await store.pauses() if isinstance(store, PauseStore) else ()
     except BrokerRefused:  # `PausePoller` warns of it
@@ -90,6 +94,7 @@ class Scheduler(Component):
         self._next_due: dict[str, float] = {}  # by schedule name
         self._stopping = asyncio.Event()
         self._loop_clock_offset = 0.0  # the event loop's time minus `time.monotonic()`, at the start
+        # Each logs a store's errors, for health.
         self._troubles = {entry.name: Trouble(logger, entry.name) for entry in entries}
         self._skipping: set[str] = set()  # the schedules whose overlap has been logged
 
@@ -115,7 +120,7 @@ class Scheduler(Component):
                     tasks.create_task(self._run_schedule(entry), name="streamfw firing a schedule")
         except ExceptionGroup as errors:
             first = errors.exceptions[0]
-            raise first from first.__cause__
+            raise first from first.__cause__  # Raise it without the group, and keep its own cause.
 
     def health(self) -> Health:
         """Report the first schedule whose store is failing, if there is one."""
@@ -132,7 +137,10 @@ class Scheduler(Component):
         return {f"{name.replace('.', '_').replace('-', '_')}_due_in": due - now for name, due in self._next_due.items()}
 
     def now(self) -> float:
-        """Return the time of day, which a virtual clock of the event loop has moved."""
+        """Return the time in seconds since 1970, plus any time by which a test's virtual clock has moved the event
+        loop.
+        """
+        # With a real clock, the last three terms cancel out.
         return time.time() + asyncio.get_running_loop().time() - time.monotonic() - self._loop_clock_offset
 
     async def _run_schedule(self, entry: ScheduleEntry) -> None:
@@ -171,6 +179,8 @@ class Scheduler(Component):
         Nothing is published if another process has already moved that time from `last_fired`.
         """
         due_times = entry.schedule.between(last_fired, now)
+        # Choose what to publish: the last due time for "once", all for "all", and for "skip" the last only if it is
+        # recent.
         if entry.schedule.missed != "all":
             times_to_fire = due_times[-1:]
             if entry.schedule.missed == "skip" and due_times and due_times[-1] < now - _LATE_TOLERANCE_SECONDS:
@@ -179,7 +189,7 @@ class Scheduler(Component):
             times_to_fire = due_times
         if times_to_fire and entry.schedule.overlap == "skip" and await self._overlaps(entry, last_fired):
             times_to_fire = []
-        if due_times:
+        if due_times:  # The stored time moves even if nothing is published.
             messages = [_firing_message(entry, moment) for moment in times_to_fire]
             store = ScheduleStore.of(self._app.connection(entry.broker))
             if await store.fire(entry.name, last_fired, due_times[-1], messages) and messages:
@@ -191,6 +201,8 @@ class Scheduler(Component):
         if not await ScheduleStore.of(connection).has_unfinished(entry.name):
             self._skipping.discard(entry.name)
             return False
+        # Do not log if the stored time has moved. Another process has then just published this firing, which is what
+        # seems unfinished.
         if (
             entry.name not in self._skipping
             and await ScheduleStore.of(connection).fired(entry.name, last_fired) == last_fired
@@ -210,12 +222,15 @@ class Scheduler(Component):
 
 async def fire_now(entry: ScheduleEntry, store: ScheduleStore, is_job: bool = False) -> str | None:
     """Publish a firing outside of the schedule. Return its message id, or None if `overlap` leaves it out.
-    `is_job`: its subscriber is to record it, even if regular firings have no records."""
+
+    With `is_job`, the firing gets a job's record, even if the schedule's regular firings have none.
+    """
     while True:
         last_fired = await store.fired(entry.name, wall_time())
         if entry.schedule.overlap == "skip" and await store.has_unfinished(entry.name):
             return None
-        # The stored time moves slightly, so that a process which has made the same check meanwhile must repeat it.
+        # `fire` moves the stored time by a microsecond. So a process that has made the same check meanwhile fails its
+        # own `fire`, and must repeat the check.
         firing = _firing_message(entry, wall_time())
         if is_job:
             firing.headers = firing.headers.merged({JOB_HEADER: "1"})
@@ -225,6 +240,10 @@ async def fire_now(entry: ScheduleEntry, store: ScheduleStore, is_job: bool = Fa
 
 
 def _firing_message(entry: ScheduleEntry, moment: float) -> Outgoing:
+    """Return the message of a firing.
+
+    Its id is made from the schedule and the time, and its body is that time in JSON.
+    """
     message_id = f"{entry.name}@{datetime.fromtimestamp(moment, UTC).isoformat()}"
     body = msgspec.json.encode(entry.schedule.local(moment).isoformat())
     return Outgoing(name=entry.name, body=body, message_id=message_id, headers=_HEADERS.merged({DUE: f"{moment:.3f}"}))

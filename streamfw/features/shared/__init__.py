@@ -1,7 +1,15 @@
 """The shared reader: workers of many processes claim single messages from a log, as if it were a queue.
 
-`state_machine` is the state of one group, and `requests` are its input. `replica` applies a journal of requests to it,
-and `scanner` indexes the log. `reader` joins these, and `source` adapts a reader to the runtime. `handover` takes over
-the positions that a group has elsewhere, and `presence` connects a group with commands. A back end implements
-`streamfw.contracts.logs` and `streamfw.contracts.store.journals`.
+A log, such as a Kafka topic, knows only one position per partition. To claim, retry and finish single messages, a group
+needs more state. That state is a replicated state machine. Each process appends its requests to the group's *journal*,
+an append-only list in a store. Every process applies all requests in the same order, and so has the same state.
+
+- `state_machine` is the state of one group, and `requests` are its input.
+- `replica` is one process's copy of that state. It writes to the journal and applies it.
+- `scanner` indexes the log's new records into the state.
+- `reader` joins these parts, and `source` adapts a reader to the runtime.
+- `handover` takes over the positions that a group has elsewhere.
+- `presence` reports running subscribers, so that commands can see them.
+
+A back end implements `streamfw.contracts.logs` and `streamfw.contracts.store.journals`.
 """

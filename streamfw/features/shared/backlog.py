@@ -1,12 +1,17 @@
 """The waiting messages of a shared reader's group, by key. A part of the state machine in `state_machine.py`.
 
-A message is known only by its *address*: an integer with the partition in its high bits and the offset in the low
-`OFFSET_BITS`. A key is known by its hash. A `Scan` is a request that indexes a range of the log: it brings the hash and
-the address of each record.
+The shared reader lets many processes claim single messages from a log, as from a queue. Each process has a copy of this
+index of the messages that can be claimed. A claimed message is *leased*.
 
-Each key lists its waiting addresses in order. Keys that have a claimable message take turns in a round-robin queue. A
-key with `GroupLimits.share` waiting messages is *parked*: scans only count its further messages, and go on for the
-other keys. A `Refill` lists them later. So a flood in one key costs constant memory and delays no other key.
+A message is known only by its *address*: an integer with the partition in its high bits and the offset in the low
+`OFFSET_BITS`. A key is known by its hash, whose low bits are the partition (`hash % PARTITIONS`). A `Scan` is a request
+that indexes a range of the log: it brings the hash and the address of each record.
+
+Each key *lists* its waiting addresses in order. Keys that have a claimable message take turns in a round-robin queue.
+An ordered claim *locks* a key, so that no other claim gets its later messages.
+
+A key with `GroupLimits.share` waiting messages is *parked*: scans only count its further messages, and go on for the
+other keys. A `Refill` request lists them later. So a flood in one key costs constant memory and delays no other key.
 """
 
 from __future__ import annotations
@@ -59,6 +64,8 @@ class Backlog:
         self.ready_keys: deque[KeyState] = deque()  # the keys that have a claimable message, in round-robin order
         self.parked: dict[int, ParkedKey] = {}  # by the key's hash
         self.scanned: dict[int, int] = {}  # by partition: the next address to index
+        # By partition: the end address and the `Scan.term` of the last scan. A term, such as Kafka's leader epoch, lets
+        # the log tell later whether it still has the scanned records.
         self.terms: dict[int, tuple[int, int]] = {}  # the end and the term of each partition's last scan
         self.log_starts: dict[int, int] = {}  # by partition: the first address that the log still has
         self.waiting = 0  # the number of listed waiting messages
@@ -73,7 +80,7 @@ class Backlog:
         return self.scanned.get(partition, partition << OFFSET_BITS)
 
     def key(self, key_hash: int) -> KeyState:
-        """Return a key, which is created if necessary."""
+        """Return the state of the key with this hash. It is created if necessary."""
         return self.keys.get(key_hash) or self.keys.setdefault(key_hash, KeyState(key_hash, array("q")))
 
     def enqueue_or_forget(self, key: KeyState) -> None:
@@ -86,9 +93,10 @@ class Backlog:
             del self.keys[key.name]
 
     def release_keys(self, keys: Iterable[KeyState]) -> None:
-        """Count one leased message less for each entry of `keys`.
+        """Count one leased message less for each entry of `keys`, in which a key may occur several times.
 
-        A key without leased messages is unlocked or forgotten.
+        A key whose last leased message ends is unlocked. It is queued again if it has waiting messages, and otherwise
+        forgotten.
         """
         keys_by_hash = self.keys
         enqueue = self.ready_keys.append
@@ -97,7 +105,7 @@ class Backlog:
             key.leased = leased
             if key.is_queued:
                 continue
-            if leased:
+            if leased:  # It may have fallen below `leased_per_key`.
                 if key.waiting and not key.is_locked:
                     self.enqueue_or_forget(key)
             elif key.waiting:
@@ -117,7 +125,7 @@ class Backlog:
     def remove(self, key_hash: int, address: int) -> KeyState:
         """Take one particular waiting message, outside the round-robin order, and return its key.
 
-        It counts as leased there.
+        The message then counts as leased for that key.
         """
         key = self.keys[key_hash]
         del key.waiting[bisect_left(key.waiting, address)]
@@ -142,7 +150,8 @@ class Backlog:
         remaining = limit
         addresses: list[int] = []
         keys: list[KeyState] = []
-        unlocked: list[KeyState] = []
+        unlocked: list[KeyState] = []  # the keys that may be queued again afterwards
+        # First pass: take one message from each ready key, or with `is_greedy` all that it can give.
         while remaining and ready_keys:
             key = ready_keys.popleft()
             key.is_queued = False
@@ -159,8 +168,10 @@ class Backlog:
             remaining -= 1
             if is_greedy:
                 remaining -= self._take_from_key(key, remaining, run_length, addresses, keys)
+        # Second pass: divide the rest of the limit evenly among the same keys.
         if remaining and not is_greedy:
-            # A message that has failed before comes alone, because a run behind it would be read for each attempt.
+            # In an ordered claim, a message that has failed before comes alone. The messages behind it would be read
+            # again for each of its attempts.
             keys_with_more = [
                 key
                 for key, first in zip(keys, addresses, strict=True)
@@ -174,7 +185,7 @@ class Backlog:
                     if count := self._take_from_key(key, min(per_key, remaining), run_length, addresses, keys):
                         remaining -= count
                         keys_with_more.append(key)
-            if len(unlocked) > 1:  # the key that gave last comes last
+            if len(unlocked) > 1:  # Order the keys by the last message that each gave.
                 unlocked = list(dict.fromkeys(reversed(keys)))[::-1]
         for key in unlocked:
             self.enqueue_or_forget(key)
@@ -195,6 +206,7 @@ class Backlog:
         self, key: KeyState, limit: int, run_length: int, addresses: list[int], keys: list[KeyState]
     ) -> int:
         """Move up to `limit` waiting messages of a key to `addresses` and `keys`, and return their number."""
+        # How many more messages of this key may be leased.
         capacity = (
             min(run_length, self.limits.leased_per_key) if key.is_locked else self.limits.leased_per_key
         ) - key.leased
@@ -206,11 +218,18 @@ class Backlog:
         return count
 
     def current_terms(self) -> dict[int, int]:
-        """Return the `Scan.term` of each partition by its position, unless the position has moved without a scan."""
+        """Return the `Scan.term` of each partition's last scan, by the address at which that scan ended.
+
+        A partition is left out if its position has since moved without a scan.
+        """
         return {end: term for partition, (end, term) in self.terms.items() if end == self.scan_position(partition)}
 
     def scan(self, scan: Scan) -> bool:
-        """Index the part of a scan that continues its partition. Return False if there is none."""
+        """Index the part of a scan that continues its partition.
+
+        Return False, and change nothing, if the scan does not cover the partition's position, or if the backlog is
+        full.
+        """
         partition = scan.first >> OFFSET_BITS
         position = self.scan_position(partition)
         if not scan.first <= position < scan.end or self.is_full:
@@ -221,8 +240,8 @@ class Backlog:
         elif self.terms:
             self.terms.pop(partition, None)
         records = scan.records()
-        count = len(scan.hashes) // 8
-        if scan.first < position:
+        count = len(scan.hashes) // 8  # Each hash has 8 bytes. `count` ends as the number listed.
+        if scan.first < position:  # Skip the records, (hash, address), that are indexed already.
             records = [record for record in records if record[1] >= position]
             count = len(records)
         keys = self.keys
@@ -230,10 +249,10 @@ class Backlog:
         share = self.limits.share
         enqueue = self.ready_keys.append
         for key_hash, address in records:
-            if parked and key_hash in parked:
+            if parked and key_hash in parked:  # a parked key: only count the message
                 parked[key_hash].count += 1
                 count -= 1
-            elif (key := keys.get(key_hash)) is None:
+            elif (key := keys.get(key_hash)) is None:  # a new key, with no leased message, queued at once
                 key = KeyState(key_hash, array("q", (address,)), 0, True)
                 keys[key_hash] = key
                 enqueue(key)
@@ -241,7 +260,7 @@ class Backlog:
                 key.waiting.append(address)
                 if not (key.is_queued or key.is_locked):
                     self.enqueue_or_forget(key)
-            else:
+            else:  # The key's list is full, so park it.
                 parked[key_hash] = ParkedKey(address, 1)
                 count -= 1
         self.waiting += count
@@ -262,6 +281,7 @@ class Backlog:
             if parked is None or not refill.first <= parked.first < end:
                 continue
             was_used = True
+            # List as many of the key's unlisted addresses in this range as fit.
             unlisted = addresses[bisect_left(addresses, parked.first) : bisect_left(addresses, end)]
             count = min(len(unlisted), self.key_capacity(key_hash))
             key = self.key(key_hash)
@@ -270,7 +290,7 @@ class Backlog:
             self.enqueue_or_forget(key)
             parked.first = unlisted[count] if count < len(unlisted) else end
             parked.count = parked.count - count
-            if parked.first >= position or parked.count <= 0:
+            if parked.first >= position or parked.count <= 0:  # All its messages are listed now.
                 del self.parked[key_hash]
         return was_used
 
@@ -289,7 +309,12 @@ class Backlog:
         return dropped
 
     def skip_parked(self, partition: int, before: int) -> int:
-        """Move the parked keys of a partition on to an address. Return how many messages they have surely lost."""
+        """Move the parked keys of a partition on to the address `before`. Return how many messages they have surely
+        lost.
+
+        The addresses of a parked key's messages are unknown. But no more of them can remain than there are indexed
+        addresses from `before` on.
+        """
         lost = 0
         indexed_after = max(0, self.scan_position(partition) - before)
         for key_hash, parked in list(self.parked.items()):

@@ -1,12 +1,20 @@
 """Removes messages of a shared reader's group, for the commands that purge a group or discard one message.
 
-It writes only such requests to the group's journal as the replicas of every release know. A `Trim` to the end of a
-partition drops all messages that wait there, and leaves the leases alone. The log keeps the records, so they are read
-afterwards, for their number and ids. A late `Finish` settles a message that has been delivered before, such as one that
-waits for a retry. No request takes a single message that was never delivered.
+The shared reader uses a log as a queue. A group's state says which messages wait and which are claimed (*leased*). It
+changes only by requests that are appended to the group's *journal*, and each process applies these to its copy, a
+`Replica`. An *address* is a record's partition and offset in one integer. A message is *listed* once its address is in
+that state. Two kinds of waiting messages are not listed: those that no scan has reached, and those of a *parked* key,
+which has too many.
 
-An *address* is a record's partition and offset in one integer. Messages are *listed* once a scan has put their
-addresses into the group's backlog. A `Portion` reports one batch of removed messages.
+The processes may run different releases, so this module writes only requests that every release knows:
+
+- A `Trim` to the end of a partition drops all messages that wait there, and leaves the leases alone. The log keeps the
+  records, so they are read afterwards, for their number and ids.
+- A `Finish` under a new claim token settles a message that has been delivered before, such as one that waits for a
+  retry.
+
+No request takes a single message that was never delivered, so such a message cannot be discarded. A `Portion` reports
+one batch of removed messages.
 """
 
 from __future__ import annotations
@@ -56,15 +64,18 @@ class SharedRemoval:
         starts = await log.locate("earliest")
         ends = await log.locate("latest")
         await replica.write([])  # an empty write brings the replica up to date
+        # Step 1: record what waits, because the trim erases that from the state.
         backlog = replica.machine.backlog
         end_by_partition = {end >> OFFSET_BITS: end for end in ends}
         expired, retrying, _ = classify_leased(replica)
         listed = [address for key in backlog.keys.values() for address in key.waiting] + expired
         scanned = {partition: backlog.scan_position(partition) for partition in end_by_partition}
         parked_from = {key_hash: parked.first for key_hash, parked in backlog.parked.items()}
+        # Step 2: drop the waiting messages and the retries, and wake the other processes.
         requests: list[Request] = [*map(Trim, ends), Finish(new_token(), retrying)]
         await replica.write(requests)
         replica.journal.notify()
+        # Step 3: report the listed messages, and then the unlisted ones.
         remaining = replica.machine.unfinished_addresses()  # a worker may have claimed some meanwhile
         removed = sorted({address for address in (*listed, *retrying) if address not in remaining})
         for first in range(0, len(removed), PORTION):
@@ -75,6 +86,7 @@ class SharedRemoval:
                 start, scanned[partition], end_by_partition[partition], parked_from
             ):
                 yield await self._read_portion([address for address in addresses if address not in remaining])
+        # The last report has the number of claimed messages, which stay.
         yield Portion(claimed=classify_leased(replica)[2], note=await self._describe_delayed())
 
     async def _describe_delayed(self) -> str:
@@ -87,7 +99,11 @@ class SharedRemoval:
     async def _unlisted_addresses(
         self, start: int, scanned: int, end: int, parked_from: Mapping[int, int]
     ) -> AsyncIterator[list[int]]:
-        """Yield the addresses of a partition that the journal has not listed: of parked keys, and beyond its index."""
+        """Yield the addresses from `start` to `end` of a partition that were not listed, by scanning the log again.
+
+        These are the addresses from `scanned` on, where the index ended, and each parked key's addresses from its entry
+        in `parked_from` on.
+        """
         parked_starts = [first for first in parked_from.values() if first >> OFFSET_BITS == start >> OFFSET_BITS]
         position = max(start, min([scanned, *parked_starts]))
         while position < end:
@@ -102,9 +118,10 @@ class SharedRemoval:
     async def _read_records(self, addresses: Sequence[int]) -> AsyncIterator[SharedDelivery]:
         """Yield the records that the log still has, without the requeued dead letters of other groups."""
         while addresses:
-            records = await self._log.read(addresses[:PORTION], Claim(0, 0.0), _MAX_READ_BYTES)
+            records = await self._log.read(addresses[:PORTION], Claim(0, 0.0), _MAX_READ_BYTES)  # a placeholder claim
             addresses = addresses[len(records) :]
             for record in records:
+                # Only a record with `may_ask` can have the header that names one group.
                 if record is not None and (not record.may_ask or is_for(record, self._subscription.group)):
                     yield record
 
@@ -116,19 +133,23 @@ class SharedRemoval:
         replica = self._replica
         removal = self._removal
         subscription = self._subscription
+        # Find the message among those that were delivered before: the leased ones, and those with a history in `tried`.
         delivered = {address for lease in replica.machine.leases.values() for address in lease.addresses}
         delivered.update(replica.machine.tried)
         records = [record async for record in self._read_records(sorted(delivered)) if removal.takes(record.message_id)]
         if not records:
             await self._refuse_undelivered()
             return Portion(note=await self._describe_delayed())
+        # Catch up with the journal, and keep the records that no live claim has. A record's `id` is its address.
         await replica.write([])
         tried = replica.machine.tried
         expired, _, _ = classify_leased(replica)
         unclaimed = [
             record for record in records if record.id in expired or (record.id in tried and not tried[record.id].claim)
         ]
+        # If the removal is to leave dead letters, publish them before the messages are finished.
         for record in unclaimed if removal.letter is not None else ():
+            # If the letter is requeued, only this group gets it.
             record.reader = only_for(self._log.name, subscription.group)
             attempts = tried[record.id].attempts if record.id in tried else 1
             dead_letter = removal.letter_of(subscription, record, attempts, place=record.origin_headers())

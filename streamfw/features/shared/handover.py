@@ -1,13 +1,21 @@
-"""Carries a shared group's position over: from another kind of subscription to its journal, and past a `forget_group`.
+"""Lets a shared reader's group continue from a position that is stored elsewhere, so that finished messages do not come
+again.
 
-A group may have several positions on one log, such as its journal and a consumer group of Kafka. A message is finished
-if any of them says so. A reader merges them before its first claim, and a repeat changes nothing.
+The shared reader uses a log as a queue. It keeps a group's state as a *journal* of requests in a store, which each
+process applies to its copy, a `Replica`. This module moves that state forward in three cases:
 
-A position in one partition is a `Progress`: the first unfinished address, and from there one digit per offset, "0" for
-a finished message and "1" for an unfinished one. An address is a partition and an offset in one integer.
+- The group has read the log in another way before, such as in a consumer group of Kafka (`take_over_positions`). A
+  reader merges all such positions before its first claim. A message is finished if any of them says so, so a repeat
+  changes nothing.
+- The group was removed with `forget_group`, and returns. A forgotten group leaves a second journal, which only holds
+  the end of the log at that time. The group continues there, or at a later `start`. So neither finished nor discarded
+  messages come again.
+- The store has lost rows of the journal, but this process still has its former state (`recover_position`).
 
-A forgotten group leaves a second journal, which only holds the end of the log at that time. If the group returns, it
-continues there, or at a later `start`. So neither finished nor discarded messages come again.
+A position in one partition is a `Progress`: the first unfinished address, and from there one digit per offset. "0" is a
+finished message and "1" an unfinished one. For example, `Progress(5, "110")` says that offsets up to 4 and offset 7 are
+finished, and all others are not. An *address* is a partition and an offset in one integer, and `address >> OFFSET_BITS`
+is the partition. An *epoch* tells a log from an earlier log of the same name.
 """
 
 from __future__ import annotations
@@ -44,34 +52,43 @@ PROGRESS_WINDOW: Final = 200_000  # offsets after the first unfinished one that 
 
 
 def offsets_by_partition(addresses: Iterable[int]) -> dict[int, int]:
-    """Return the offsets by partition."""
+    """Split each address, and return a mapping from its partition to its offset."""
     return {address >> OFFSET_BITS: address & OFFSET_MASK for address in addresses}
 
 
 def merge_progress(*progresses: Progress) -> Progress:
     """Return a progress in which a message is finished if it is in any of these, in its shortest form."""
     first = max(progress.first for progress in progresses)
+    # Align all digits at `first`. Their minimum is "0" if any says finished, and missing digits mean unfinished.
     tails = [progress.digits[first - progress.first :] for progress in progresses]
     digits = "".join(map(min, zip_longest(*tails, fillvalue="1"))).rstrip("1")
+    # Finished messages at the front move `first` on.
     from_first_unfinished = digits.lstrip("0")
     return Progress(first + len(digits) - len(from_first_unfinished), from_first_unfinished)
 
 
 def progress_of(machine: StateMachine, window: int = PROGRESS_WINDOW) -> dict[int, Progress]:
-    """Return the progress by partition. It ends at the first parked key, whose further messages are not listed."""
+    """Return the progress of each partition, with at most `window` digits.
+
+    The digits end where the index ends, or earlier at a *parked* key. Such a key has so many waiting messages that the
+    addresses of its further messages are not known.
+    """
+    # Step 1: find up to which address the state of each partition is known.
     ends = dict(machine.backlog.scanned)
     for parked in machine.backlog.parked.values():
         ends[parked.first >> OFFSET_BITS] = min(parked.first, ends[parked.first >> OFFSET_BITS])
+    # Step 2: find the first unfinished address, among the waiting and the leased messages.
     waiting_by_key = [key.waiting for key in machine.backlog.keys.values() if key.waiting]
     leased = [address for lease in machine.leases.values() for address in lease.addresses]
     first_unfinished = dict(ends)
     for address in (*[addresses[0] for addresses in waiting_by_key], *leased):
         first_unfinished[address >> OFFSET_BITS] = min(address, first_unfinished[address >> OFFSET_BITS])
+    # Step 3: start with all messages finished, and mark the unfinished ones.
     digits_by_partition = {
         partition: bytearray(b"0") * min(window, ends[partition] - first)
         for partition, first in first_unfinished.items()
     }
-    # Each is sorted and within one partition; `zip` wraps each leased address in a tuple.
+    # Each sequence of addresses is sorted and within one partition. `zip` makes each leased address a sequence of one.
     for addresses in (*waiting_by_key, *zip(leased)):
         first = first_unfinished[addresses[0] >> OFFSET_BITS]
         digits = digits_by_partition[addresses[0] >> OFFSET_BITS]
@@ -88,14 +105,15 @@ def progress_of(machine: StateMachine, window: int = PROGRESS_WINDOW) -> dict[in
 async def take_over_positions(log: ReadableLog, replica: Replica, store: JournalStore, group: str) -> None:
     """Merge the group's other positions into its journal. They overrule the `start` of a new group."""
     start: list[int] = []
-    # Located first, or it might lie beyond messages of a process that has started meanwhile.
+    # Locate the start first. Later, it might lie beyond the messages of a process that has started meanwhile.
     if log.start != "earliest":
         with suppress(ValueError):  # `ReadableLog.survey` reports an invalid start
             start = await log.locate(log.start)
-    await replica.submit([])
+    await replica.submit([])  # Catch up with the journal.
     other_positions = await log.positions_of(group, replica.machine.now)
-    if not replica.machine.epoch:
+    if not replica.machine.epoch:  # The journal is new, so look for a forgotten group of this name.
         with suppress(Removed):
+            # False: do not create it.
             forgotten = Replica(await store.open_journal(log.identity + FORGOTTEN_SUFFIX, group, False), replica.what)
             await forgotten.load()
             if forgotten.machine.epoch == log.epoch:
@@ -121,11 +139,12 @@ async def _merge_positions(
 ) -> None:
     """Move the journal forward in each partition in which another position has finished more.
 
-    The keys of `other_positions` describe the positions, for the warning. The merge is repeated if another seek came
-    first.
+    The keys of `other_positions` describe the positions, for the warning. The journal is moved by a `Seek` request,
+    which takes effect only if no other seek has come first. Otherwise the merge is repeated. `write` appends requests
+    to the journal, and returns their results.
     """
     while other_positions:
-        await write([])
+        await write([])  # Catch up with the journal.
         machine = replica.machine
         seeks = replica.machine.seeks
         own_progress = progress_of(machine) if log.has_epoch(machine.epoch) else {}
@@ -138,19 +157,25 @@ async def _merge_positions(
             moves := [progress for partition, progress in merged.items() if progress != own_progress.get(partition)]
         ):
             return
+        # Seek to the first unfinished messages, and index the unfinished messages after them in the same row.
         requests: list[Request] = [Seek([progress.first for progress in moves], log.epoch, seeks)]
         for progress in moves:
             requests += await _scans_of_unfinished(log, progress, machine.backlog.limits.share)
-        if (await write(requests))[0]:
+        if (await write(requests))[0]:  # the result of the seek
             offsets = offsets_by_partition(progress.first for progress in moves)
             logger.warning("%s continues at %s: offsets %s", replica.what, " and ".join(other_positions), offsets)
             return
 
 
 async def _scans_of_unfinished(log: ReadableLog, progress: Progress, max_per_key: int) -> Iterable[Scan]:
-    """Return scans that leave out the finished records. They park no key, because a refill would list those again."""
+    """Return `Scan` requests that index only the unfinished records of a progress. The others then count as finished.
+
+    The scans end before any key could exceed `max_per_key` waiting messages. Such a key would be parked, and its later
+    refill would list the finished records again.
+    """
     first, digits = progress
-    # Just before the first unfinished message that would exceed the limit of one key.
+    # End at the unfinished message that follows the first `max_per_key` unfinished ones, or else at the end of the
+    # digits.
     end = first + len(digits.replace("1", "0", max_per_key).partition("1")[0])
     scans: list[Scan] = []
     while (position := scans[-1].end if scans else first) < end:

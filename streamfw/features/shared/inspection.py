@@ -1,8 +1,16 @@
 """Reads the counts and the waiting messages of a shared reader's group, for commands and the dashboard.
 
-The functions combine a `Replica`, which holds the group's state as loaded from its journal, with reads of the log. They
-never write to the journal. An *address* is a record's partition and offset in one integer. A message is *tried* if it
-has left a claim unfinished. `Claim(0, 0.0)` is a placeholder for reads that claim nothing.
+The shared reader uses a log as a queue, and keeps a group's state as a journal in a store. The functions here combine a
+`Replica`, which holds that state as loaded from the journal, with reads of the log. They never write to the journal.
+
+- An *address* is a record's partition and offset in one integer.
+- A waiting message is in the state's `backlog`, or in the part of the log that is not *indexed* yet. Of a *parked* key,
+  which has too many messages, the backlog only counts the further ones.
+- A *lease* holds claimed messages, or messages that wait for a retry.
+- A message is *tried* if it has left a claim unfinished. `machine.tried` has its history.
+
+In `log.read`, `Claim(0, 0.0)` is a placeholder for reads that claim nothing. The last argument is the most bytes to
+read: `1 << 26` is 64 MiB, and `1 << 30` is 1 GiB.
 """
 
 from __future__ import annotations
@@ -29,6 +37,7 @@ from .replica import Replica
 async def inspect_group(log: ReadableLog, store: JournalStore, group: str) -> AsyncIterator[Replica]:
     """Yield a loaded replica, and close the log afterwards. Raises `Removed` for an unknown group."""
     try:
+        # False: do not create the journal if it is missing.
         replica = Replica(await store.open_journal(log.identity, group, False), f"group {group!r} of {log.name!r}")
         await replica.load()
         yield replica
@@ -37,8 +46,10 @@ async def inspect_group(log: ReadableLog, store: JournalStore, group: str) -> As
 
 
 def classify_leased(replica: Replica) -> tuple[list[int], list[int], int]:
-    """Return the addresses with an expired lease, the addresses that wait for a retry, and the number of
-    claimed ones.
+    """Sort the leased messages by their state, and return three results.
+
+    These are the addresses whose lease has expired, the addresses that wait for a retry, and the number of claimed
+    messages.
     """
     now = asyncio.get_running_loop().time()
     expired: list[int] = []
@@ -53,8 +64,9 @@ def classify_leased(replica: Replica) -> tuple[list[int], list[int], int]:
 
 async def group_status(log: ReadableLog, replica: Replica, group: str) -> QueueStatus:
     """Count the messages of a group. Gaps in the part of the log that is not indexed count as messages."""
-    ready, delayed, age = await log.pending()
+    ready, delayed, age = await log.pending()  # messages that are not in the log yet
     backlog = replica.machine.backlog
+    # 0: scan nothing, and only find the bounds.
     survey = await log.survey(dict(backlog.scanned), replica.machine.epoch, 0)
     unindexed = [range(max(start, backlog.scan_position(end >> OFFSET_BITS)), end) for start, end in survey.bounds]
     expired, retrying, claimed = classify_leased(replica)
@@ -70,8 +82,9 @@ async def group_status(log: ReadableLog, replica: Replica, group: str) -> QueueS
         await _age_of_untried(log, replica, [addresses[0] for addresses in unindexed if addresses]),
     )
     crashes, crashed = await _worst_suspect(log, replica)
+    # The present subscribers, and the seconds since the last one left.
     consumers, unread = await replica.journal.attendance()
-    if unread:  # processes of earlier releases only leave rows
+    if unread:  # Processes of earlier releases report no presence, so the last row counts too.
         unread = min(unread, asyncio.get_running_loop().time() - replica.to_loop_time(replica.machine.now))
     return QueueStatus(
         name=log.name,
@@ -95,9 +108,11 @@ def _age_of_tried(replica: Replica) -> float:
     """
     machine = replica.machine
     now = asyncio.get_running_loop().time()
+    # The messages of an expired lease wait since its end. A lease that ends in the future gives no age.
     waiting_since = [lease.until for lease in machine.leases.values()]
     for address, tried in machine.tried.items():
-        if not tried.lease:
+        if not tried.lease:  # It waits in the backlog.
+            # The default converts the store's time of the first claim to the machine's time.
             waiting_since.append(machine.requeued_at.get(address, machine.now - (machine.wall - tried.first)))
     return max(0.0, now - replica.to_loop_time(min(waiting_since))) if waiting_since else 0.0
 
@@ -110,7 +125,8 @@ async def _age_of_untried(log: ReadableLog, replica: Replica, first_unindexed: l
     machine = replica.machine
     candidates = list(first_unindexed)
     for key in machine.backlog.keys.values():
-        candidates += islice(filterfalse(machine.tried.__contains__, key.waiting), 1)
+        candidates += islice(filterfalse(machine.tried.__contains__, key.waiting), 1)  # the key's first untried address
+    # Keep the lowest address of each partition, which is the last one to be assigned.
     oldest_by_partition = {address >> OFFSET_BITS: address for address in sorted(candidates, reverse=True)}
     records = await log.read(list(oldest_by_partition.values()), Claim(0, 0.0), 1 << 26) if oldest_by_partition else ()
     return max(
@@ -130,7 +146,8 @@ async def _worst_suspect(log: ReadableLog, replica: Replica) -> tuple[int, str]:
     suspect = 0
     for address, tried in machine.tried.items():
         has_expired = tried.claim and replica.to_loop_time(machine.leases[tried.lease].until) <= now
-        # `% ALONE` removes the mark of a solo run.
+        # `recovered` counts the expired claims. It has `ALONE` added if the message ran alone in its process, which `%`
+        # removes.
         if (crashes := tried.recovered % ALONE + bool(has_expired)) > max_crashes:
             max_crashes = crashes
             suspect = address
@@ -143,7 +160,7 @@ async def waiting_messages(log: ReadableLog, replica: Replica, limit: int) -> li
     """Return the first waiting messages of a group. Those that wait for a retry come last."""
     machine = replica.machine
     survey = await log.survey(dict(machine.backlog.scanned), machine.epoch, limit)
-    addresses, retrying, _ = classify_leased(replica)
+    addresses, retrying, _ = classify_leased(replica)  # The first result is the addresses with an expired lease.
     addresses += [address for key in machine.backlog.keys.values() for address in key.waiting[:limit]]
     addresses += [address for scan in survey.scans for _, address in scan.records()]
     # The lowest offsets, whatever their partition.
@@ -180,6 +197,8 @@ async def retrying_messages(log: ReadableLog, replica: Replica, limit: int) -> l
                 timestamp=record.timestamp,
                 raw_headers=record.headers,
                 due=time.time() + replica.to_loop_time(lease.until) - now,
+                # A "paused" lease still counts for its key. Later messages wait for it if the key is locked by an
+                # ordered claim.
                 holds_key=lease.kind == "paused" and machine.backlog.keys[tried.key].is_locked,
             )
         )

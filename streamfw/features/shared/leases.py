@@ -1,7 +1,15 @@
 """Renews the leases of one subscriber of the shared reader, and detects the lost ones. `source.py` uses it.
 
-The leases live in the group's state machine, so a renewal is a request to the group's journal. A delivery's `receipt`
-is the token of its claim and its address in the log. Its `lane` is set if the messages of its key must run in order.
+The shared reader lets many processes claim single messages from a log. A claim has a *lease*, and if that expires,
+another process may get its messages. They are then *lost* for this process. The leases live in the group's state, of
+which each process has a copy, its *replica*. So a renewal is a request to the group's journal, from which all replicas
+are built.
+
+The timing of renewals is left to the `Renewer` that the database brokers use too. That is why deliveries are called
+"rows" in places.
+
+A delivery's `id` is its address in the log. Its `receipt` is the token of its claim and that address. Its `lane` is its
+key if the messages of that key must run in order, and otherwise None.
 """
 
 from __future__ import annotations
@@ -21,7 +29,10 @@ from .reader import SharedReader, to_micros
 from .requests import FollowedKey, Renew, SetAttempts
 
 VOID_CLAIM: Final = Claim(1, -math.inf)
-"""The claim of a delivery from before a seek. Its success must not settle the message that is read again."""
+"""Replaces the claim of a delivery from before a seek.
+
+The seek makes the group read that message again. The old delivery's success must not settle it.
+"""
 
 
 class SourceLeases:
@@ -43,15 +54,17 @@ class SourceLeases:
         self.renewer = Renewer(self, self.in_flight, lease_seconds, self._handle_expired, self._lose_expired)
         self.losses = 0  # counts the calls of `mark_lost`, so that a caller can detect a loss during an await
         self._replica.on_reset.append(self._verify_after_reset)
-        self._replica.journal.serve(lease_seconds)
+        self._replica.journal.serve(lease_seconds)  # The journal must not hang for as long as a lease lasts.
 
     def add(self, deliveries: Sequence[SharedDelivery]) -> None:
         """Keep the deliveries of a claim until they are settled."""
         rows = self.in_flight.rows
+        # If a message is claimed again while its old delivery is still here, the old delivery is lost.
         if superseded := [rows[delivery.id] for delivery in deliveries if delivery.id in rows]:
             self.in_flight.lose(superseded)
         self.in_flight.add(deliveries)
-        if deliveries[0].claim.until - time.monotonic() < 3 * self.renewer.check_interval:  # the reply was slow
+        # After a slow reply, the lease may be over or about to end.
+        if deliveries[0].claim.until - time.monotonic() < 3 * self.renewer.check_interval:
             self._lose_expired()
 
     def check_if_due(self) -> None:
@@ -59,16 +72,17 @@ class SourceLeases:
         self.renewer.check_if_overdue()
 
     def _lose_expired(self) -> None:
+        """Give up the deliveries whose leases have expired."""
         self.renewer.lose_expired(self._subscription.pump)
 
     def _verify_after_reset(self) -> None:
         """Give up the deliveries that their claims no longer own, after a seek or a reload of the replica."""
-        standing = self._replica.machine.claim_status
+        claim_status = self._replica.machine.claim_status
         lost = self.in_flight.lose(
-            [delivery for delivery in self.in_flight.rows.values() if standing(*delivery.receipt) != "held"]
+            [delivery for delivery in self.in_flight.rows.values() if claim_status(*delivery.receipt) != "held"]
         )
         for delivery in lost:
-            if standing(*delivery.receipt) == "finished":
+            if claim_status(*delivery.receipt) == "finished":  # The state no longer knows this delivery of the message.
                 delivery.claim = VOID_CLAIM
         self._lose_lanes([delivery for delivery in lost if delivery.claim is not VOID_CLAIM])
 
@@ -79,7 +93,10 @@ class SourceLeases:
             self._lose_lanes(deliveries)
 
     def _lose_lanes(self, lost: Sequence[SharedDelivery]) -> None:
-        """Give up the other messages of these keys, whose leases may be younger."""
+        """Give up all deliveries with the keys of `lost`, cancel their ordered handlers, and call `on_lost`.
+
+        The other deliveries of a key may have younger leases. But they must not run before a lost one.
+        """
         lanes = {delivery.lane for delivery in lost} - {None}
         self.mark_lost([delivery for delivery in self.in_flight.rows.values() if delivery.lane in lanes])
         self._subscription.pump.cancel_ordered(lambda delivery: delivery.lost)
@@ -91,8 +108,10 @@ class SourceLeases:
         return self.in_flight.lose(deliveries)
 
     def followable_keys(self, run_length: int) -> list[FollowedKey]:
-        """Return the locked keys of which this source may claim more messages, since it has fewer than `run_length` of
-        each.
+        """Return the keys of which this source may claim more messages, although it has locked them by an ordered
+        claim.
+
+        These are the keys that have waiting messages, and of which the source has fewer than `run_length`.
         """
         keys_by_lane: dict[object, FollowedKey] = {}
         for delivery in self.in_flight.rows.values():
@@ -102,6 +121,7 @@ class SourceLeases:
                     *delivery.receipt,
                     keys_by_lane[delivery.lane][2] + 1 if delivery.lane in keys_by_lane else 1,
                 )
+        # `key[2]` is that number of deliveries.
         return [
             key for key in keys_by_lane.values() if key[2] < run_length and self._replica.machine.followable_key(*key)
         ]
@@ -116,7 +136,8 @@ class SourceLeases:
     async def find_owned(self, rows: Sequence[SharedDelivery]) -> Collection[int]:
         """Return no ids (see `LeaseStatements.find_owned`).
 
-        Nothing is ever locked, so a lease that was not renewed has expired.
+        In a database, a renewal may skip a row that is only locked. That cannot happen here, so a lease that was not
+        renewed has expired.
         """
         return ()
 

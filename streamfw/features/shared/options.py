@@ -1,4 +1,8 @@
-"""`Shared`: the source object that uses a log as a queue."""
+"""`Shared`: the source object that uses a log, such as a Kafka topic, as a queue.
+
+With it, many processes claim, retry and finish single messages of the log. The state of these claims is kept as a
+*journal* in a store on Postgres. This module has only the options and their checks. `source.py` does the work.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +42,7 @@ class Shared(StoreBackedSource):
     """
 
     state_name = "journal"
+    # The guarantees that this kind of source does not give, each with its reason.
     exemptions = (
         Exemption(
             ("last error",), "only a retry's count and pause are stored, so the error is only in the process's log"

@@ -1,7 +1,10 @@
 """Reports to the store and to the log's broker that a subscriber of the shared reader is running.
 
-`streamfw status` shows these reports, and commands check them before they change a group. The broker also gets the
-group's progress in each partition. `SharedSource` owns one `PresenceReporter`.
+The shared reader uses a log as a queue, and keeps a group's state in a *journal* in a store. Neither the store nor the
+log's broker would otherwise know who reads. `streamfw status` shows these reports, and commands check them before they
+change a group. The broker also gets the group's progress in each partition: which offsets are finished.
+
+`SharedSource` owns one `PresenceReporter`. An *epoch* tells a log from an earlier log of the same name.
 """
 
 from __future__ import annotations
@@ -51,23 +54,24 @@ class PresenceReporter:
             await self._report(self._valid_for, _REGULAR_WINDOW)
 
     async def _report_after_delay(self) -> None:
-        await asyncio.sleep(self._valid_for / 3)
+        await asyncio.sleep(self._valid_for / 3)  # So one report may fail without a gap.
         await self._report(self._valid_for, _REGULAR_WINDOW)
 
     async def _report(self, valid_for: float, window: int) -> tuple[int, int] | None:
-        """Report presence for `valid_for`, with the progress of up to `window` offsets in each partition.
+        """Report presence for `valid_for` seconds, with the progress of up to `window` offsets in each partition.
 
-        Return the journal's last applied row and the number of readers that were reported, or None after a failure.
+        A `valid_for` of 0 reports that the subscriber has left. Return the number of the journal's last applied row and
+        the number of present readers, or None after a failure.
         """
         reader = self._reader
         replica = self._reader.replica
         epoch = replica.machine.epoch
         try:
-            readers = await replica.journal.attend(replica.writer, valid_for)
+            readers = await replica.journal.attend(replica.writer, valid_for)  # Register with the store.
             last_row = replica.last_row
             machine = replica.machine
             if reader.log.has_epoch(machine.epoch):
-                progress = partial(progress_of, machine, window)
+                progress = partial(progress_of, machine, window)  # The broker computes it only if needed.
                 await reader.log.report(reader.group, progress, machine.now, readers, self._valid_for)
         except BrokerError as error:
             self._trouble.failed(error)
@@ -86,6 +90,7 @@ class PresenceReporter:
         with suppress(BrokerError, TimeoutError):  # the presence expires
             async with asyncio.timeout(_LEAVE_TIMEOUT_SECONDS):
                 for _ in range(3):
-                    await self._reader.replica.submit([])
+                    await self._reader.replica.submit([])  # Catch up with the journal.
+                    # Stop when two reports in a row have seen the same row and the same number of readers.
                     if reported == (reported := await self._report(0.0, PROGRESS_WINDOW)):
                         return

@@ -1,8 +1,16 @@
-"""`SharedReader`: claims and settlements of one group on one log, for any number of concurrent callers.
+"""`SharedReader`: claims and settles single messages of a log for one group, for any number of concurrent callers.
 
-Subscribers (`source.py`) and the SQS server use it. Each call becomes requests to the group's journal, which a
-`Replica` writes and applies to its state machine. A `Scanner` indexes the log's new records into the same journal. The
-reader then reads the claimed records from the log. An *address* is a record's partition and offset in one integer.
+It makes a log, such as a Kafka topic, work like a queue. Subscribers (`source.py`) and the SQS server use it. The
+group's state says which messages wait and which are leased. It changes only by requests that are appended to the
+group's *journal* in a store. The reader has two helpers:
+
+- `Replica` writes this process's requests to the journal, and applies the requests of all processes to its copy of the
+  state, `replica.machine`.
+- `Scanner` indexes the log's new records into the same journal, so that they can be claimed.
+
+So `receive` writes a `Claim` request, gets a *grant* with the addresses of the claimed messages, and reads those
+records from the log. An *address* is a record's partition and offset in one integer. `replica.submit` waits for the
+results of requests, and `replica.post` does not. A `Return` request releases claimed messages.
 """
 
 from __future__ import annotations
@@ -30,13 +38,14 @@ from .state_machine import ClaimResult, ClaimStatus
 
 Receipt: TypeAlias = tuple[int, int]
 """The token of a claim and the address of a message; see `SharedDelivery.receipt`."""
+# Stores messages that have used up their attempts somewhere else, such as in a dead-letter queue.
 MoveExhausted: TypeAlias = Callable[[Sequence[SharedDelivery]], Awaitable[object]]
 
 
 def to_micros(seconds: float) -> int:
     """Convert seconds to microseconds, the journal's unit.
 
-    It rounds down, so that delays end on time under a virtual clock.
+    It rounds down and subtracts two microseconds, so that delays end on time under a virtual clock.
     """
     return max(0, int(seconds * 1e6) - 2)
 
@@ -71,9 +80,10 @@ class SharedReader:
         self.group = group
         description = f"group {group!r} of {log.name!r}"
         self.replica = Replica(journal, description)
-        self.replica.on_reset.append(log.forget)
+        self.replica.on_reset.append(log.forget)  # Cached records may be stale after a seek or a reload.
         if log.outlives_store:
             self.replica.on_loss = partial(recover_position, log, self.replica)
+        # Tell the log which records are worth caching, and what to check to notice that it has lost scanned records.
         log.cache_for(lambda: self.replica.machine.unfinished_addresses())
         log.check_terms(lambda: self.replica.machine.backlog.current_terms())
         self.scanner = Scanner(log, self.replica, description)
@@ -148,12 +158,15 @@ class SharedReader:
         """
         deadline = self._loop.time() + wait
         while not self._stopped:
+            # Leave room for the requeued messages, which a plain claim cannot take.
             reserved = min(limit, len(self._requeued.addresses())) if returned else 0
             request = Claim(claim or rows.new_token(), limit - reserved, to_micros(lease), run, greedy, list(follows))
+            # A repeatable claim, or one for locked keys, is written even if no message seems claimable.
             receiver = Receiver(request, claim is not None or bool(follows))
             grant = None
             receiver.sent_at = self._loop.time()
             try:
+                # With requeued messages at hand, do not wait.
                 grant = await self._wait_for_grant(receiver, 0.0 if reserved else deadline)
                 if returned:
                     grant = await self._requeued.fill_grant(grant, request, limit)
@@ -165,6 +178,7 @@ class SharedReader:
                     grant, rows.Claim(request.claim, receiver.sent_at + lease), max_bytes
                 )
             except BaseException:
+                # Cancelled or failed: stop waiting, and release whatever was granted.
                 receiver.granted.cancel()
                 self.replica.dismiss(receiver)
                 if not receiver.granted.cancelled() and not receiver.granted.exception():
@@ -184,15 +198,18 @@ class SharedReader:
         """Return the result of a receiver's claim, or None if there is no message by `deadline` or the reader stops."""
         replica = self.replica
         scanner = self.scanner
-        if receiver.claim.follows:
+        if receiver.claim.follows:  # A claim for keys that the caller has locked is tried once, without a wait.
             replica.add_receiver(receiver)
             replica.dismiss_after_claim(receiver)
             return await receiver.granted
         may_wait = deadline > self._loop.time()
-        # A caller with a deadline expects all that was published before its call, and not only the indexed part.
+        # A caller with a deadline expects all that was published before its call, and not only the indexed part. So
+        # scan first if the index has some messages but too few, or if it has none and the caller does not wait.
         has_too_few = replica.machine.backlog.waiting < receiver.claim.limit
         if has_scanned := deadline < math.inf and (has_too_few if replica.seems_claimable else not may_wait):
             await self._scan_until_claimable()
+        # Wait for the grant. `dismiss_after_claim` ends the wait: at the deadline, or at once if the caller does not
+        # wait.
         while not self._stopped:
             replica.add_receiver(receiver)
             scanner.record_receiver()
@@ -210,13 +227,17 @@ class SharedReader:
                     timer.cancel()
             if grant or may_wait or has_scanned:
                 return grant
+            # The index seemed to have enough, but the claim got nothing. Scan, and try once more.
             receiver.granted = self._loop.create_future()
             has_scanned = True
             await self._scan_until_claimable()
         return None
 
     async def _scan_until_claimable(self) -> None:
-        """Scan until there is something to claim. The bound is for a flood that is as fast as the scan."""
+        """Scan until there is something to claim, or until the index is complete or full.
+
+        It stops after 100 scans, because a flood of messages that cannot be claimed may be as fast as the scan.
+        """
         for _ in range(100):
             await self.scanner.poll_now()
             if self.replica.seems_claimable or self.replica.machine.backlog.is_full or not self.scanner.unscanned:
@@ -241,6 +262,8 @@ class SharedReader:
             return []
         if len(records) < len(addresses):
             self.replica.post([Return(claim.token, addresses[len(records) :])])
+        # None is a record that the log has dropped. A record with `may_ask` may be a requeued dead letter of another
+        # group.
         deliveries = [
             record for record in records if record is not None and (not record.may_ask or is_for(record, self.group))
         ]
@@ -264,7 +287,7 @@ class SharedReader:
     def _add_history(self, deliveries: Sequence[SharedDelivery], grant: ClaimResult) -> None:
         """Set each delivery's reader, its earlier attempts and the time of its first claim."""
         label = self._reader_label
-        claimed_at = grant.at / 1e6
+        claimed_at = grant.at / 1e6  # from microseconds to seconds
         tried = grant.tried
         for delivery in deliveries:
             delivery.reader = label
@@ -289,9 +312,10 @@ class SharedReader:
         return remaining
 
     async def finish(self, receipts: Sequence[Receipt], *, late: bool = True) -> set[Receipt]:
-        """Finish messages, and return the receipts that had expired. Without `late`, the messages of those stay.
+        """Finish messages, and return the receipts whose leases had expired.
 
-        A message that is already finished is no error.
+        With `late`, their messages are finished too. Without it, they stay. A message that is already finished is no
+        error.
         """
         claims = group_by_claim(receipts)
         results = await self.replica.submit([Finish(claim, addresses, late) for claim, addresses in claims.items()])
@@ -320,14 +344,15 @@ class SharedReader:
 
     async def status(self) -> QueueStatus:
         """Return the current counts of the group."""
-        await self.replica.submit([])
+        await self.replica.submit([])  # Catch up with the journal.
         return await group_status(self.log, self.replica, self.group)
 
     async def due_messages(self) -> Collection[Hashable]:
-        """Return markers of the work that is due; see `Source.due_messages`.
+        """Return values that identify the work that is due, for the detection of stalls; see `Source.due_messages`.
 
-        They stand for the next indexed message, an expired lease, and records that no process has indexed. This queries
-        the log itself, because the scanner or the exchange with the journal may be what hangs.
+        A value that stays the same over several calls shows that its work is not being done. The values stand for the
+        next indexed message, an expired lease, and records that no process has indexed. This method queries the log
+        itself, because the scanner or the exchange with the journal may be what hangs.
         """
         state_before = self.replica.machine
         survey = await self.log.survey(dict(state_before.backlog.scanned), state_before.epoch, 0)

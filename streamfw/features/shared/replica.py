@@ -1,17 +1,21 @@
 """One process's copy of a shared group's state, and its exchange with the group's journal.
 
-The journal is an append-only list of rows in a store. Each row has requests (`requests.py`), and every replica applies
-all rows to its state machine. An *exchange* appends at most one row and fetches the rows that this replica has not
-seen.
+The shared reader lets many processes claim single messages from a log. They agree on who has which message through a
+replicated state machine. The *journal* is an append-only list of rows in a store. Each row has requests
+(`requests.py`), and every replica applies all rows in order to its `StateMachine`. An *exchange* is one round trip: it
+appends at most one row, and fetches the rows that this replica has not seen. A request's result is known once its row
+is applied.
 
 One task writes all waiting requests as one row, and applies the rows that come back. A *receiver* is a caller that
-waits for messages. It adds its claim to any row, and causes a row of its own only if the state suggests that a message
-is claimable. So an idle process only reads.
+waits for messages. Its claim joins any row that is written. It causes a row of its own only if the state suggests that
+a message is claimable. So an idle process only reads.
 
 A row may be stored although its reply is lost. Requests name their claim, so a repeat does no harm, and the claims of
-such a row are released with the next one.
+such a row are released with the next row.
 
-If the copies of the processes ever differ, they load the state again, and health fails for a minute.
+Each row also has a *digest*, a checksum of its writer's state. If the copies of the processes ever differ, they load
+the state again, and health fails for a minute. A load starts from the newest snapshot of the state, which is stored
+from time to time.
 """
 
 from __future__ import annotations
@@ -75,7 +79,12 @@ class Receiver:
 
 
 class Replica:
-    """A group's state machine in this process, with the task that writes requests to the journal and applies rows."""
+    """A group's state machine in this process, with the task that writes requests to the journal and applies rows.
+
+    Callers use `submit` to wait for the results of requests, `post` to only queue them, and `add_receiver` to wait for
+    messages. The task repeats `_step`, which goes through `_write_pending`, `write` and `_apply_rows`. A command may
+    instead call `load` and `write` directly, without starting the task.
+    """
 
     def __init__(self, journal: Journal, description: str) -> None:
         self.journal = journal
@@ -90,14 +99,14 @@ class Replica:
         self.busy = False  # an exchange is running
         self.on_change: list[Callable[[], None]] = []  # called after each exchange
         self.on_reset: list[Callable[[], None]] = []  # called after a seek or a reload
-        # Gets the former state if the store has lost rows, and may `write` before any claim does.
+        # Called with the former state if the store has lost rows. It may call `write`, before any claim is written.
         self.on_loss: Callable[[StateMachine], Awaitable[None]] | None = None
         self._last_written: tuple[int, int] | None = None  # the last row that is known to be durable, and its time
         self._loop = asyncio.get_running_loop()
         self._pending_calls: list[_PendingCall] = []  # the requests for the next row
         self._digests: dict[int, int] = {}  # by row number: the machine's digest after that row
         self._signal = Signal()  # wakes the task
-        self._clock_anchor = (0.0, 0)  # the same moment for the loop and for the machine
+        self._clock_anchor = (0.0, 0)  # one moment, as (the loop's seconds, the machine's microseconds)
         self._disagreed_at = -math.inf  # the loop's time when replicas last disagreed
         self._is_stale = False  # the journal has announced rows that are not fetched yet
         self._is_loaded = False  # False if the state must be loaded before the next exchange
@@ -166,7 +175,7 @@ class Replica:
         self._signal.set()
 
     def dismiss(self, receiver: Receiver) -> None:
-        """Stop the wait of a receiver, after its claim if that is being written."""
+        """End the wait of a receiver without messages. If its claim is being written, it gets that result first."""
         receiver.is_leaving = True
         if not receiver.is_being_written:
             self._resolve_receiver(receiver, None)
@@ -203,6 +212,7 @@ class Replica:
 
     async def _step(self) -> None:
         """Run one exchange if there is something to write or fetch, or else wait until there may be."""
+        # Choose the receivers whose claims go into the next row.
         if self._is_worth_claiming():
             receivers = list(islice(self.receivers, _MAX_CLAIMS_PER_ROW))
         else:
@@ -217,10 +227,11 @@ class Replica:
                 self.busy = False
             for callback in self.on_change:
                 callback()
-            # Callers that have just got their results may add to the next row.
+            # Yield, so that callers that have just got their results can add to the next row. After a failure, wait a
+            # little.
             await asyncio.sleep(0 if succeeded else 0.1)
         elif self.receivers and not self.paused and (seconds := self._seconds_until_expiry()) < math.inf:
-            await self._signal.wait_for(seconds)
+            await self._signal.wait_for(seconds)  # An expiring lease makes its messages claimable.
         else:
             await self._signal.wait()
 
@@ -231,6 +242,7 @@ class Replica:
         return self.seems_claimable or any(call.requests for call in self._pending_calls)
 
     def _dismiss_leaving(self, keep: list[Receiver]) -> None:
+        """End the wait of the receivers that are leaving, except those in `keep`."""
         for receiver in list(self.receivers):
             if receiver.is_leaving and receiver not in keep:
                 self._resolve_receiver(receiver, None)
@@ -251,6 +263,7 @@ class Replica:
             self._fail_row(calls, receivers, error)
             return False
 
+        # The results come in the order of the requests: first those of the calls, and then one for each receiver.
         del self._pending_calls[: len(calls)]
         for call in calls:
             call_results = list(islice(results, len(call.requests)))
@@ -272,11 +285,13 @@ class Replica:
         After a transient error, the next row repeats the posted requests, and releases the claims, which may have been
         stored.
         """
+        # Keep only the posted calls. Callers that wait get the error.
         self._pending_calls[: len(calls)] = [call for call in calls if call.reply is None]
-        if receivers and len(self._pending_calls) < 1000:  # bounded in a long outage; other claims expire
+        # This bounds the queue in a long outage. Further claims just expire.
+        if receivers and len(self._pending_calls) < 1000:
             self.post([Return(receiver.claim.claim) for receiver in receivers])
         is_transient = isinstance(error, BrokerError) and error.transient
-        if not is_transient:
+        if not is_transient:  # A repeat cannot help, so drop the posted requests.
             self._pending_calls = [call for call in self._pending_calls if call.reply is not None]
 
         for call in calls:
@@ -291,7 +306,7 @@ class Replica:
         ):
             self.journal.notify()
             self._is_stale = False
-        if not self._bytes_since_snapshot and self._is_loaded:  # this row has crossed the threshold
+        if not self._bytes_since_snapshot and self._is_loaded:  # `_apply_rows` resets the count when a snapshot is due.
             try:
                 await self.journal.save(self.last_row, self._last_row_time, snapshots.dump(self.machine))
             except BrokerError as error:
@@ -302,16 +317,17 @@ class Replica:
 
         After `start`, only the replica's own task may call this.
         """
-        for _ in range(5):
+        for _ in range(5):  # Each further round follows a reload.
             if not self._is_loaded:
                 await self._reload()
-                # A store that has lost rows may also have lost the records that were scanned.
+                # A store that has lost rows may also have lost the records that were scanned. So replace such requests
+                # with an empty `Refill`, which does nothing and keeps the positions of the results.
                 requests = [Refill(0, 0, {}) if _describes_log(request) else request for request in requests]
             row = (
                 encode_row(JournalRow(self.writer, self.last_row, self.machine.digest, requests)) if requests else None
             )
             tail = await self.journal.exchange(self.last_row, self._last_row_time, row)
-            self._is_loaded = False
+            self._is_loaded = False  # stays False if the rows cannot be applied
             if tail is None:  # the journal no longer has our last row, so load again
                 continue
             seeks = self.machine.seeks
@@ -333,13 +349,14 @@ class Replica:
     async def _reload(self) -> None:
         """Load the state again, and detect whether the store has lost rows, as after a restore.
 
-        A row that this replica has written may only be gone if it is older than the oldest snapshot.
+        The store deletes only rows before its oldest snapshot. So rows were lost if the last row that this replica
+        wrote is gone, although a snapshot is not newer than that row.
         """
         former_state = self.machine
         written = self._last_written
         has_lost_rows = (
             written is not None
-            and await self.journal.exchange(*written, None) is None
+            and await self.journal.exchange(*written, None) is None  # None: the journal lacks that row.
             and any(row_number <= written[0] for row_number, _, _ in await self.journal.snapshots())
         )
         await self.load()
@@ -367,6 +384,7 @@ class Replica:
                 results = machine.apply(stored_at, row := decode_row(data))
             except (ValueError, LookupError, OverflowError) as error:  # the last two: it contradicts the state
                 raise self._damage_error(f"row {self.last_row + 1}", error) from error
+            # Compare the writer's digest with ours after the same row. If ours is forgotten, assume that they agree.
             agreed = agreed and digests.get(row.seen, row.digest) == row.digest
             self.last_row = self.last_row + 1
             self._last_row_time = stored_at
@@ -374,10 +392,12 @@ class Replica:
             digests.pop(self.last_row - _REMEMBERED_DIGESTS, None)
             self._bytes_since_snapshot += len(data) + _ROW_OVERHEAD_BYTES
             if self._bytes_since_snapshot > SNAPSHOT_AFTER_BYTES:
-                # An estimate.
+                # An estimate of the size of a snapshot.
                 state_bytes = 16 * (machine.backlog.waiting + machine.leased) + 64 * len(machine.backlog.keys)
-                # Reset to 0 once the journal has outgrown the state. `_after_writing` then stores a snapshot.
+                # Multiplying by False resets the count to 0 once the journal has outgrown the state. `_after_writing`
+                # then stores a snapshot.
                 self._bytes_since_snapshot *= self._bytes_since_snapshot <= state_bytes
+        # `tail.now` is the store's time at its reply, which corresponds to `received_at`.
         self._clock_anchor = (received_at, machine.now + max(0, tail.now - machine.wall))
         return results, agreed
 
@@ -393,7 +413,7 @@ class Replica:
                     log.warning("%s: the snapshot at row %d is damaged: %s", self.what, row_number, error)
                     continue
                 if (tail := await self.journal.exchange(row_number, row_time, None)) is None:
-                    break
+                    break  # The snapshot was replaced meanwhile, so list them again.
                 self.machine = machine
                 self.last_row = row_number
                 self._last_row_time = row_time

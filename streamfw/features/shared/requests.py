@@ -1,8 +1,13 @@
 """The requests in a shared group's journal. They are a stored format, together with the rules in `state_machine.py`.
 
-Each process applies them in the journal's order. A message is known by its *address*, its partition and offset in one
-integer, and a key by its hash; `streamfw.contracts.logs` explains both. That module also has `Scan`, the request with
-the tag 1, because a log returns it. Times are microseconds. A claim's number is chosen by its process.
+The shared reader lets many processes claim single messages from a log. Each process appends its requests to the group's
+*journal*, and applies the requests of all processes in the journal's order. So all have the same state. A typical
+message is indexed by a `Scan`, leased by a `Claim`, and removed by a `Finish`.
+
+A message is known by its *address*, its partition and offset in one integer, and a key by its hash;
+`streamfw.contracts.logs` explains both. That module also has `Scan`, the request with the tag 1, because a log returns
+it. Times are microseconds. A claim's number is chosen by its process. A claim has *lost* a message if its lease has
+expired.
 """
 
 from __future__ import annotations
@@ -19,11 +24,18 @@ VERSION: Final = 1
 """The first byte of each row and snapshot. Any change of the rules needs a new one."""
 
 Int64: TypeAlias = Annotated[int, msgspec.Meta(ge=-(2**62), le=2**63 - 1)]
-"""A number in a snapshot that can still be stored after rows have changed it."""
+"""A counter in a snapshot.
+
+Its bounds keep it within 64 bits, so that it can be stored again after rows have changed it.
+"""
 ClaimNumber: TypeAlias = Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
 Micros: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=10**16)]
 FollowedKey: TypeAlias = tuple[int, int, int]
-"""The claim and the address of the last message that a process has of a key, and how many it has."""
+"""A key that a process has locked, and of which it wants more messages.
+
+The elements are the claim and the address of the last message that the process has of the key, and how many messages of
+the key it has.
+"""
 
 
 class _Request(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
@@ -31,7 +43,11 @@ class _Request(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
 
 
 class Refill(_Request, tag=2):
-    """Lists the addresses from `first` to before `end` of parked keys, whose messages scans have only counted."""
+    """Lists further waiting messages of parked keys.
+
+    A key is *parked* if it has so many waiting messages that scans only count its further ones. `addresses` has their
+    addresses by key hash, from `first` to before `end`.
+    """
 
     first: Count
     end: Count
@@ -111,7 +127,8 @@ class Trim(_Request, tag=9):
 class Seek(_Request, tag=10):
     """Restarts partitions at these addresses.
 
-    `epoch` identifies the log. With one, the request applies only if exactly `seeks` seeks came before it.
+    `epoch` identifies the log. If it is given, the request is a compare-and-set: it applies only if exactly `seeks`
+    seeks came before it.
     """
 
     addresses: list[Count]
@@ -155,7 +172,7 @@ def validate(requests: list[Request]) -> None:
 
 
 def seal(payload: bytes) -> bytes:
-    """Return the payload, prefixed with the version and its checksum."""
+    """Return the payload after a header of five bytes: the version, and the payload's CRC-32."""
     return bytes([VERSION]) + crc32(payload).to_bytes(4) + payload
 
 

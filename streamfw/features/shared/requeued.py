@@ -1,9 +1,18 @@
 """Claims messages that were requeued while later ones of their key are still leased. SQS hands these out at once.
 
-`SharedReader.receive` uses this with `returned=True`. A `Claim` request never gets such messages, because their key is
-locked, and a new rule would stop the replicas of older releases. So they are taken by address. A late `Extend` gives a
-waiting message to its claim, and a `SetAttempts` in the same row of the journal counts the attempt and reports whether
-the claim has it. If another process was faster, that one keeps the message, with the length of our lease.
+For example, a client receives messages 1 and 2 of a FIFO group, and makes 1 visible again. The key stays locked,
+because 2 is still leased, so a `Claim` request does not get 1. A new rule for claims is no option, because it would
+stop the processes of older releases that apply the same journal.
+
+So these messages are taken by their *address* (partition and offset), with two existing requests in one row of the
+journal:
+
+- An `Extend` with `late` gives a waiting message to our claim.
+- A `SetAttempts` counts the attempt, and reports whether our claim has the message. If another process was faster, that
+  process keeps the message, but with the length of our lease.
+
+`SharedReader.receive` uses this with `returned=True`. `machine.tried` has the history of each message that has left a
+claim unfinished.
 """
 
 from __future__ import annotations
@@ -17,7 +26,10 @@ from .state_machine import ClaimResult
 
 
 class RequeuedMessages:
-    """Finds and claims these messages. While there are any, it cuts the wait of one receiver short."""
+    """Finds and claims the requeued messages of locked keys.
+
+    While there are any, it ends the wait of one receiver, which then comes back to take them.
+    """
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -39,12 +51,16 @@ class RequeuedMessages:
         machine = self._replica.machine
         tried = machine.tried
         first_leased = self._first_leased
+        # Step 1: find the candidate keys. After a new requeue to a locked key, these are the keys of all tried messages
+        # that wait. Otherwise the keys of the last search are enough.
         if self._checked_version != (version := (machine, machine.locked_requeues)):
             first_leased = {history.key: 0 for history in tried.values() if not history.lease}
         elif not first_leased:
             return []
+        # Step 2: keep the locked keys whose first waiting message was delivered before.
         candidates = filter(None, map(machine.backlog.keys.get, first_leased))
         keys = [key for key in candidates if key.is_locked and key.waiting and key.waiting[0] in tried]
+        # Step 3: find the lowest leased address of each such key, unless nothing has changed for these keys.
         if self._cached_for != (state := (version, [(key.leased, key.waiting[0]) for key in keys])):
             first_leased = dict.fromkeys([key.name for key in keys], float("inf"))
             self._first_leased = first_leased
@@ -54,6 +70,7 @@ class RequeuedMessages:
                         first_leased[key.name] = address
         self._checked_version = version
         self._cached_for = state
+        # Step 4: collect each key's tried messages before that address.
         addresses: list[int] = []
         for key in () if self._replica.paused else keys:
             end = self._first_leased[key.name]
@@ -67,17 +84,21 @@ class RequeuedMessages:
         if capacity <= 0 or not self.addresses():
             return grant
         async with self._claim_lock:
-            await replica.submit([])  # no claim of this process gets between our check and our row
+            await replica.submit([])  # Catch up. No claim of this process then gets between our check and our row.
             tried = replica.machine.tried
             addresses = self.addresses()[:capacity]
+            # By address: the new attempts, the recoveries, and the time of the first claim, as in `ClaimResult.tried`.
             histories = {
                 address: (tried[address].attempts + 1, tried[address].recovered, tried[address].first)
                 for address in addresses
             }
+            # The lease is at least 1 microsecond, because 0 would requeue the message at once. True is `late`.
             requests: list[Request] = [Extend(claim.claim, address, claim.lease or 1, True) for address in addresses]
             requests += [SetAttempts(claim.claim, address, *histories[address][:2]) for address in addresses]
             claimed: list[int] = []
             try:
+                # Only the results of `SetAttempts` matter. To keep the order, stop at the first message that our claim
+                # has not got, and release the rest.
                 statuses = (await replica.submit(requests))[len(addresses) :] if addresses else []
                 claimed = addresses[: len(list(takewhile(lambda status: status == "held", statuses)))]
             finally:

@@ -1,14 +1,23 @@
-"""Indexes a log into the journal of a shared group, so that its messages can be claimed. Each `SharedReader` has a
-scanner.
+"""Indexes a log into the journal of a shared group, so that its messages can be claimed.
 
-A *poll* surveys the log, and writes `Scan` requests with the key hash and the address of each new record. An address is
-a partition and an offset in one integer. A key with too many waiting messages is *parked*: scans only count its further
-messages, and a `Refill` lists them later.
+The shared reader uses a log as a queue. A group's state changes only by requests in its *journal*, which each process
+applies to its copy, a `Replica`. That state knows only the messages that a scanner has reported. Each `SharedReader`
+has a scanner.
+
+A *poll* asks the log for a *survey*: the bounds of its partitions, and its next records. It then writes `Scan` requests
+with the key hash and the address of each new record. An *address* is a partition and an offset in one integer. A poll
+may write three more kinds of requests:
+
+- `Trim`, if the log has dropped old records.
+- `Refill`, for a *parked* key. Such a key has so many waiting messages that scans only count its further ones. The
+  refill lists them.
+- `Seek`, if the group is new or the log has lost records.
 
 A scan is a fact about the log, so any process may write it, and a repeat does nothing. To save work, the process that
-scanned last goes on. Another one scans when it has nothing to claim, or after `TAKEOVER_SECONDS` without progress.
-While another process scans steady traffic, a wake-up counts only after `STANDBY_SECONDS`, so that one process responds
-to it. Scans run beside the exchange with the journal, so an unreachable log delays no settlement or renewal.
+scanned last goes on. Another process scans when it has a *receiver* (a caller that waits for messages) and nothing to
+claim, or after `TAKEOVER_SECONDS` without progress. While another process scans steady traffic, the log's notification
+of new records counts only after `STANDBY_SECONDS`, so that only one process responds to it. Scans run beside the
+exchange with the journal, so an unreachable log delays no settlement or renewal.
 """
 
 from __future__ import annotations
@@ -67,7 +76,7 @@ class Scanner:
         self._loop = asyncio.get_running_loop()
         self.survey = Survey([])  # the result of the last poll
         self.dropped_count = 0  # unfinished messages that this process has found missing from the log
-        self.error: Exception | None = None  # of the last poll
+        self.error: Exception | None = None  # the error of the last poll, if it failed
         self._signal = Signal()  # wakes the task
         self._poll_waiters: list[asyncio.Future[None]] = []  # the futures of `poll_now`
         self._warned_at = -math.inf  # the loop's time of the last warning about dropped messages
@@ -89,6 +98,7 @@ class Scanner:
         """Poll the log soon, because it may have grown."""
         replica = self._replica
         now = self._loop.time()
+        # Whether another process has scanned recently. It then gets `STANDBY_SECONDS` to respond first.
         is_steady = replica.journal.poll < math.inf and now < self._takeover_at() + _STEADY_SECONDS
         self._poll_due_at = min(self._poll_due_at, now + STANDBY_SECONDS) if is_steady else -math.inf
         self._wake_if_due_earlier()
@@ -99,6 +109,7 @@ class Scanner:
         self._wake_if_due_earlier()
 
     def _wake_if_due_earlier(self) -> None:
+        """Wake the sleeping task if the next poll is now due more than a millisecond before it would wake."""
         if self._signal.waiter is not None and self._next_poll_at() < self._wake_at - 0.001:
             self._signal.set()
 
@@ -124,8 +135,9 @@ class Scanner:
     def _has_enough_indexed(self) -> bool:
         """Whether no scan is needed now.
 
-        With many keys taking turns, reads scatter over all that is indexed, so the index then stays within the log's
-        `window`.
+        That is so if the state is full. It is also so if many keys take turns and the index has reached the log's
+        `window`, the number of records that the log can cache. Reads then scatter over all that is indexed, so a larger
+        index would miss the cache.
         """
         backlog = self._replica.machine.backlog
         return backlog.is_full or (backlog.waiting >= self._log.window and len(backlog.ready_keys) >= _MANY_KEYS)
@@ -133,13 +145,14 @@ class Scanner:
     def _takeover_at(self) -> float:
         """Return the loop's time from which this process may scan in place of the one that scanned last."""
         replica = self._replica
-        scanned_last = replica.machine.scanner == replica.writer
+        scanned_last = replica.machine.scanner == replica.writer  # This process wrote the last scan.
         return -math.inf if scanned_last else replica.to_loop_time(replica.machine.scanned_at) + TAKEOVER_SECONDS
 
     def _refill_addresses(self, only_empty: bool) -> list[int]:
         """Return the addresses at which parked keys need a refill, the emptiest key first.
 
-        A key needs one when it has used half of its listed addresses, or all of them with `only_empty`.
+        A key needs a refill when half of its listed addresses have been claimed, or with `only_empty` all of them.
+        Partitions that are unreadable at present are left out.
         """
         backlog = self._replica.machine.backlog
         min_capacity = backlog.limits.share if only_empty else backlog.limits.share // 2
@@ -158,20 +171,24 @@ class Scanner:
         replica = self._replica
         interval = self._replica.journal.poll
         machine = replica.machine
-        if self.error is not None:
+        if self.error is not None:  # After an error, poll only at the regular interval.
             return self._polled_at + interval
+        # The basic time: the regular interval, a much longer one without receivers, or an earlier notification.
         poll_at = min(
             self._poll_due_at,
             self._polled_at + (interval if self._had_receiver or replica.receivers else _IDLE_POLL_FACTOR * interval),
         )
+        # Go on at once if the last scan has not reached the end. Do not hurry while there are messages to claim.
         if self.survey.scans and not self._has_enough_indexed and self.unscanned:
             poll_at = -math.inf
         elif machine.has_claimable:
             poll_at = max(poll_at, self._polled_at + _MIN_POLL_SECONDS)
         is_starving = replica.receivers and not machine.has_claimable
+        # A parked key needs a refill: at once if receivers starve for it, and otherwise when this process may scan.
         if machine.backlog.parked and self._refill_addresses(False):
             poll_at = min(poll_at, -math.inf if is_starving and self._refill_addresses(True) else self._takeover_at())
-        # The poll also brings news that are not in the journal, such as a pause.
+        # Unless receivers starve, leave the poll to the process that scanned last. But wait for one interval at most,
+        # because a poll also brings news that is not in the journal, such as a pause.
         return poll_at if is_starving else max(poll_at, min(self._takeover_at(), self._polled_at + interval))
 
     async def _step(self) -> None:
@@ -180,7 +197,7 @@ class Scanner:
         if not self._poll_waiters and (seconds := self._wake_at - self._loop.time()) > 0:
             await (self._signal.wait() if seconds == math.inf else self._signal.wait_for(seconds))
             return
-        waiter_count = len(self._poll_waiters)
+        waiter_count = len(self._poll_waiters)  # Later callers need a poll that starts after their call.
         self._poll_due_at = math.inf
         self._had_receiver = False
         try:
@@ -201,6 +218,7 @@ class Scanner:
     async def _poll(self) -> None:
         """Survey the log, and write the seek, trims, refill and scans that follow from it."""
         replica = self._replica
+        # If another process has scanned last, first catch up with the journal, to learn how far it got.
         if has_caught_up := replica.machine.scanner != replica.writer:
             await replica.submit([])
         machine = replica.machine
@@ -212,10 +230,10 @@ class Scanner:
         replica.pause(survey.paused)
         if survey.due is not None:
             self._poll_due_at = min(self._poll_due_at, self._loop.time() + survey.due)
-        if survey.reused:
+        if survey.reused:  # The log has lost scanned records, and has new ones at their addresses.
             await self._rewind(survey.reused, seeks)
             return await self._poll()
-        if survey.restart is not None:
+        if survey.restart is not None:  # The group is new, or the log has a new epoch: (epoch, addresses).
             if not machine.epoch:
                 log.info(
                     "%s is new, and begins at the offsets %s",
@@ -231,14 +249,20 @@ class Scanner:
         requests += await self._refill_emptiest_key()
         if not has_enough:
             requests += [scan for scan in survey.scans if scan.end > backlog.scan_position(scan.first >> OFFSET_BITS)]
-        if replica.machine is not machine or machine.seeks != seeks:  # the survey may be of another log
+        # After a reload or a seek, the survey may be outdated.
+        if replica.machine is not machine or machine.seeks != seeks:
             return await self._poll()
         if requests or not has_caught_up:
+            # Only a `Trim` has a number as its result: the unfinished messages that it has dropped.
             self.record_dropped(sum(result for result in await replica.submit(requests) if isinstance(result, int)))
         return None
 
     async def _check_reused_addresses(self) -> None:
-        """Go back where the log has reused addresses: a record that is younger than the journal was never scanned."""
+        """Go back if the log has reused addresses for new records, as after it has lost records.
+
+        A record that was stored after the journal's last row cannot have been scanned. If its address counts as
+        scanned, that address was reused.
+        """
         machine = self._replica.machine
         seeks = machine.seeks
         scanned = dict(machine.backlog.scanned)

@@ -1,6 +1,10 @@
-"""Snapshots of a shared group's state machine, so that a replica need not apply the whole journal.
+"""Snapshots of a shared group's state machine, so that a process need not apply the group's whole journal.
 
-Equal states give equal bytes.
+The shared reader keeps the state of a group's claims as a journal of requests. `Replica` stores a `dump` of the state
+from time to time, and a starting process calls `load` and applies only the later requests. A snapshot is a MessagePack
+array after a version and a checksum (`seal`). Equal states give equal bytes.
+
+An *address* is a message's partition and offset in one integer. Lists of addresses are *packed* into bytes, 8 for each.
 """
 
 from __future__ import annotations
@@ -16,7 +20,7 @@ from .backlog import GroupLimits, KeyState, ParkedKey
 from .requests import Int64, seal, unseal
 from .state_machine import DeliveryHistory, Lease, LeaseKind, StateMachine
 
-# Attributes of `StateMachine`, in their stored order.
+# The integer attributes of `StateMachine`, in their stored order.
 _COUNTERS = ("now", "wall", "digest", "leased", "seeks", "scanner", "scanned_at", "last_pause")
 
 
@@ -24,18 +28,18 @@ class _Snapshot(msgspec.Struct, array_like=True):
     """The stored fields of a `StateMachine` and its `Backlog`. Their order is the format."""
 
     limits: GroupLimits
-    epoch: str
+    epoch: str  # tells the log from an earlier log of the same name
     counters: list[Int64]  # the values of `_COUNTERS`
-    # Hash, number of waiting messages, number of leased messages, whether it is locked.
+    # For each key: its hash, its number of waiting messages, its number of leased messages, and whether it is locked.
     keys: list[tuple[int, Int64, Int64, bool]]
     waiting: bytes  # the packed waiting addresses of all keys, in the order of `keys`
     ring: list[int]  # the hashes of the keys with a claimable message, in round-robin order
-    parked: dict[int, ParkedKey]
-    scanned: dict[int, int]
-    starts: dict[int, int]
-    # Id, packed addresses, packed key hashes, expiry, start, kind.
+    parked: dict[int, ParkedKey]  # by hash: the keys whose further messages are only counted
+    scanned: dict[int, int]  # by partition: the next address to index
+    starts: dict[int, int]  # by partition: the first address that the log still has
+    # For each lease: its id, its packed addresses, their packed key hashes, its expiry, its start, and its kind.
     leases: list[tuple[int, bytes, bytes, int, int, LeaseKind]]
-    tried: dict[int, DeliveryHistory]
+    tried: dict[int, DeliveryHistory]  # by address: the messages that were delivered before
     terms: dict[int, tuple[int, int]] = {}  # stored only if there are any; earlier releases skip it
 
 
@@ -70,6 +74,7 @@ def dump(machine: StateMachine) -> bytes:
         backlog.terms,
     )
     fields = msgspec.structs.astuple(snapshot)
+    # Leave out the last field, `terms`, if it is empty.
     return seal(msgspec.msgpack.encode(fields if backlog.terms else fields[:-1]))
 
 
@@ -90,6 +95,8 @@ def load(data: bytes) -> StateMachine:
     backlog.scanned = snapshot.scanned
     backlog.log_starts = snapshot.starts
     backlog.terms = snapshot.terms
+    # Give each key its slice of the addresses. `backlog.waiting` is the running total, and so the start of the next
+    # slice.
     for key_hash, count, leased, is_locked in snapshot.keys:
         backlog.keys[key_hash] = KeyState(
             key_hash, waiting[backlog.waiting : backlog.waiting + count], leased, False, is_locked
@@ -101,6 +108,7 @@ def load(data: bytes) -> StateMachine:
     for key in backlog.ready_keys:
         key.is_queued = True
     for lease_id, addresses, key_hashes, until, began, kind in snapshot.leases:
+        # The backlog may have forgotten the key of a retry that lets later messages pass. Such a key gets a stand-in.
         keys = tuple(
             [backlog.keys.get(key_hash) or KeyState(key_hash, array("q")) for key_hash in unpack_int64s(key_hashes)]
         )

@@ -1,15 +1,21 @@
-"""Adapts the shared `SharedReader` to the runtime, as the `Source` of a subscriber to `Shared(..)`.
+"""Adapts `SharedReader` to the runtime, as the `Source` of a subscriber to `Shared(..)`.
 
-The runtime keeps the retry of an ordered message in its *lane*, the fetched deliveries of its key. Unless the delay is
-very short, the source takes it from there with the messages behind it, releases them, and stores the delay in the
-group's journal. So waiting keys use no capacity of any process, and survive its end.
+The shared reader lets many processes claim single messages from a log. Claims are leases in the group's state, which
+changes by requests to the group's *journal*. This source turns `fetch` into claims, and `settle` into `Finish` and
+`Return` requests. The *pump* is the runtime's loop that calls the source and runs the handlers. Three things go beyond
+that:
 
-If no key is free, the source *follows* the keys that it has locked: it claims more of their messages, which fills its
-batches. It releases these if it has lost or released others meanwhile, because those may be earlier ones of the same
-keys.
+*Retries.* The pump keeps the retry of an ordered message in its *lane*, the fetched deliveries of its key. Unless the
+delay is very short, the source takes the retry from there with the messages behind it, releases them, and stores the
+delay in the journal. So waiting keys use no capacity of any process, and their delays survive its end.
 
-A message whose lease has expired is a *suspect*: it may have crashed its process. `brokerkit.leases.suspects` has the
-rules.
+*Following.* An ordered claim locks its keys. If no other key is free, the source *follows* the keys that it has locked:
+it claims more of their messages, which fills its batches. If it has lost or released any delivery during such a claim,
+it releases the claim too. The new messages might otherwise overtake earlier ones of the same keys.
+
+*Suspects.* A message whose lease has expired is a *suspect*: it may have crashed its process. `delivery.recovered`
+counts such expiries. Suspects run in smaller groups and finally alone, so that the guilty one is found and becomes a
+dead letter. `brokerkit.suspects` has the rules.
 """
 
 from __future__ import annotations
@@ -83,7 +89,15 @@ class SharedLogConnection(Logs, Connection):
 
 
 class SharedSource(Source):
-    """The `Source` of one subscription to a `Shared`. Its deliveries are leased in the group's journal."""
+    """The `Source` of one subscription to a `Shared`. Its deliveries are leased in the group's journal.
+
+    Its parts:
+
+    - `reader` claims and settles messages.
+    - `_leases` renews the leases, and has the deliveries in flight.
+    - `_isolation` runs suspects while the rest of the process waits.
+    - `presence` reports that this subscriber is running.
+    """
 
     knows_backlog = True
 
@@ -95,7 +109,7 @@ class SharedSource(Source):
         self.subscription = subscription
         self._lease_seconds = lease_seconds
         self.name = subscription.name
-        if reader.replica.journal.poll < math.inf:
+        if reader.replica.journal.poll < math.inf:  # the interval of polls; infinite if there are none
             self.longest_poll = reader.replica.journal.poll
         self._loop = asyncio.get_running_loop()
         self._changed = Signal()  # set when deliveries are settled or lost, or a worker is idle
@@ -144,9 +158,9 @@ class SharedSource(Source):
         self.reader.replica.check_open()
         isolation = self._isolation
         while not self._stopped:
-            if isolation.current is not None:
+            if isolation.current is not None:  # Suspects are running, and nothing else may start.
                 await isolation.wait_until_over()
-            elif suspects := isolation.waiting:
+            elif suspects := isolation.waiting:  # Suspects wait to run alone.
                 if delivered := await isolation.deliver():
                     return delivered
                 isolation.waiting = []
@@ -157,18 +171,19 @@ class SharedSource(Source):
 
     async def _claim(self, limit: int, max_bytes: int) -> Sequence[SharedDelivery]:
         """Claim the next batch, preferring free keys to followed ones. Return nothing if `fetch` must decide again."""
-        if self._in_crash_recovery:
+        if self._in_crash_recovery:  # Claim only what can start at once, so that a crash blames few messages.
             if self._idle_capacity <= 0:
                 await self._changed.wait_for(1.0)
             limit = max(1, min(limit, self._idle_capacity))
-        elif self._is_caught_up and self.pump.defer_if_busy(known=True):
+        elif self._is_caught_up and self.pump.defer_if_busy(known=True):  # No backlog, and no free worker here.
             await self._leave_to_others()
             return ()
         leases = self._leases
         self._schedule_follow()
         receive = partial(self.reader.receive, limit, self._lease_seconds, run=self._run_length, max_bytes=max_bytes)
+        # Wait for a free key. `_follow_locked_keys` interrupts this wait if following would bring messages.
         batch = await receive(wait=math.inf)
-        losses = None
+        losses = None  # the count of losses before a claim that follows keys
         if not batch and (followed := leases.followable_keys(self._run_length)):
             losses = leases.losses
             batch = await receive(follows=followed)
@@ -198,7 +213,7 @@ class SharedSource(Source):
     def _idle_capacity(self) -> int:
         """The number of further messages that workers could start now.
 
-        Those that wait for a retry or a limit need none.
+        Deliveries that wait for a retry or a limit (`pump.held[0]`) use no worker.
         """
         return self._worker_capacity - len(self._in_flight.rows) + self.pump.held[0]
 
@@ -219,11 +234,12 @@ class SharedSource(Source):
             self.reader.interrupt()
 
     async def _apply_suspect_rules(self, batch: list[SharedDelivery]) -> Sequence[SharedDelivery]:
-        """Apply the rules of `has_suspects` to a claim with messages whose process may have died.
+        """Apply the rules for suspects to a claim with messages whose process may have died.
 
         Return the deliveries that can run now. The others are dead-lettered, released, or set aside to run alone.
         """
         attempts = self.subscription.attempts
+        # A message is condemned if it has used up its attempts, and has crashed its process while it ran alone.
         if condemned := {
             delivery.id: delivery for delivery in batch if is_condemned(delivery.recovered, delivery.attempt, attempts)
         }:
@@ -231,7 +247,7 @@ class SharedSource(Source):
             for delivery in condemned.values():
                 await self._dead_letter(delivery)
             return ()
-        capacity = self._idle_capacity + len(batch)
+        capacity = self._idle_capacity + len(batch)  # The batch already counts as in flight.
         count, has_suspects = count_deliverable(batch, self._worker_capacity, capacity)
         self._release(batch[count:])
         if not has_suspects:
@@ -251,7 +267,7 @@ class SharedSource(Source):
         errors: list[Exception] = []
         outcome = DeadLetter(reason)
         try:
-            outcome = await self.pump.ending(delivery, outcome)
+            outcome = await self.pump.ending(delivery, outcome)  # Stores the record of its job first, if it has one.
         except BrokerError as error:
             errors.append(error)
         if target is not None and not errors:
@@ -266,10 +282,10 @@ class SharedSource(Source):
                 stored=True,
             )
             errors = [refusal for refusal in await self._connection.publish([dead_letter]) if refusal is not None]
-        self._in_flight.lose([delivery])
+        self._in_flight.lose([delivery])  # Stop renewing its lease.
         if errors:
             self._dead_letter_trouble.failed(errors[0])
-            # Another process may try next.
+            # Report the problem for two leases only, because another process may try next.
             self._dead_letter_trouble_until = self._loop.time() + 2 * self._lease_seconds
             self.reader.replica.post([Return(delivery.claim.token, [delivery.id], to_micros(self._lease_seconds))])
             return
@@ -285,8 +301,9 @@ class SharedSource(Source):
     # -- settling
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:
+        # Group the addresses for the requests. The finished ones are grouped by claim.
         finished: dict[int, list[int]] = {}
-        # By claim, delay in microseconds, and whether the attempt counts.
+        # The released ones are grouped by claim, delay in microseconds, and whether the attempt counts.
         released: dict[tuple[int, int, bool], list[int]] = {}
         deliveries = cast("list[SharedDelivery]", [settlement.delivery for settlement in settlements])
         for delivery, settlement in zip(deliveries, settlements, strict=True):
@@ -303,6 +320,7 @@ class SharedSource(Source):
                 released.setdefault((claim, 0, False), []).append(delivery.id)
             else:
                 raise Unsupported(f"a shared reader cannot settle with {outcome!r}")
+        # A delivery from before a seek has `VOID_CLAIM`. It must not finish the message, and is reported as lost.
         lost_receipts = {(VOID_CLAIM.token, address) for address in finished.pop(VOID_CLAIM.token, ())}
         requests: list[Request] = [
             Return(claim, addresses, delay, counted) for (claim, delay, counted), addresses in released.items()
@@ -314,7 +332,10 @@ class SharedSource(Source):
         self._settle_is_unconfirmed = False
         self._in_flight.remove([delivery.id for delivery in deliveries if not delivery.lost])
         self.wake()
-        if not is_repeat:  # otherwise the first try may have released them
+        # The first results belong to the `Return` requests, and list the addresses that their claims no longer had. In
+        # a repeat these prove nothing, because the first try may have released them. A late `Finish` still counts, so
+        # its result is ignored.
+        if not is_repeat:
             lost_receipts |= {
                 (claim, address)
                 for (claim, _, _), addresses in zip(released, results)  # noqa: B905
@@ -328,6 +349,7 @@ class SharedSource(Source):
     def note_attempt(self, delivery: Delivery) -> None:
         """Store the attempt of a delivery that the runtime retries in its lane, and schedule its release."""
         shared_delivery = cast(SharedDelivery, delivery)
+        # 0: no recoveries, because it did not crash.
         self.reader.replica.post([SetAttempts(*shared_delivery.receipt, shared_delivery.attempt, 0)])
         self._retry_addresses.add(shared_delivery.id)
         self._schedule_release()
@@ -344,8 +366,9 @@ class SharedSource(Source):
             self._release_timer = self._loop.call_later(_SHORT_WAIT_SECONDS, self._release_waiting)
 
     def _release_waiting(self) -> None:
-        """Take waiting retries and the deliveries behind them from the pump, and release them with their remaining
-        delay.
+        """Take waiting retries from the pump, and release them with their remaining delay.
+
+        The deliveries behind them are released without a delay.
         """
         if self._release_timer is not None:
             self._release_timer.cancel()
@@ -362,7 +385,8 @@ class SharedSource(Source):
             delivery = cast(SharedDelivery, waiting.delivery)
             if not waiting.seconds:
                 behind.append(delivery)
-            elif self._in_flight.lose([delivery]):
+            elif self._in_flight.lose([delivery]):  # Empty if the delivery was lost already.
+                # False: the attempt stays uncounted here, and the next claim counts it.
                 request = Return(
                     delivery.claim.token, [delivery.id], to_micros(waiting.seconds), False, waiting.holds_key
                 )

@@ -1,16 +1,25 @@
 """The replicated state machine of the shared reader: the state of one group on one log.
 
-Every process applies the same requests (`requests.py`) from the group's journal in the same order, and so has the same
-state. The machine has no I/O and no clock, and never depends on `hash()` or the order of a set. Each row of the journal
+The shared reader lets many processes claim single messages from a log, as from a queue. Every process applies the same
+requests (`requests.py`) from the group's *journal* in the same order, and so has the same state. So the machine must be
+deterministic: it has no I/O and no clock, and never depends on `hash()` or the order of a set. Each row of the journal
 brings the store's time. Times are in microseconds. A message is known by its *address*: its partition and offset in one
 integer.
 
-An unfinished message either waits in the `Backlog` or is in one `Lease`. A lease holds the messages of a claim, or
-messages that wait for a retry. When it expires, they wait again at their old positions. A message on its first delivery
-costs two array entries. Only one that leaves its first lease unfinished gets a `DeliveryHistory`.
+The life of a message:
 
-A late success finishes its message. If a newer ordered claim has it, it is only marked as done, so that the key stays
-locked while that handler runs.
+- A `Scan` puts it into the `Backlog`, where it waits under its key.
+- A `Claim` moves it into a `Lease`. An ordered claim also *locks* its key, so that no other claim gets later messages
+  of that key.
+- A `Finish` removes it.
+- A `Return` puts it back into the backlog, or for a delayed retry into a lease of its own.
+- When a lease expires, its messages wait again at their old positions.
+
+So an unfinished message either waits in the backlog or is in one lease. A message on its first delivery costs two array
+entries. Only a message that leaves its first lease unfinished gets a `DeliveryHistory` in `tried`.
+
+A success is *late* if its claim has expired. It still finishes the message. But if a newer ordered claim has the
+message, it is only marked as `done`, so that the key stays locked while that claim's handler runs.
 """
 
 from __future__ import annotations
@@ -30,9 +39,10 @@ from .requests import Claim, Extend, Finish, Int64, JournalRow, Refill, Renew, R
 ClaimStatus: TypeAlias = Literal["held", "expired", "finished"]
 """What has become of a message, for a claim that had it. "held": the claim still has it."""
 LeaseKind: TypeAlias = Literal["claimed", "paused", "passed"]
-""""paused" and "passed" messages wait for a retry.
+"""What a lease holds: "claimed" messages, or "paused" or "passed" messages that wait for a retry.
 
-A paused one counts as leased for its key. A passed one lets later messages of its key go first.
+A paused message still counts as leased for its key, so it keeps a locked key locked. A passed message lets later
+messages of its key go first.
 """
 
 
@@ -75,6 +85,9 @@ class ClaimResult(msgspec.Struct, gc=False):
     at: int  # the store's time at the claim
 
 
+# The result of a request, by its type. `Claim`: a `ClaimResult`. `Finish` and `Return`: the addresses that the claim no
+# longer had. `Extend` and `SetAttempts`: a `ClaimStatus`. `Trim`: the number of dropped messages. `Renew` and `Seek`:
+# whether it took effect. `Scan` and `Refill`: None.
 RequestResult: TypeAlias = ClaimResult | list[int] | ClaimStatus | int | None
 
 
@@ -94,6 +107,8 @@ class StateMachine:
         self.seeks = 0  # the number of applied seeks
         self.scanner = 0  # the writer of the last scan or refill that had an effect
         self.scanned_at = 0  # `now` at that scan or refill
+        # The id of the newest lease that holds retries or one extended message. These ids count down from -1, so they
+        # differ from all claim tokens.
         self.last_pause = 0  # the id of the newest lease that is no claim; these ids count down from -1
         self.locked_requeues = 0  # how often messages were requeued to a key that stayed locked; not stored
         self.requeued_at: dict[int, int] = {}  # by address: since when a tried message waits, for its age; not stored
@@ -117,11 +132,14 @@ class StateMachine:
         """Apply a row that was stored at time `stored_at`. Return one result per request."""
         self.now += max(0, stored_at - self.wall)
         self.wall = stored_at
+        # Expire the leases that are due. A timer is stale if its lease was renewed or has ended.
         while self.timers and self.timers[0][0] <= self.now:
             until, lease_id = heappop(self.timers)
             if (lease := self.leases.get(lease_id)) is not None and lease.until == until:
                 self._expire_lease(lease_id, lease)
         results = [self._apply_request(request, row.writer) for request in row.requests]
+        # A rolling hash of the counts. The factors are arbitrary primes, and the modulus is the largest prime below
+        # 2**32.
         self.digest = (self.digest * 1_000_003 + self.backlog.waiting * 8191 + self.leased) % 4_294_967_291
         return results
 
@@ -149,6 +167,7 @@ class StateMachine:
         """Return what has become of a message that a claim had."""
         if (tried := self.tried.get(address)) is not None:
             return "held" if tried.claim == claim else "finished" if tried.done else "expired"
+        # Without a history, a message is either still in its first lease, or finished.
         lease = self.leases.get(claim)
         return "held" if lease is not None and address in lease.addresses else "finished"
 
@@ -221,7 +240,7 @@ class StateMachine:
         self.leased -= len(keys)
         if not lease.keys:
             del self.leases[lease_id]
-        if lease.kind == "passed":  # these did not count for their keys, but the caller expects that
+        if lease.kind == "passed":  # These did not count as leased for their keys, but the caller expects that they do.
             keys = [self.backlog.key(key.name) for key in keys]
             for key in keys:
                 key.leased += 1
@@ -240,7 +259,7 @@ class StateMachine:
     def _remove_from_anywhere(self, address: int, tried: DeliveryHistory) -> KeyState:
         """Remove a message from its lease or from the backlog. Return its key, for which it counts as leased."""
         return (
-            self._remove_from_lease(tried.lease, [address])[1][0]
+            self._remove_from_lease(tried.lease, [address])[1][0]  # [1][0]: the key of the one message
             if tried.lease
             else self.backlog.remove(tried.key, address)
         )
@@ -250,7 +269,7 @@ class StateMachine:
 
         `since` is when they began to wait (default: now).
         """
-        if len(self.requeued_at) > 2 * len(self.tried) + 64:
+        if len(self.requeued_at) > 2 * len(self.tried) + 64:  # Drop the entries of finished messages now and then.
             self.requeued_at = {
                 address: requeued_at for address, requeued_at in self.requeued_at.items() if address in self.tried
             }
@@ -261,7 +280,7 @@ class StateMachine:
             tried.lease = 0
             if not tried.done:
                 self.backlog.requeue(message.key.name, address)
-            if tried.done or not (tried.attempts or tried.recovered):
+            if tried.done or not (tried.attempts or tried.recovered):  # A history without attempts says nothing.
                 del self.tried[address]
             else:
                 self.requeued_at[address] = self.now if since is None else since
@@ -296,7 +315,9 @@ class StateMachine:
             if not addresses:
                 return ClaimResult([], {}, self.wall)
             self._open_lease(lease_id, addresses, keys, request.lease, "claimed")
+            # Replicas that grant different messages get different digests.
             self.digest = self.digest * 31 + sum(addresses)
+        # Update the history of each message that was delivered before. A repeated request counts no attempt.
         redeliveries = {}
         for address in filter(history.__contains__, addresses) if history else ():
             tried = history[address]
@@ -309,18 +330,19 @@ class StateMachine:
     def _finish(self, request: Finish) -> list[int]:
         """Finish messages of a claim. Return the unfinished ones that the claim had lost."""
         history = self.tried
+        # The common case: the messages are in the claim's own lease. The rest concerns only messages with a history.
         self.backlog.release_keys(self._remove_from_lease(request.claim, request.addresses)[1])
         expired = []
         for address in filter(history.__contains__, request.addresses) if history else ():
             tried = history[address]
-            if tried.claim != request.claim:
+            if tried.claim != request.claim:  # a late success
                 expired.append(address)
                 if not request.late:
                     continue
-                if tried.claim and self.backlog.keys[tried.key].is_locked:
+                if tried.claim and self.backlog.keys[tried.key].is_locked:  # A newer ordered claim has it.
                     tried.done = True
                     continue
-            if tried.lease != request.claim:
+            if tried.lease != request.claim:  # It waits, or is in another lease.
                 self.backlog.release_keys([self._remove_from_anywhere(address, tried)])
             del history[address]
         return expired
@@ -336,15 +358,16 @@ class StateMachine:
             tried = self.tried.get(address)
             if tried is None or tried.claim != request.claim:
                 missing.append(address)
-            elif tried.lease != request.claim:
+            elif tried.lease != request.claim:  # `Extend` has moved it into a lease of its own.
                 messages.append(_DetachedMessage(address, self._remove_from_anywhere(address, tried), tried))
 
         immediate = []
         delayed = []
         for message in messages:
             if request.counted:
-                message.tried.recovered = 0
+                message.tried.recovered = 0  # Its handler has ended, so it has not crashed the process.
             else:
+                # Undo the attempt that the claim has counted.
                 message.tried.attempts = max(0, message.tried.attempts - 1)
             if request.pause and not message.tried.done:
                 delayed.append(message)
@@ -368,7 +391,7 @@ class StateMachine:
             self.backlog.release_keys(keys)
 
     def _get_or_create_history(self, claim: int, address: int) -> DeliveryHistory:
-        """Return the history of a message that is not finished for this claim."""
+        """Return the history of a message. If it has none yet, it must be in the claim's lease, and gets one."""
         if address not in self.tried:
             lease = self.leases[claim]
             self.tried[address] = DeliveryHistory(
@@ -377,8 +400,9 @@ class StateMachine:
         return self.tried[address]
 
     def _extend(self, request: Extend) -> ClaimStatus:
-        """Move one message into a lease of its own, or requeue it if the requested time is 0. Return its
-        former status.
+        """Move one message into a lease of its own, or requeue it if the requested time is 0.
+
+        Return the message's former status.
         """
         address = request.address
         status = self.claim_status(request.claim, address)
@@ -387,7 +411,7 @@ class StateMachine:
             key = self._remove_from_anywhere(address, tried)
             if request.lease:
                 self.last_pause -= 1
-                tried.claim = tried.claim or request.claim
+                tried.claim = tried.claim or request.claim  # If another claim has it, that claim keeps it.
                 tried.lease = self.last_pause
                 self._open_lease(self.last_pause, [address], [key], request.lease, "claimed")
             else:
@@ -417,7 +441,7 @@ class StateMachine:
         """
         backlog = self.backlog
         partition = request.start >> OFFSET_BITS
-        unindexed = max(0, request.start - backlog.scanned.get(partition, request.start))
+        unindexed = max(0, request.start - backlog.scanned.get(partition, request.start))  # dropped before any scan
         lost = self._drop_waiting(partition, request.start)
         backlog.log_starts[partition] = max(request.start, backlog.log_starts.get(partition, 0))
         backlog.scanned[partition] = max(request.start, backlog.scan_position(partition))
@@ -436,6 +460,7 @@ class StateMachine:
         self.seeks = self.seeks + 1
         self.epoch = request.epoch or self.epoch
         for lease_id, lease in list(self.leases.items()):
+            # Take the messages of these partitions out of the lease, and stop counting them for their keys.
             self.backlog.release_keys(
                 self._remove_from_lease(
                     lease_id, [address for address in lease.addresses if address >> OFFSET_BITS in targets]
@@ -443,7 +468,7 @@ class StateMachine:
             )
         self.tried = {address: tried for address, tried in self.tried.items() if address >> OFFSET_BITS not in targets}
         for partition, address in targets.items():
-            self._drop_waiting(partition, (partition + 1) << OFFSET_BITS)
+            self._drop_waiting(partition, (partition + 1) << OFFSET_BITS)  # up to the partition's end
             self.backlog.scanned[partition] = address
             self.backlog.log_starts.pop(partition, None)
         return True

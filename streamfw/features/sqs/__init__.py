@@ -1,4 +1,5 @@
-"""The API of Amazon SQS in front of the shared reader. A queue is a log with the group ``sqs``.
+"""A server with the API of Amazon SQS, which `streamfw sqs serve` runs. It is built on the *shared reader*, which lets
+many processes claim single messages from a log. An SQS queue is such a log, read by the group `sqs`.
 
 Besides the differences from Amazon that the manual lists, there are these rare ones:
 

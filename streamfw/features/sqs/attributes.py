@@ -1,4 +1,9 @@
-"""Defaults and validation for the names, attributes and tags of SQS queues."""
+"""Defaults and validation for the names, attributes and tags of SQS queues.
+
+The operations that create and change a queue call `normalize` to check a request's attributes, and `merge` to apply
+them to the stored ones. All values are strings, as in the API. The numbers in this file are limits of Amazon SQS. An
+*ARN* is Amazon's name for a resource, such as `arn:aws:sqs:us-east-1:000000000000:jobs`.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +23,7 @@ is_valid_label: Final = re.compile(r"[\w-]{1,80}", re.ASCII).fullmatch
 is_queue_name: Final = re.compile(r"[\w-]{1,80}|[\w-]{1,75}\.fifo", re.ASCII).fullmatch
 _ARN: Final = re.compile(r"arn:[\w-]+:sqs:[\w-]*:\w*:([\w.-]+)", re.ASCII)
 
+# The attributes that are numbers, each with its minimum and its maximum.
 _RANGES: Final = {
     "DelaySeconds": (0, 900),
     "MaximumMessageSize": (1024, MIB),
@@ -26,6 +32,7 @@ _RANGES: Final = {
     "VisibilityTimeout": (0, MAX_VISIBILITY_SECONDS),
     "KmsDataKeyReusePeriodSeconds": (60, 86_400),
 }
+# The attributes that have a fixed set of values.
 _CHOICES: Final = {
     "FifoQueue": ("true", "false"),
     "ContentBasedDeduplication": ("true", "false"),
@@ -51,11 +58,14 @@ FIFO_DEFAULTS: Final = {
 
 
 class _RedrivePolicy(msgspec.Struct, rename="camel", forbid_unknown_fields=True):
+    # The attribute `RedrivePolicy`: the dead-letter queue, and after how many receives a message goes there.
     dead_letter_target_arn: str
     max_receive_count: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 10
 
 
 class _RedriveAllowPolicy(msgspec.Struct, rename="camel", forbid_unknown_fields=True, omit_defaults=True):
+    """The attribute `RedriveAllowPolicy`: which queues may use this queue for their dead letters."""
+
     redrive_permission: Literal["allowAll", "denyAll", "byQueue"]
     source_queue_arns: Annotated[list[str], msgspec.Meta(max_length=10)] | None = None
 
@@ -66,6 +76,8 @@ class _RedriveAllowPolicy(msgspec.Struct, rename="camel", forbid_unknown_fields=
 
 
 class _AccessPolicy(msgspec.Struct, rename="pascal"):
+    """The part of the attribute `Policy` that is read: its statement, or its list of statements."""
+
     statement: list[dict[str, object]] | dict[str, object] = []
 
 
@@ -88,7 +100,10 @@ def _invalid_value(name: str, reason: object) -> SqsError:
 
 
 def normalize(attributes: Mapping[str, str], is_fifo: bool) -> dict[str, str]:
-    """Validate attributes, and return them in their normal form. An empty value later removes an attribute."""
+    """Validate attributes, and return them in their normal form.
+
+    A text attribute may be empty. `merge` then removes it.
+    """
     normalized = {}
     for name, value in attributes.items():
         if name not in SETTABLE:
@@ -117,16 +132,17 @@ def _normalize_value(name: str, value: str) -> str:
         raise _invalid_value(name, "It is longer than 20,480 characters")
     if not value or name == "KmsMasterKeyId":
         return value
+    # The other attributes are JSON. Decoding checks them, and encoding gives their normal form.
     try:
         if name == "Policy":
-            statements(value)
+            statements(value)  # only to check its shape
             return msgspec.json.encode(msgspec.json.decode(value)).decode()
         if name == "RedriveAllowPolicy":
             allowed = msgspec.json.decode(value, type=_RedriveAllowPolicy)
             for arn in allowed.source_queue_arns or ():
                 queue_name_in_arn(name, arn)
             return msgspec.json.encode(allowed).decode()
-        redrive = msgspec.json.decode(value, type=_RedrivePolicy, strict=False)
+        redrive = msgspec.json.decode(value, type=_RedrivePolicy, strict=False)  # The count may be given as a string.
         queue_name_in_arn(name, redrive.dead_letter_target_arn)
         return msgspec.json.encode(redrive).decode()
     except (msgspec.DecodeError, RecursionError) as error:
@@ -149,7 +165,7 @@ def merge(current: dict[str, str], changes: dict[str, str]) -> dict[str, str]:
 
 
 def of_queue(queue: StoredQueue) -> dict[str, str]:
-    """Return the settable attributes of a queue."""
+    """Return the settable attributes of a queue. The retention comes from its log, capped at the maximum of SQS."""
     return queue.definition.attributes | {
         RETENTION_ATTRIBUTE: str(int(min(queue.keep, _RANGES[RETENTION_ATTRIBUTE][1])))
     }

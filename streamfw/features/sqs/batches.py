@@ -1,6 +1,9 @@
 """The rules that all batch operations of SQS share.
 
 An operation on a single message is handled as a batch of one, whose failure is raised.
+
+A batch, such as `SendMessageBatch`, has up to 10 entries with ids that the client chooses. Each entry succeeds or fails
+by itself.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Bounds the memory that the large requests and responses of an SQS server use together."""
+"""Bounds the memory that the large requests and responses of an SQS server use together.
+
+A message may have 1 MiB, so many concurrent requests could exhaust the memory. A task that is about to hold more than
+`UNBUDGETED_BYTES` first calls `Budget.reserve`, which waits until there is room. It calls `Budget.release` when it is
+done.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +12,8 @@ from typing import Final
 
 from .errors import SqsError
 
-UNBUDGETED_BYTES: Final = 160 << 10  # a request or response up to this size needs no reservation
-BUDGET_BYTES: Final = 24 << 20
+UNBUDGETED_BYTES: Final = 160 << 10  # 160 KiB. A request or response up to this size needs no reservation.
+BUDGET_BYTES: Final = 24 << 20  # 24 MiB
 _TIMEOUT_SECONDS: Final = 30.0
 
 
@@ -20,7 +25,7 @@ class Budget:
 
     def __init__(self) -> None:
         self._shares: dict[object, int] = {}  # bytes, by task
-        self._queue_lock = asyncio.Lock()
+        self._queue_lock = asyncio.Lock()  # Only its holder waits for room, which keeps the order.
         self._freed = asyncio.Event()
 
     async def reserve(self, size: int) -> None:

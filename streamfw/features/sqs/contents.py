@@ -1,7 +1,9 @@
 """Bodies and attributes of SQS messages: their validation, their digests, and how they are stored in the log.
 
-An attribute is a header of the same name. Everything else that SQS knows of a message is in one further header, whose
-name is forbidden for attributes. A plain message has no headers.
+The SQS server stores each message as a record of a log, which streamfw's own publishers and subscribers can use too. A
+message attribute becomes a header of the same name. Everything else that SQS knows of a message, its *extras*, is JSON
+in one further header, whose name is forbidden for attributes. A plain message has no headers. The limits in this file
+are those of Amazon SQS.
 """
 
 from __future__ import annotations
@@ -28,10 +30,12 @@ TRACE_ATTRIBUTE: Final = "AWSTraceHeader"
 
 # Characters that XML 1.0 does not allow.
 _find_forbidden: Final = re.compile("[\0-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]").search
+# 1 to 256 characters, in parts that single dots separate, and without the prefix "aws." or "amazon.".
 _is_attribute_name: Final = re.compile(r"(?!aws\.|amazon\.)(?=.{1,256}\Z)[\w-]+(\.[\w-]+)*", re.I).fullmatch
 _is_data_type: Final = re.compile(r"(String|Number|Binary)(\..{1,249})?").fullmatch
+# A decimal number with an optional exponent. The possessive `++` and `*+` prevent backtracking.
 _is_number: Final = re.compile(r"[+-]?(\d++\.?\d*+|\.\d++)([eE][+-]?\d{1,4})?", re.ASCII).fullmatch
-_is_id: Final = re.compile(r"[!-~]{1,128}").fullmatch
+_is_id: Final = re.compile(r"[!-~]{1,128}").fullmatch  # 1 to 128 printable ASCII characters, without spaces
 
 
 class Extras(msgspec.Struct, omit_defaults=True, gc=False):
@@ -39,8 +43,9 @@ class Extras(msgspec.Struct, omit_defaults=True, gc=False):
 
     types: dict[str, str] = {}  # the data type of each attribute, unless it is ``String``
     deduplication: str | None = None  # the deduplication id
-    trace: str | None = None
-    # This field and the following ones belong to dead letters. The name of the queue that the message came from.
+    trace: str | None = None  # the value of `AWSTraceHeader`
+    # This field and the following ones are set only in dead letters. `source` is the name of the queue that the message
+    # came from.
     source: str | None = None
     sent: int | None = None  # when it was first sent, in milliseconds since 1970
     receives: int = 0  # its receives in earlier queues
@@ -61,7 +66,11 @@ def attribute_bytes(value: AttributeValue) -> bytes:
 
 
 def attributes_digest(values: Mapping[str, AttributeValue]) -> str:
-    """Return ``MD5OfMessageAttributes``."""
+    """Return `MD5OfMessageAttributes`, in the encoding that Amazon defines and clients verify.
+
+    The attributes are sorted by name. Each adds its name, its data type and its value, each after its length in four
+    bytes. One more byte precedes the value's length: 1 for text, and 2 for binary data.
+    """
     parts: list[bytes] = []
     for name, value in sorted(values.items()):
         transport_type = b"\2" if value.binary_value else b"\1"
@@ -89,7 +98,7 @@ def check_body(text: str) -> None:
     """Allow only the characters of XML 1.0."""
     if not text:
         raise missing_parameter("MessageBody")
-    if not text.isprintable() and (match := _find_forbidden(text)):
+    if not text.isprintable() and (match := _find_forbidden(text)):  # `isprintable` is a faster first test.
         raise SqsError(
             "InvalidMessageContents",
             f"Invalid character at index {match.start()} of the message body. Allowed are #x9, #xA, #xD, #x20 to "
@@ -112,7 +121,7 @@ def _attribute_mistake(name: str, value: AttributeValue) -> str:
     text = value.string_value
     if not _is_attribute_name(name):
         return "A name has 1 to 256 letters, digits, '_', '-' and single inner dots, and no prefix AWS. or Amazon"
-    if name == ONLY_FOR:
+    if name == ONLY_FOR:  # the header that restricts a requeued dead letter to one group
         return "This name is reserved by streamfw"
     if not _is_data_type(data_type) or _find_forbidden(data_type):
         return "Its DataType is String, Number or Binary, with an optional label after a dot, in 256 characters"
@@ -184,12 +193,15 @@ def read_headers(message: Message) -> tuple[Headers, Extras]:
 
 def decode_if_allowed(data: bytes) -> str | None:
     """Return bytes as text, or None if they are no text that SQS allows."""
-    text = data.decode("utf-8", "surrogateescape")
+    text = data.decode("utf-8", "surrogateescape")  # Invalid bytes become surrogates, which are forbidden.
     return text if text.isprintable() or not _find_forbidden(text) else None
 
 
 def as_base64(body: bytes, values: dict[str, AttributeValue]) -> bytes:
-    """Encode a publisher's binary body, and add an attribute to `values` that names the encoding."""
+    """Encode a body that is no valid SQS text, and add an attribute to `values` that names the encoding.
+
+    Such a body comes from a publisher that writes to the log directly.
+    """
     values[ENCODING_ATTRIBUTE] = AttributeValue("String", "base64")
     return b64encode(body)
 
@@ -197,7 +209,11 @@ def as_base64(body: bytes, values: dict[str, AttributeValue]) -> bytes:
 def select_attributes(
     headers: Headers, types: Mapping[str, str], filters: Collection[str]
 ) -> dict[str, AttributeValue]:
-    """Return the headers that match ``MessageAttributeNames`` and can be attributes."""
+    """Return the headers that match the `filters` of `MessageAttributeNames`, and that are valid as attributes.
+
+    A filter is a name, "All", or a prefix such as "foo.*". `types` has the data types that are not "String". A header
+    that is no valid text is returned as "Binary".
+    """
     prefixes = tuple(
         "" if pattern == "All" else pattern[:-1].removesuffix(".")
         for pattern in filters

@@ -1,7 +1,10 @@
-"""The contract for a store of SQS queues, which a back end implements for the SQS server.
+"""The interface that a back end implements to store the queues of the SQS server.
 
-A queue is a log with a stored definition, which the shared reader's group ``sqs`` consumes. All I/O raises
-`BrokerError`. Times are seconds since 1970 on the store's clock.
+A queue is a log of messages plus a stored `Definition` with its attributes. The *shared reader* lets clients claim
+single messages from that log, as the group `sqs`. The server gets a `Catalog` from the back end's `SqsStore`, and from
+the catalog a `StoredQueue` for each queue.
+
+All I/O raises `BrokerError`. Times are seconds since 1970 on the store's clock.
 """
 
 from __future__ import annotations
@@ -19,13 +22,13 @@ from streamfw.message import Outgoing
 from .budget import Budget
 
 GROUP: Final = "sqs"
-RETENTION: Final = 345_600  # seconds, for a new log
+RETENTION: Final = 345_600  # seconds (4 days), for a new log
 
 
 class Move(msgspec.Struct):
     """A message move task, which moves dead letters out of their queue. It is stored in that queue's `Definition`."""
 
-    handle: str
+    handle: str  # the `TaskHandle` by which clients name the task
     destination: str | None  # None: each message returns to the queue that it came from
     rate: int | None  # the most messages per second
     total: int  # messages to move
@@ -38,7 +41,7 @@ class Move(msgspec.Struct):
 
 
 class Definition(msgspec.Struct):
-    """The stored form of a queue. `secret` signs its receipts, and differs for a queue that is created again."""
+    """The stored form of a queue. `secret` signs its receipt handles, and differs for a queue that is created again."""
 
     secret: bytes
     attributes: dict[str, str]
@@ -67,9 +70,10 @@ class Definition(msgspec.Struct):
 
 
 class Sent(Protocol):
-    """The result of appending a message: that message, or the first one with the same deduplication token.
+    """The result of appending a message.
 
-    `sequence` is its time in microseconds.
+    If the message was a duplicate, this describes the earlier message with the same deduplication token. `sequence` is
+    the message's time in microseconds, which serves as its `SequenceNumber`.
     """
 
     message_id: str
@@ -95,8 +99,10 @@ class StoredQueue(ABC):
 
     @abstractmethod
     async def append(self, messages: Sequence[Outgoing], tokens: Sequence[str | None] = ()) -> Sequence[Sent]:
-        """Store messages durably and in order, except those whose deduplication token was used in the last five
-        minutes.
+        """Store messages durably and in order.
+
+        `tokens` has the deduplication token of each message, or None. A message is skipped if its token was used in the
+        last five minutes.
         """
 
     @abstractmethod

@@ -1,4 +1,9 @@
-"""The JSON protocol of SQS as an ASGI endpoint."""
+"""The JSON protocol of Amazon SQS as an ASGI endpoint.
+
+Each request is a POST whose header `X-Amz-Target` names the operation, such as `AmazonSQS.SendMessage`. The endpoint
+reads the JSON body, checks the request's signature, calls the function from `OPERATIONS`, and sends its result or its
+error as JSON. Large bodies first reserve a share of a `Budget`, which bounds the server's memory.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +48,7 @@ def _operation(
     handler: Callable[[Call, RequestT], Awaitable[object]], shape: type[RequestT]
 ) -> tuple[bytes, Operation]:
     """Return an operation's ``X-Amz-Target``, which is derived from its handler's name, and a function that runs it."""
-    target = f"AmazonSQS.{handler.__name__.title().replace('_', '')}"
+    target = f"AmazonSQS.{handler.__name__.title().replace('_', '')}"  # `send_message` becomes "AmazonSQS.SendMessage".
     return target.encode(), lambda call, body: handler(call, shapes.decode(body, shape))
 
 
@@ -79,14 +84,16 @@ OPERATIONS: Final = dict(
 class Endpoint:
     """The ASGI app that serves SQS on any path.
 
-    `keys` has the secrets by access key; without any, signatures are ignored.
+    `keys` has the secrets by access key. Without any, signatures are ignored. `movers` runs the tasks that move dead
+    letters back.
     """
 
     def __init__(self, queues: Queues, movers: redrive.MoveTaskRunner, keys: Mapping[bytes, bytes]) -> None:
         self._queues = queues
         self._movers = movers
         self._keys = keys
-        # It is never reset, because successes on other queues would let each failure be logged.
+        # Logs failed requests without repeating itself. It is never told of a success, because successes on other
+        # queues would let each failure be logged.
         self._trouble = Trouble(log, "a request")
         # Separate from the budget of receives, so that no task waits while it holds a share.
         self._upload_budget = Budget()
@@ -101,10 +108,11 @@ class Endpoint:
     async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Run one request, and send its result or its error."""
         headers: dict[bytes, bytes] = {}
-        for name, value in scope["headers"]:
+        for name, value in scope["headers"]:  # Repeated headers are joined with commas.
             headers[name] = headers[name] + b"," + value if name in headers else value
         error = None
         content_type = _JSON_CONTENT_TYPE
+        # A client of the old query protocol understands only an error in XML.
         if scope["method"] != "POST" or b"x-amz-target" not in headers:
             error = _OLD_CLIENT_ERROR
             content_type = b"text/xml"
@@ -117,7 +125,7 @@ class Endpoint:
                 error = self._to_sqs_error(raised)
                 response = {"__type": f"com.amazonaws.sqs#{error.kind}", "message": str(error)}
             body = msgspec.json.encode(response)
-            del response
+            del response  # Free the messages before a slow client reads the body.
         response_headers = [
             (b"content-type", content_type),
             (b"content-length", b"%d" % len(body)),
@@ -125,6 +133,7 @@ class Endpoint:
         ]
         if error is not None:
             fault = "Sender" if error.status < 500 else "Receiver"
+            # From this header, clients take the error's code in the query protocol.
             response_headers.append((b"x-amzn-query-error", f"{error.code};{fault}".encode()))
         await send(
             {"type": "http.response.start", "status": error.status if error else 200, "headers": response_headers}
@@ -132,7 +141,8 @@ class Endpoint:
         if len(body) <= UNBUDGETED_BYTES:
             await send({"type": "http.response.body", "body": body})
             return
-        with suppress(TimeoutError):  # the connection is closed, and the messages return after their visibility timeout
+        # After a timeout the connection is closed. Received messages return after their visibility timeout.
+        with suppress(TimeoutError):
             # Each part waits until the one before has left the process.
             for start in range(0, len(body), UNBUDGETED_BYTES):
                 async with asyncio.timeout(_SEND_TIMEOUT_SECONDS):
@@ -155,7 +165,8 @@ class Endpoint:
     async def _run_operation(self, scope: Scope, headers: Mapping[bytes, bytes], receive: Receive) -> object:
         """Authenticate a request, read its body, and return the result of its operation."""
         signature = Signature(self._keys, headers) if self._keys else None
-        if signature is None and b"origin" in headers:  # any web page can point its own name at loopback
+        # Only browsers send `Origin`. Any web page could reach loopback by DNS rebinding.
+        if signature is None and b"origin" in headers:
             raise SqsError("AccessDenied", "A server without sqs_credentials refuses requests from browsers.", 403)
         if (operation := OPERATIONS.get(target := headers[b"x-amz-target"])) is None:
             raise SqsError("InvalidAction", f"The action {quote_value(target.decode('latin-1'))} is not one of SQS.")
@@ -167,7 +178,7 @@ class Endpoint:
         try:
             return await operation(call, body)
         except (Removed, BrokerClosed):  # a queue was deleted, and may have been created again
-            self._queues.doubt()
+            self._queues.doubt()  # Read the definitions of the queues again, and try once more.
             return await operation(call, body)
 
 
@@ -177,7 +188,7 @@ async def _read_body(receive: Receive, content_length: int, budget: Budget) -> b
     size = 0
     try:
         async with asyncio.timeout(_UPLOAD_TIMEOUT_SECONDS):
-            while content_length <= MAX_REQUEST_BYTES:
+            while content_length <= MAX_REQUEST_BYTES:  # Too large a body ends the loop.
                 event = await receive()
                 if event["type"] == "http.disconnect":
                     raise TimeoutError

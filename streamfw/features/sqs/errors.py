@@ -1,4 +1,9 @@
-"""The errors of the SQS API, with Amazon's types and codes."""
+"""The errors of the SQS API, with Amazon's types and codes.
+
+SQS has two protocols. The JSON protocol names an error by its *type*, and the older query protocol by its *code*. A
+response has both, because clients still expose the code. Most codes equal their type, and `_QUERY_CODES` has the
+others.
+"""
 
 from __future__ import annotations
 

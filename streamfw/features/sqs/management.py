@@ -2,6 +2,10 @@
 
 Each public function is the operation of the same name, such as ``CreateQueue``, and returns its JSON response.
 `endpoint.py` calls them.
+
+`call` is the context of the request. `call.queues.at(url)` returns an open queue or raises, and `fresh=True` bypasses
+the cache of its definition. `call.queues.change(url, edit)` applies a function to the stored definition, and repeats
+that if another server has changed it meanwhile.
 """
 
 from __future__ import annotations
@@ -52,7 +56,7 @@ async def create_queue(call: Call, request: shapes.CreateQueueRequest) -> object
             int(requested[RETENTION_ATTRIBUTE]) if RETENTION_ATTRIBUTE in requested else None,
             cooldown,
         )
-        if (stored := await catalog.get(name)) is None:
+        if (stored := await catalog.get(name)) is None:  # The catalog creates nothing during the cooldown.
             text = f"You must wait {cooldown:g} seconds after deleting a queue before you can create it again."
             raise SqsError("QueueDeletedRecently", text)
     current = attributes.of_queue(stored)
@@ -80,6 +84,7 @@ async def _check_dead_letter_target(call: Call, name: str, is_fifo: bool, reques
 
 
 def _warn_if_ineffective(requested: Mapping[str, str]) -> None:
+    """Warn once for each requested attribute that this server stores but does not act on."""
     for name in ("Policy", "KmsMasterKeyId", "SqsManagedSseEnabled"):
         if requested.get(name, "") not in ("", "false"):
             _warn_once(name)
@@ -93,7 +98,7 @@ def _warn_once(name: str) -> None:
 async def delete_queue(call: Call, request: shapes.QueueRequest) -> object:
     queue = await call.queues.at(request.queue_url, fresh=True)
     await queue.stored.delete()
-    await call.queues.find(queue.name, fresh=True)  # closes the open queue
+    await call.queues.find(queue.name, fresh=True)  # This finds that it is gone, and closes the open queue.
     return {}
 
 
@@ -107,6 +112,7 @@ async def purge_queue(call: Call, request: shapes.QueueRequest) -> object:
     def record_purge(stored: StoredQueue) -> None:
         stored.definition.purged = stored.now
 
+    # Skip all waiting messages, and then delete what no other group needs.
     await (await queue.reader()).seek("latest")
     await queue.stored.purge()
     await call.queues.change(queue.name, record_purge)  # last, so that a failed purge can be repeated
@@ -133,11 +139,12 @@ async def _list_page(
 ) -> dict[str, object]:
     """Return one page of queue URLs under the name `field`. With `dead_letter`, list only that queue's sources."""
     limit = number_in_range("MaxResults", request.max_results, 1, 1000, 1000)
-    after = request.next_token or ""
+    after = request.next_token or ""  # The token is the last name of the previous page.
     if after and not attributes.is_queue_name(after):
         raise invalid_parameter("NextToken", after, "It is not from an earlier answer")
-    if not request.queue_name_prefix.isprintable():
+    if not request.queue_name_prefix.isprintable():  # No queue has such a name.
         return {}
+    # One name more than the limit shows whether there is another page.
     names = await call.queues.catalog.names(request.queue_name_prefix, after, limit + 1, dead_letter=dead_letter)
     page: dict[str, object] = {field: [call.url(name) for name in names[:limit]]} if names else {}
     if len(names) > limit and request.max_results:

@@ -1,9 +1,11 @@
 """The queues that one SQS server has open, and the context of a request.
 
-A server owns nothing: all state is in the store, which several servers can share. A queue's *definition* has its
-attributes and tags. Operations on messages use a definition that is at most `DEFINITION_TTL_SECONDS` old, and all
-others read it again. A change is stored only if the definition is still the one that was read, and is otherwise
-repeated.
+A server owns nothing: all state is in the store, which several servers can share. A queue is a log of messages, and a
+*definition* with its attributes and tags. Its `SharedReader` claims single messages from the log for the group `sqs`.
+
+`Queues` caches the definitions. Operations on messages use a definition that is at most `DEFINITION_TTL_SECONDS` old,
+and all other operations read it again. A change is stored only if the definition is still the one that was read, and is
+otherwise repeated.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ class Options(msgspec.Struct, frozen=True):
     public_url: str | None = None
     region: str = "us-east-1"
     account: str = "000000000000"
-    cooldown: float = 60.0
+    cooldown: float = 60.0  # seconds between two purges, or from a deletion to a new queue of that name
 
     def arn(self, name: str) -> str:
         """Return the ARN of a queue."""
@@ -53,12 +55,15 @@ def queue_name_in_url(url: str) -> str:
 
 
 class OpenQueue:
-    """An open queue. It joins its group only when that is needed, so a server that only sends holds no state."""
+    """A queue with its cached definition.
+
+    It opens its reader only when that is needed. So a server that only sends does not load the state of the claims.
+    """
 
     def __init__(self, stored: StoredQueue, budget: Budget) -> None:
         self.name = stored.name
         self.fifo = stored.definition.fifo
-        self.budget = budget
+        self.budget = budget  # bounds the memory for large messages
         self.handles = ReceiptHandles(stored.definition.secret)  # writes and reads its receipt handles
         self.joined_reader: SharedReader | None = None  # None until `reader` is first called
         self.closed = False
@@ -80,7 +85,7 @@ class OpenQueue:
         self.dead_letter, self.attempts = stored.definition.redrive  # from the ``RedrivePolicy``, or None
 
     def now(self) -> float:
-        """Return the store's time."""
+        """Return the current time by the store's clock, estimated from the last read of the definition."""
         return self.stored.now + monotonic() - self.read_at
 
     def check_open(self) -> None:
@@ -98,9 +103,9 @@ class OpenQueue:
 
     async def status(self) -> QueueStatus:
         """Return its counts, without expired messages."""
-        await self.stored.trim()
+        await self.stored.trim()  # Apply the retention.
         reader = await self.reader()
-        await reader.scanner.poll_now()
+        await reader.scanner.poll_now()  # Index the newest messages.
         return await reader.status()
 
     async def close(self) -> None:
@@ -137,6 +142,7 @@ class Queues:
         stored = (await self._reads([name]))[0] if is_queue_name(name) else None
         if (queue := self._open.get(name)) is None:
             return self._open.setdefault(name, OpenQueue(stored, self.budget)) if stored else None
+        # The queue was deleted or created again if it is missing, has another secret, or its reader has lost its group.
         has_lost_group = queue.joined_reader is not None and isinstance(queue.joined_reader.scanner.error, Removed)
         if stored is None or stored.definition.secret != queue.stored.definition.secret or has_lost_group:
             await self._open.pop(name).close()
@@ -161,7 +167,7 @@ class Queues:
         raise no_such_queue(name)
 
     def doubt(self) -> None:
-        """Read each definition again before its next use."""
+        """Mark all cached definitions as stale, so that each is read again before its next use."""
         for queue in self._open.values():
             queue.fresh_until = -math.inf
 

@@ -1,7 +1,8 @@
 """The receipt handles of SQS, with which a client deletes a received message or changes its visibility.
 
-A handle has the number of the claim, the message's address in the log, and the time of the receive. It is signed with
-the queue's secret, so any server accepts it.
+A handle has three numbers: the claim by which the message was received, the message's address in the log (its partition
+and offset), and the time of the receive. The first two form a `Receipt`. The handle is their bytes and a signature, in
+hexadecimal. The signature uses the queue's secret, so any server accepts the handle, and no other queue does.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from streamfw.features.shared.reader import Receipt
 
 from .errors import SqsError, missing_parameter, quote_value
 
-_FIELDS: Final = Struct(">qqq")
+_FIELDS: Final = Struct(">qqq")  # claim, address and time, as 64-bit integers
 
 
 class ReceiptHandles:
@@ -41,7 +42,7 @@ class ReceiptHandles:
         try:
             raw = bytes.fromhex(handle)
         except ValueError:
-            raw = b""
+            raw = b""  # fails the check below
         data = raw[: _FIELDS.size]
         if not compare_digest(raw[_FIELDS.size :], self._signature(data)):
             raise SqsError(
@@ -52,5 +53,8 @@ class ReceiptHandles:
 
 
 def claim_for_attempt(attempt_id: str) -> int:
-    """Return the number of the claim with this ``ReceiveRequestAttemptId``."""
+    """Return the number of the claim with this `ReceiveRequestAttemptId`.
+
+    A repeated receive with the same id thus repeats the same claim, and gets the same messages.
+    """
     return int.from_bytes(blake2s(attempt_id.encode(), digest_size=8).digest()) >> 1 | 1  # from 1 to 2**63 - 1

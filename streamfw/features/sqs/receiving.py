@@ -1,7 +1,13 @@
 """The SQS operations that receive messages, delete them, and change their visibility.
 
-A receive is a claim of the shared reader, and its visibility timeout is that claim's lease. Each public function is the
-operation of the same name, and returns its JSON response. `endpoint.py` calls them.
+An SQS queue is a log, from which a `SharedReader` claims single messages. The terms correspond like this:
+
+- A receive is a claim, and its visibility timeout is that claim's lease.
+- A delete finishes the message, and a change of its visibility extends the lease.
+- A FIFO message group is a key. An ordered claim locks that key.
+
+Each public function is the operation of the same name, and returns its JSON response. `endpoint.py` calls them. The
+last three arguments of `number_in_range` are the minimum, the maximum and the default.
 """
 
 from __future__ import annotations
@@ -39,10 +45,13 @@ async def receive_message(call: Call, request: ReceiveRequest) -> object:
         contents.check_id("ReceiveRequestAttemptId", request.receive_request_attempt_id)
         claim = claim_for_attempt(request.receive_request_attempt_id)
     reader = await queue.reader()
-    # Without a dead-letter queue, messages stay. A copy into their own queue would restart their retention.
+    # Messages stay if there is no dead-letter queue, or if the queue is its own. A copy into their own queue would
+    # restart their retention.
     dead_letter_queue = (
         await queues.find(queue.dead_letter) if queue.dead_letter and queue.dead_letter != queue.name else None
     )
+    # For a FIFO queue, the claim is ordered (`run`), takes all it can from one group first (`greedy`), and includes
+    # messages that became visible again while later ones are in flight (`returned`).
     receiving = reader.receive(
         limit,
         lease,
@@ -56,13 +65,15 @@ async def receive_message(call: Call, request: ReceiveRequest) -> object:
     )
     deliveries = await (_while_connected(call, receiving) if wait else receiving)
     if not deliveries:
-        queue.check_open()
+        queue.check_open()  # The wait may have ended because the queue was deleted.
+        # Only a short poll of a standard queue reports this limit.
         if not (wait or queue.fifo) and reader.limit_reached.startswith("leased"):
             raise SqsError("OverLimit", "Too many messages are in flight. Delete those that are processed.")
         return {}
     machine = reader.replica.machine
     granted_lease = machine.leases.get(deliveries[0].claim.token)
-    received_at = granted_lease.began if granted_lease else machine.wall  # a repeated receive gives the same handles
+    # The lease's start, so that a repeated receive gives the same handles.
+    received_at = granted_lease.began if granted_lease else machine.wall
     system_names = {*(request.attribute_names or ()), *(request.message_system_attribute_names or ())}
     filters = set(request.message_attribute_names or ())
     return {
@@ -78,7 +89,7 @@ async def _while_connected(call: Call, receiving: Awaitable[list[SharedDelivery]
 
     async def watch() -> None:
         await call.disconnected()
-        timeout.reschedule(0)
+        timeout.reschedule(0)  # The timeout expires at once, which cancels the poll.
 
     try:
         async with asyncio.timeout(None) as timeout:
@@ -112,7 +123,7 @@ def _message_response(
         if system_names and (system_attributes := _system_attributes(queue, options, delivery, extras, system_names)):
             response["Attributes"] = system_attributes
     body = delivery.body
-    if (text := contents.decode_if_allowed(body)) is None:
+    if (text := contents.decode_if_allowed(body)) is None:  # A publisher has written bytes that SQS does not allow.
         body = contents.as_base64(body, values)
         text = body.decode()
     response["Body"] = text
@@ -126,6 +137,7 @@ def _message_response(
 def _system_attributes(
     queue: OpenQueue, options: Options, delivery: SharedDelivery, extras: contents.Extras, names: Collection[str]
 ) -> dict[str, str]:
+    # `extras` has what a dead letter brings from its earlier queues. Values that are false are left out below.
     attributes = {
         "SenderId": options.account,
         "SentTimestamp": extras.sent or int(delivery.timestamp * 1000),
@@ -156,9 +168,10 @@ async def _delete(queue: OpenQueue, entries: Sequence[ReceiptEntry]) -> list[Ent
     receipts: dict[int, Receipt] = {}
     for index, entry in enumerate(entries):
         try:
-            receipts[index] = queue.handles.read(entry.receipt_handle)[0]
+            receipts[index] = queue.handles.read(entry.receipt_handle)[0]  # without the time of the receive
         except SqsError as error:
             results[index] = error
+    # `late`: delete it even after its timeout.
     expired = await (await queue.reader()).finish(list(receipts.values()), late=not queue.fifo)
     if expired and queue.fifo:
         for index, receipt in receipts.items():
@@ -178,6 +191,10 @@ async def change_message_visibility_batch(call: Call, request: ReceiptBatch) -> 
 
 
 async def _change_visibility(queue: OpenQueue, entries: Sequence[ReceiptEntry]) -> list[EntryResult]:
+    """Set the visibility timeouts of the entries, and return a result for each.
+
+    A deleted message is an error. An expired handle is an error only in a FIFO queue.
+    """
     results: list[EntryResult] = [{} for _ in entries]
     changes: dict[int, tuple[Receipt, float]] = {}
     for index, entry in enumerate(entries):
@@ -199,6 +216,7 @@ def _requested_lease(queue: OpenQueue, entry: ReceiptEntry) -> tuple[Receipt, fl
         raise missing_parameter("VisibilityTimeout")
     seconds = number_in_range("VisibilityTimeout", entry.visibility_timeout, 0, MAX_VISIBILITY_SECONDS, 0)
     receipt, received_at = queue.handles.read(entry.receipt_handle)
+    # The limit counts from the receive, whose time is in microseconds.
     if seconds and int(queue.now() - received_at / 1e6) + seconds > MAX_VISIBILITY_SECONDS:
         reason = f"Total VisibilityTimeout for the message is beyond the limit [{MAX_VISIBILITY_SECONDS} seconds]"
         raise invalid_parameter("VisibilityTimeout", seconds, reason)

@@ -1,10 +1,14 @@
-"""Moves SQS messages to dead-letter queues, and back with *move tasks* (``StartMessageMoveTask``).
+"""Moves SQS messages to dead-letter queues, and back with *move tasks* (`StartMessageMoveTask`).
 
-A move claims a message, appends its copy and finishes it. The copy's deduplication token names the original, so a move
-that is repeated within five minutes makes no second copy.
+A receive calls `store_dead_letters` for the messages that have exceeded their queue's `maxReceiveCount`. A move task is
+started by a client, and runs in the background in `MoveTaskRunner`.
 
-A move task is a part of its queue's stored definition. Its server stores the progress before each batch. Another server
-takes over after `ABANDONED_AFTER_SECONDS` without progress, when the claim of the last batch has expired.
+Both move a message in three steps: claim it, append its copy to the other queue, and finish it. The copy's
+deduplication token names the original, so a move that is repeated within five minutes makes no second copy.
+
+Several servers may share the queues. A move task is a part of its queue's stored definition, and one server owns it.
+That server stores the progress before each batch. Another server takes over after `ABANDONED_AFTER_SECONDS` without
+progress, when the claim of the last batch has expired.
 """
 
 from __future__ import annotations
@@ -45,6 +49,8 @@ _TASK_HANDLE: Final = re.compile(r"([^:]+):[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-
 
 
 class _AmazonHandle(msgspec.Struct, rename="camel"):
+    """The JSON inside a task handle of Amazon's own service, which is encoded in base64."""
+
     task_id: str
     source_arn: str
 
@@ -60,6 +66,7 @@ async def _copy_messages(
     copies = []
     for message in messages:
         headers, old_extras = read_headers(message)
+        # The arguments are the types of the attributes, the deduplication id, the trace header and the source queue.
         extras = Extras(
             old_extras.types,
             message.message_id if target.fifo else None,
@@ -70,7 +77,7 @@ async def _copy_messages(
             extras.first_received = old_extras.first_received or int(message.first_claimed * 1000)
         if as_dead_letters and not source.fifo:
             extras.sent = old_extras.sent or int(message.timestamp * 1000)
-            extras.receives = old_extras.receives + message.attempt - 1
+            extras.receives = old_extras.receives + message.attempt - 1  # without the receive that has moved it
         copies.append(
             Outgoing(
                 name=target.name,
@@ -82,13 +89,14 @@ async def _copy_messages(
                 stored=True,
             )
         )
+    # Each token names the source queue, its creation time, and the message's address in its log.
     await target.stored.append(copies, [f"{source.name} {source.stored.created} {message.id}" for message in messages])
 
 
 async def store_dead_letters(source: OpenQueue, target: OpenQueue, messages: Sequence[SharedDelivery]) -> None:
     """Store the dead letters of exhausted messages."""
     await _copy_messages(source, target, messages, as_dead_letters=True)
-    source.budget.release()  # the receive may go on to wait
+    source.budget.release()  # Free the memory share, because the receive may go on to wait.
 
 
 async def _queue_of_arn(queues: Queues, parameter: str, arn: str) -> OpenQueue:
@@ -119,6 +127,7 @@ async def start_message_move_task(call: Call, request: StartMove) -> object:
     def add(stored: StoredQueue) -> None:
         if stored.definition.moving:
             raise invalid_parameter("SourceArn", request.source_arn, "There is already a task running for this queue")
+        # The newest task comes first, and ten are kept.
         stored.definition.moves = [Move(handle, destination, rate, total, stored.now), *stored.definition.moves[:9]]
 
     await queues.change(source.name, add)
@@ -127,7 +136,10 @@ async def start_message_move_task(call: Call, request: StartMove) -> object:
 
 
 def _queue_of_task(handle: str) -> str:
-    """Return the queue in a task handle, or raise `SqsError`. A handle of Amazon is well formed, but names no task."""
+    """Return the name of the queue in a task handle, or raise `SqsError`.
+
+    A handle in Amazon's own format counts as well formed. It names no task here, so the caller reports a missing task.
+    """
     if (match := _TASK_HANDLE.fullmatch(handle)) and is_queue_name(match[1]):
         return match[1]
     try:
@@ -180,7 +192,11 @@ class _NotOurs(Exception):
 
 
 class MoveTaskRunner:
-    """Runs the move tasks that this server works on."""
+    """Runs the move tasks that this server works on.
+
+    `Queues.change(name, edit)` applies `edit` to the queue's stored definition, and repeats that if another server has
+    changed the definition meanwhile. So only one server can own a task.
+    """
 
     def __init__(self, queues: Queues) -> None:
         self._queues = queues
@@ -201,9 +217,11 @@ class MoveTaskRunner:
         """Store the progress and move a batch, in turn, until the task ends or belongs to another server."""
         move = None
         try:
-            with suppress(_NotOurs, SqsError):  # the latter: its queue was deleted, or `resume` has to try again
+            with suppress(_NotOurs, SqsError):  # `SqsError`: its queue was deleted, or `resume` has to try again.
                 while True:
                     try:
+                        # Store the progress, and get the current task, `moves[0]`. Once it has ended, the next round
+                        # raises `_NotOurs`.
                         move = (await self._queues.change(name, partial(self._record_progress, move))).definition.moves[
                             0
                         ]
@@ -229,6 +247,7 @@ class MoveTaskRunner:
         if move.owner != self._server_id and abs(stored.now - move.touched) < ABANDONED_AFTER_SECONDS:
             raise _NotOurs
         cancelled = move.status == "CANCELLING"
+        # Copy the progress only if it is the same task, and no other server has owned it meanwhile.
         if progress is not None and (move.handle, move.owner) == (progress.handle, self._server_id):
             move.moved = progress.moved
             move.status = progress.status
@@ -248,6 +267,7 @@ class MoveTaskRunner:
         )
         moved = 0
         try:
+            # Without a destination, each message goes back to the queue that its extras name as its source.
             for name, group in groupby(batch, lambda message: move.destination or read_headers(message)[1].source):
                 if name is None or (target := await self._queues.find(name)) is None:
                     move.status = "FAILED"
@@ -264,13 +284,13 @@ class MoveTaskRunner:
         finally:
             move.moved += moved
             self._queues.budget.release()
-            reader.release([message.receipt for message in batch[moved:]])
+            reader.release([message.receipt for message in batch[moved:]])  # the messages that were not moved
         if move.moved >= move.total or not (batch or (await reader.status()).waiting):
             move.status = "COMPLETED"
         elif not batch:  # a receiver holds their FIFO group, or the queue is paused
             await asyncio.sleep(1.0)
         elif move.rate:
-            await asyncio.sleep(started_at + moved / move.rate - monotonic())
+            await asyncio.sleep(started_at + moved / move.rate - monotonic())  # Keep to the rate.
 
     async def close(self) -> None:
         """Stop the work. Another server, or the next one to start, continues the tasks."""

@@ -1,4 +1,9 @@
-"""The SQS operations ``SendMessage`` and ``SendMessageBatch``, which `endpoint.py` calls."""
+"""The SQS operations ``SendMessage`` and ``SendMessageBatch``, which `endpoint.py` calls.
+
+A single send is handled as a batch of one. Each valid entry becomes a record of the queue's log, with its message group
+as the key. In a FIFO queue, it also gets a deduplication *token*, and the store skips a message whose token was used in
+the last five minutes.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +60,7 @@ async def _send(
         messages.append(message)
         tokens.append(token)
         responses.append(response)
-        results.append(response)
+        results.append(response)  # the same dict, which is completed below
     try:
         stored = await queue.stored.append(messages, tokens) if messages else ()
     except Rejected as error:
@@ -68,7 +73,11 @@ async def _send(
 
 
 def _deduplication_token(queue: OpenQueue, entry: SendEntry) -> str:
-    """Complete the deduplication id of an entry, and return it with its scope."""
+    """Return the deduplication token of an entry: its deduplication id, after its group if the queue's scope is the
+    group.
+
+    An entry without an id gets the SHA-256 of its body, if the queue deduplicates by content.
+    """
     if entry.message_group_id is None:
         raise invalid_parameter("MessageGroupId", "", "Each message of a FIFO queue needs one")
     if entry.message_deduplication_id is None:

@@ -1,4 +1,10 @@
-"""Runs the SQS server of ``streamfw sqs serve`` on uvicorn: its port, health checks, maintenance and shutdown."""
+"""Runs the SQS server of ``streamfw sqs serve`` on uvicorn: its port, health checks, maintenance and shutdown.
+
+`listen` opens the port, and `serve` runs the server. The classes in between adapt uvicorn: they limit the *head* of a
+request (its request line and headers), close idle connections, save a system call per response, and end long polls at
+the shutdown. *Keys* are the credentials with which clients sign their requests. A server without keys may only use a
+loopback address.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +56,7 @@ def require_loopback(option: str, host: str) -> None:
 
 def listen(host: str, port: int, has_keys: bool) -> socket.socket:
     """Open the port. Raises `CommandError`, also for an address other than loopback without keys."""
-    if UVICORN.problem:
+    if UVICORN.problem:  # This version of uvicorn lacks internals that are used below.
         raise CommandError(UVICORN.problem)
     if not has_keys:
         require_loopback("--host", host)
@@ -58,7 +64,8 @@ def listen(host: str, port: int, has_keys: bool) -> socket.socket:
         listener = socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
     except (OSError, TypeError) as error:
         raise CommandError(f"{host}:{port} cannot be used ({error}): give another --host or --port") from error
-    # Connections inherit it. asyncio omits it for such a socket, and each response would wait 40 ms for its body.
+    # Connections inherit this option. asyncio does not set it for such a socket, and each response would then wait 40
+    # ms for its body.
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return listener
 
@@ -77,6 +84,7 @@ class _CoalescingTransport:
         return getattr(self._transport, name)
 
     def write(self, data: bytes) -> None:
+        # Hold back only the head of a successful SQS response. The next write sends it.
         if data.startswith(b"HTTP/1.1 200") and data.endswith(b"\r\n\r\n") and b"x-amzn-requestid" in data:
             self._pending_head = data
         else:
@@ -88,7 +96,7 @@ class _CoalescingTransport:
 class _BoundedHeadProtocol(HttpToolsProtocol):
     """Bounds the size of a request's head, and the wait for it. uvicorn limits neither."""
 
-    _head_bytes = 0
+    _head_bytes = 0  # the bytes received since the last part of a body, or the last request
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
@@ -97,13 +105,14 @@ class _BoundedHeadProtocol(HttpToolsProtocol):
         self._check_idle()
 
     def _check_idle(self) -> None:
-        """Abort the connection if no request's head has arrived since the last check, and no response was
-        pending then.
+        """Abort the connection if it has been idle since the last check. Runs once per keep-alive timeout.
+
+        It was idle if no response was pending at the last check, and no complete head has arrived since.
         """
         if self._was_idle:
             self.transport.abort()
             return
-        self._was_idle = not self.cycle or self.cycle.response_complete
+        self._was_idle = not self.cycle or self.cycle.response_complete  # `cycle` is uvicorn's current request.
         self._idle_timer = self.loop.call_later(self.config.timeout_keep_alive, self._check_idle)
 
     def on_headers_complete(self) -> None:
@@ -159,7 +168,9 @@ def _router(queues: Queues, endpoint: Endpoint) -> Router:
         await queues.catalog.names(limit=1)
         return callers
 
-    probe = Combined(query_store)  # a frozen database holds one statement, and no caller waits for its cancellation
+    # Concurrent checks share one query. So a frozen database holds only one statement, and no caller waits for its
+    # cancellation.
+    probe = Combined(query_store)
 
     async def live(request: Request) -> JSONResponse:
         return JSONResponse({"ok": True})
@@ -184,6 +195,7 @@ def _router(queues: Queues, endpoint: Endpoint) -> Router:
 async def serve(broker: Broker, listener: socket.socket, keys: Mapping[bytes, bytes], options: Options) -> None:
     """Serve requests until SIGINT or SIGTERM. Raises `BrokerError` if the store cannot be opened."""
     if options.public_url and not keys:  # a proxy would open all queues
+        # Take the host out of "scheme://host:port/", without the brackets of an IPv6 address.
         require_loopback("--public-url", re.sub(r":\d+$", "", options.public_url.split("/")[2]).strip("[]"))
     async with broker.connect() as connection, AsyncExitStack() as stack:
         queues = Queues(await SqsStore.of(connection).sqs_catalog(), options)
@@ -192,6 +204,7 @@ async def serve(broker: Broker, listener: socket.socket, keys: Mapping[bytes, by
         stack.push_async_callback(movers.close)
         maintenance = Supervisor()
         stack.push_async_callback(maintenance.close)
+        # The intervals are in seconds.
         for description, step, interval in (
             ("looking for move tasks", movers.resume, 5),
             ("applying retention", queues.tidy, 60),
@@ -213,5 +226,5 @@ async def serve(broker: Broker, listener: socket.socket, keys: Mapping[bytes, by
         host, port = listener.getsockname()[:2]
         access = "signatures are checked" if keys else "any key is accepted"
         log.info("SQS at http://%s:%d on %s; %s", f"[{host}]" if ":" in host else host, port, broker.describe(), access)
-        gc.freeze()
+        gc.freeze()  # The garbage collector need not scan what the start has created.
         await _Server(config, queues).serve([listener])

@@ -1,6 +1,7 @@
 """The requests of SQS's JSON protocol as structs, and their decoding. Unknown fields are ignored.
 
-AWS calls such a type a *shape*. `endpoint.py` assigns one to each operation.
+AWS calls such a type a *shape*. `endpoint.py` assigns a shape to each operation, and calls `decode` with each request's
+body. The fields have Amazon's names in snake case: `queue_url` is "QueueUrl" in the JSON.
 """
 
 from __future__ import annotations
@@ -86,6 +87,7 @@ class QueueNameRequest(Shape):
 
 class CreateQueueRequest(QueueNameRequest):
     attributes: dict[str, str] = {}
+    # Amazon spells this one field in lower case.
     tags: dict[str, str] = msgspec.field(default_factory=dict, name="tags")
 
 
@@ -143,8 +145,12 @@ def _has_too_many_values(body: bytes) -> bool:
 
     They are counted without decoding, because millions of tiny values would take 30 times their size in memory.
     """
+    # A quick upper bound: almost every value follows a comma or an opening bracket. But this also counts those in
+    # strings.
     if body.count(b",") + body.count(b"[") + body.count(b"{") <= _MAX_JSON_VALUES:
         return False
+    # Count again without the strings. Remove escaped backslashes and quotes, so that each remaining quote starts or
+    # ends a string.
     parts = body.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"', 4 * _MAX_JSON_VALUES)
     return sum(map(b"".join(parts[::2]).count, b",[{")) > _MAX_JSON_VALUES  # the even parts are outside of strings
 
@@ -162,7 +168,9 @@ def decode(body: bytes, shape: type[RequestT]) -> RequestT:
         try:
             return msgspec.json.decode(body or b"{}", type=shape)
         except msgspec.DecodeError:
-            # msgspec refuses lone surrogates. As another forbidden character, they fail only their entry of a batch.
+            # Try again with the standard library, which is more tolerant. That drops null fields. It also accepts lone
+            # surrogates, which msgspec refuses. They are replaced by another character that SQS forbids, so that they
+            # fail only their entry of a batch.
             text = json.dumps(json.loads(body or b"{}", object_pairs_hook=_without_nulls), ensure_ascii=False)
             return msgspec.json.decode(re.sub("[\ud800-\udfff]", "\uffff", text), type=shape)
     except msgspec.ValidationError as error:

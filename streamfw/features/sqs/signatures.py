@@ -1,4 +1,10 @@
-"""Verifies AWS Signature Version 4 in the header ``Authorization``. Any region is accepted."""
+"""Verifies AWS Signature Version 4 in the header `Authorization` of a request to the SQS server.
+
+The client hashes a *canonical request*: a fixed text form of the method, path, query, some headers and the body. It
+signs that hash with an HMAC key, which it derives from its secret and the *credential scope*,
+"date/region/sqs/aws4_request". The server repeats these steps with its own copy of the secret, and compares the
+results. Any region is accepted.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +24,7 @@ from streamfw.errors import ConfigError
 from .errors import SqsError
 
 _MAX_CLOCK_SKEW_SECONDS: Final = 900
+# The groups are the access key id, the credential scope, the names of the signed headers, and the signature.
 _AUTHORIZATION: Final = re.compile(
     rb"AWS4-HMAC-SHA256 +Credential=([^/]{1,128})/(\d{8}/[\w-]{0,64}/sqs/aws4_request), *"
     rb"SignedHeaders=([^, ]{1,2000}), *Signature=([0-9a-f]{64})"
@@ -52,7 +59,9 @@ def _canonical_target(path: bytes, query: bytes) -> bytes:
     """Return the lines for the path and the query in the canonical request."""
     if path == b"/" and not query:
         return b"/\n"
+    # Normalize the path, but keep its trailing slash.
     normal_path = posixpath.normpath(b"/" + path.lstrip(b"/")).rstrip(b"/") + (b"/" if path.endswith(b"/") else b"")
+    # The name and the value of each parameter (`[::2]` skips the "="), encoded again in the canonical way.
     pairs = [
         [quote(unquote_to_bytes(part), "") for part in parameter.partition(b"=")[::2]]
         for parameter in query.split(b"&")
@@ -62,7 +71,11 @@ def _canonical_target(path: bytes, query: bytes) -> bytes:
 
 
 class Signature:
-    """The signature of one request. The constructor checks all that needs no body. Both steps raise `SqsError`."""
+    """The signature of one request, which is checked in two steps. Both raise `SqsError`.
+
+    The constructor checks everything that needs no body, so that the body of a bad request is not read. `verify` does
+    the rest.
+    """
 
     def __init__(self, keys: Mapping[bytes, bytes], headers: Mapping[bytes, bytes]) -> None:
         if b"authorization" not in headers:
@@ -82,12 +95,14 @@ class Signature:
             age = time.time() - datetime.fromisoformat(self._date.decode()).timestamp()
         except (ValueError, OverflowError):
             raise SqsError("IncompleteSignature", "X-Amz-Date must be a time such as 20250131T120000Z.") from None
+        # Both the time and the scope begin with the date as YYYYMMDD, and these must agree.
         if abs(age) > _MAX_CLOCK_SKEW_SECONDS or self._date[:8] != self._scope[:8]:
             text = "Signature expired: its time must be within 15 minutes of the server's. Check both clocks."
             raise SqsError("SignatureDoesNotMatch", text, 403)
 
     def verify(self, path: bytes, query: bytes, body: bytes) -> None:
         """Check the signature against the raw request."""
+        # Build the canonical request. Each signed header is a line "name:value", with its whitespace collapsed.
         lines = [b"%b:%b" % (name, b" ".join(self._headers.get(name, b"").split())) for name in self._signed_names]
         parts = [
             b"POST",

@@ -1,7 +1,15 @@
-"""The steps that all modes of the inbox share: lock the ids, find the new ones, call the handler without duplicates.
+"""The steps that all modes of the inbox share. The inbox is middleware that skips messages which were handled before.
 
-A *mark* is the stored record that a message was handled. The modes differ in when they write it. The *verdict* says
-which messages of a call have succeeded; see `after_verdict.py`.
+A *mark* is the stored record that a message was handled. For each message or batch, `BaseMode.call` does this:
+
+- It locks the ids in this process, so that no copy runs at the same time.
+- It asks the store which ids are new (`find_new`).
+- It calls the handler without the duplicates.
+- When it is final which messages have succeeded (the *verdict*; see `after_verdict.py`), it calls `finish` and unlocks
+  the ids.
+
+The modes differ in `find_new` and `finish`, that is, in when they write the mark. The `follower` matters only if every
+process gets every message. It saves queries then, and has failed messages marked too.
 """
 
 from __future__ import annotations
@@ -30,6 +38,7 @@ from streamfw.outcome.call_result import messages_of
 from streamfw.unit_of_work import add_step
 from streamfw.vocabulary.middleware import Next
 
+# Seconds until the next try, while an earlier message of the same key waits for its mark.
 _HELD_BACK_RETRY_SECONDS: Final = 0.1  # until the next try, while an earlier message of the lane waits for its mark
 
 
@@ -44,9 +53,10 @@ class BaseMode(ABC):
         self, state: InboxState, subscriber: UsingSubscriber, identifier: MessageIdentifier, inner: Sequence[object]
     ) -> None:
         self.state = state
-        self.consumer = identifier.consumer
+        self.consumer = identifier.consumer  # the name under which this subscriber's marks are stored
         self.identify = identifier.identify
         self._inner_components = [layer for layer in inner if isinstance(layer, Component)]
+        # A wait for a lock takes at most a tenth of the handler's timeout.
         self._lock_timeout = min(state.retry_after, (subscriber.subscription.timeout or math.inf) / 10)
         self.follower = Follower(subscriber.subscription, identifier.identify, self._lock_timeout)
 
@@ -73,9 +83,11 @@ class BaseMode(ABC):
         keys = {(self.consumer, MarkId.of(identity).message_id) for identity in ids if identity is not None}
         if not keys:
             return await call_next(message_or_batch)
+        # An earlier failed message of the key is not marked yet.
         if self.follower.unmarked and self.follower.holds_back(messages):
             raise Retry(after=_HELD_BACK_RETRY_SECONDS, counted=False)
 
+        # A transaction that several messages share may wait only briefly for a lock.
         is_shared = message_or_batch.unit is not None and message_or_batch.unit.terms.shared
         lock = await self.state.locks.acquire(keys, LOCK_WAIT if is_shared else self._lock_timeout)
         if lock is None:
@@ -87,7 +99,10 @@ class BaseMode(ABC):
                 call = partial(self._call_without_duplicates, duplicates, message_or_batch, call_next)
                 return await call_and_record_successes(message_or_batch, call, record_success, is_final=False)
         finally:
-            if lock.marked_early:  # The transaction holds the lock too. A further step would prevent a chained commit.
+            # If the marks were sent with `BEGIN`, the transaction holds the lock too, and frees it at its end. So
+            # release this entry now. A further step after the commit would keep the commit from beginning the next
+            # transaction.
+            if lock.marked_early:
                 await self.state.locks.release(lock)
             else:
                 await after_verdict(partial(self._release, lock), if_detached=True)
@@ -107,7 +122,7 @@ class BaseMode(ABC):
         to_handle, unknown = lock.classify(message_or_batch, ids, did_overlap, self.marks_first)
         if unknown:
             try:
-                with untimed():
+                with untimed():  # The wait does not count towards the handler's timeout.
                     new_ids = await self.find_new(lock, unknown, messages[0], message_or_batch.unit)
             except BrokerError as error:
                 if not error.transient:
@@ -118,7 +133,8 @@ class BaseMode(ABC):
 
         duplicates = _duplicate_indexes(ids, to_handle)
         for index in duplicates if self._inner_components else ():
-            if ids.index(ids[index]) == index:  # not a second copy in this batch, whose first one may still fail
+            if ids.index(ids[index]) == index:  # Skip a second copy in this batch, because the first may still fail.
+                # It runs after the commit, if there is a transaction.
                 await add_step(partial(self._notify_inner, messages[index]))
         return duplicates
 
@@ -138,7 +154,7 @@ class BaseMode(ABC):
 
 
 def _duplicate_indexes(ids: Sequence[str | None], to_handle: set[str]) -> list[int]:
-    """Return the indexes of messages that are not in `to_handle`, or that are twice in this batch."""
+    """Return the indexes of the messages whose id is not in `to_handle`, or has occurred earlier in this batch."""
     indexes = []
     unseen = set(to_handle)
     for index, identity in enumerate(ids):

@@ -1,6 +1,10 @@
-"""The mode "claim": claims the id before the handler, and turns the claim into a mark when the success is final.
+"""The inbox's mode "claim": claims a message's id before the handler, and marks it as handled after a final success.
 
-So no two processes work on one message at the same time. `Inbox` renews the claims, which expire if the process dies.
+A *claim* is an entry in the store which says that one process works on the message. A *mark* says that the message was
+handled. So no two processes work on one message at the same time. `Inbox` renews the claims, which expire if the
+process dies.
+
+The `follower` caches the store's answers, which matters only if every process gets every message.
 """
 
 from __future__ import annotations
@@ -33,6 +37,7 @@ class ClaimMode(BaseMode):
         """Claim the ids. If another process works on one, retry the call later without using an attempt."""
         state = self.state
         taken = await self.follower.taken(partial(state.marks.taken, self.consumer, state.owner), ids, first)
+        # Claim the ids that the cache does not know, unless it already shows a claim of another process.
         if not any(taken.values()) and (to_claim := [identity for identity in ids if identity not in taken]):
             taken.update(await self._claim(to_claim))
             lock.claimed |= set(to_claim).difference(taken)
@@ -40,7 +45,9 @@ class ClaimMode(BaseMode):
         if claims_of_others := [seconds for seconds in taken.values() if seconds]:
             self.follower.note(won=0, lost=len(claims_of_others))
             seconds_left = min(claims_of_others)
-            age = state.claim_seconds - seconds_left  # a young claim is probably finished soon
+            # Wait about as long as the claim has existed, because a young claim probably ends soon. But do not wait
+            # much beyond its expiry.
+            age = state.claim_seconds - seconds_left
             raise Retry(after=min(seconds_left + 0.05, max(state.retry_after, age)), counted=False)
         return lock.claimed.intersection(ids)
 
@@ -51,7 +58,7 @@ class ClaimMode(BaseMode):
         try:
             taken = await state.await_store(state.marks.claim(self.consumer, ids, state.owner, state.claim_seconds))
         except BrokerRefused as error:
-            if not owner_name(state.owner):
+            if not owner_name(state.owner):  # Without `owner=`, no other process can have our name.
                 raise
             # A newer process has our name. It gets the messages, so this one stops, and no attempt is counted.
             state.replaced_error = error
@@ -74,6 +81,6 @@ class ClaimMode(BaseMode):
         """Claim and mark a dead letter or a dropped message. Return False if another process has claimed it."""
         state = self.state
         if taken := await state.marks.claim(self.consumer, [identity], state.owner, state.claim_seconds):
-            return taken[identity] == 0
+            return taken[identity] == 0  # 0: it is marked already
         await state.marks.finish(self.consumer, [identity], state.owner)
         return True

@@ -1,6 +1,7 @@
-"""The mode "done": looks for the mark before the handler, and writes it when the success is final.
+"""The inbox's mode "done": looks for a message's mark before the handler, and writes it when the success is final.
 
-If the process dies between the handler and the mark, the handler runs again. Two processes can handle copies at once.
+A *mark* is the stored record that a message was handled. This mode is the simplest, and has two gaps. If the process
+dies between the handler and the mark, the handler runs again. And two processes can handle copies at once.
 """
 
 from __future__ import annotations
@@ -22,10 +23,13 @@ class DoneMode(BaseMode):
     guarantee = "a handled message is not handled again, unless the process dies before its mark"
 
     async def find_new(self, lock: IdLock, ids: Sequence[str], first: Message, unit: UnitOfWork | None) -> set[str]:
-        """Return the ids without a mark. The follower may already know of some marks."""
+        """Return the ids without a mark.
+
+        The store is asked only about the ids that the follower's cache does not show as marked.
+        """
         state = self.state
         taken = await self.follower.taken(partial(state.marks.taken, self.consumer, state.owner), ids, first)
-        new_ids = {identity for identity in ids if taken.get(identity) != 0}
+        new_ids = {identity for identity in ids if taken.get(identity) != 0}  # 0 means marked.
         if new_ids:
             new_ids.difference_update(await state.await_store(state.marks.known(self.consumer, list(new_ids))))
         return new_ids

@@ -1,4 +1,5 @@
-"""The transactional inbox: the mark is a row of the handler's transaction, so the handler's writes happen once.
+"""The transactional inbox. A *mark* records that a message was handled. Here it is a row of the handler's transaction,
+so the handler's writes happen once.
 
     BEGIN
     insert the mark (group/name, message id)    If it exists, the message is a duplicate, and the handler is skipped.
@@ -50,7 +51,8 @@ class TransactionalMode(BaseMode):
     def early_marks(self, messages: Sequence[Message], steps: Steps | None) -> object:
         """Return the marks to send with ``BEGIN``, or None. Lock their ids until the transaction runs its `steps`.
 
-        Without `steps`, only predict the marks. A chained commit needs that for the transaction that it begins.
+        Without `steps`, only predict the marks. That is for a *chained* commit, which also begins the transaction of
+        the worker's next message.
         """
         locks = self.state.locks
         try:
@@ -61,7 +63,7 @@ class TransactionalMode(BaseMode):
             return None  # The user's `key` has failed. It fails again in `call`, which fails the message.
         if len(by_key) < len(set(ids)):
             return None  # Different messages share a row, from which an unused mark could not be removed.
-        if not by_key or not locks.by_key.keys().isdisjoint(by_key):
+        if not by_key or not locks.by_key.keys().isdisjoint(by_key):  # An id is locked, so leave the wait to `call`.
             return None
 
         marks = self.state.marks.early(self.consumer, list(by_key.values()))
@@ -77,6 +79,7 @@ class TransactionalMode(BaseMode):
 
         No middleware can then change or repeat the call, so a new early mark is enough to call the handler at once.
         """
+        # `unmarked`: failed messages that this one may have to wait for.
         if self.follower.unmarked or not self._keep_early_mark(message_or_batch):
             return self.call(message_or_batch, call_next)
         self.follower.note(won=1, lost=0)
@@ -101,6 +104,7 @@ class TransactionalMode(BaseMode):
 
         A further tag distinguishes this mark from a commit's.
         """
+        # `former` serves here only to store one more tag with the mark.
         if isinstance(identity, MarkId) and identity.former is None:
             identity.former = failure_mark(identity).tag  # A store adds it only if the message has no mark yet.
         return await super().mark_failed(identity)

@@ -1,4 +1,4 @@
-"""The Django application."""
+"""The Django application `streamfw.integrations.django`, which connects streamfw to a project when Django starts."""
 
 from __future__ import annotations
 
@@ -35,11 +35,15 @@ class StreamfwConfig(AppConfig):  # type: ignore[misc]  # Django has no types
     verbose_name = "streamfw"
 
     def __init__(self, app_name: str, app_module: ModuleType) -> None:
-        """Set up what a build needs, because the models or the `ready` of an earlier application may build an app."""
+        """Do the setup that building a streamfw app needs.
+
+        It cannot wait for `ready`, because the models or the `ready` of an earlier application may already build an
+        app.
+        """
         super().__init__(app_name, app_module)
         _use_settings()
-        record_real_databases()
-        Orm.implicit = Database
+        record_real_databases()  # before a test run replaces their names
+        Orm.implicit = Database  # A transactional `def` handler uses Django's ORM by default.
 
     def ready(self) -> None:
         """Connect our signal receivers and register our checks. Django calls this when all models are loaded."""
@@ -52,12 +56,13 @@ class StreamfwConfig(AppConfig):  # type: ignore[misc]  # Django has no types
         checks.register(check_imports)
         checks.register(check_pools)
         checks.register(check_tables, checks.Tags.database)
-        ADVISERS.add(pool_advice)
+        ADVISERS.add(pool_advice)  # An app's warnings then include too small a connection pool.
         if has_tasks():
             import_module("streamfw.integrations.django.tasks")  # which registers the checks of TASKS
 
 
 def _use_settings() -> None:
+    """Make `settings.STREAMFW` the defaults of streamfw's configuration."""
     use_defaults(getattr(settings, "STREAMFW", {}), "settings.STREAMFW")
 
 
@@ -65,4 +70,4 @@ def _on_override(setting: str, **_: object) -> None:
     """Let apps read their settings again after ``override_settings``."""
     if setting == "STREAMFW":
         _use_settings()
-        SandboxState.override_count += 1
+        SandboxState.override_count += 1  # Apps compare this count to notice the change.

@@ -1,4 +1,8 @@
-"""Django's system checks for the brokers ``django://`` and the modules with tasks. Only `check_tables` connects."""
+"""Django's system checks for the brokers `django://` and the modules with tasks.
+
+A broker with the URL `django://` or `django://alias` keeps its queues in one of the project's databases. `apps.py`
+registers the three public functions. Only `check_tables` connects to a database.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +30,7 @@ def check_brokers(**_: object) -> list[checks.CheckMessage]:
     messages = [
         message for broker in configured_brokers() if is_django(broker.url) for message in _check_broker(broker)
     ]
+    # Brokers may share a database, so drop repeats.
     return list({message.msg: message for message in messages}.values())
 
 
@@ -35,7 +40,7 @@ def check_imports(**_: object) -> list[checks.CheckMessage]:
         return []
     from .tasks.loading import SKIPPED_CHECK_ID, import_tasks
 
-    # No error, because the machine of a web process may lack what only workers need.
+    # Only warnings, because the machine of a web process may lack what only workers need.
     return [
         checks.Warning(failure.text, failure.hint, id="streamfw.W006" if failure.is_fatal else SKIPPED_CHECK_ID)
         for failure in import_tasks()
@@ -62,6 +67,7 @@ def check_tables(databases: Collection[str] | None = None, **_: object) -> list[
 
 
 def _check_broker(broker: ConfiguredBroker) -> Iterator[checks.CheckMessage]:
+    """Yield the problems of one `django://` broker: with its database's settings, and then with its driver."""
     try:
         alias = alias_of(broker.url)
         if is_in_memory(connections.settings[alias]):  # no error, because such settings often serve builds and tests
@@ -81,7 +87,7 @@ def _check_database(alias: str) -> Iterator[checks.CheckMessage]:
     """Yield the problems with the driver and the options of one database."""
     connection = connections[alias]
     driver = connection.Database.__name__.partition(".")[0]
-    if driver not in _SUPPORTED_DRIVERS.get(connection.vendor, (driver,)):
+    if driver not in _SUPPORTED_DRIVERS.get(connection.vendor, (driver,)):  # Other vendors may use any driver.
         yield checks.Error(
             f"settings.DATABASES[{alias!r}] uses the driver {driver}, in whose transactions streamfw cannot publish.",
             hint="pip install 'psycopg[binary]'" if connection.vendor == "postgresql" else "pip install mysqlclient",
@@ -89,7 +95,7 @@ def _check_database(alias: str) -> Iterator[checks.CheckMessage]:
         )
     if (
         connection.vendor == "sqlite"
-        and not _stores_tasks(alias)  # the backend has its own check
+        and not _stores_tasks(alias)  # The backend of the tasks has the same check.
         and not connection.settings_dict["OPTIONS"].get("transaction_mode")
     ):
         yield checks.Warning(

@@ -1,4 +1,9 @@
-"""Keeps the child process of a handler away from Django's real databases, while its parent runs tests."""
+"""Keeps the child process of a handler away from Django's real databases, while its parent runs tests.
+
+A child process is a new interpreter, and loads the project's settings again. These name the real databases, because the
+test runner has replaced them only in the parent. So the parent sends the child a function that redirects Django's
+connections to the test databases, and refuses all others.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +36,8 @@ def _prepare(test_databases: Mapping[str, DatabaseSettings]) -> None:
 
     This guards the connections and not the settings, because a project may load its settings in any way.
     """
-    PytestDjango.loaded = True  # so the brokers in the real databases are memory here too
+    # The child now counts as under tests, so brokers in real databases become memory here too.
+    PytestDjango.loaded = True
     connect = BaseDatabaseWrapper.connect
 
     def connect_to_test_database(connection: Any) -> None:

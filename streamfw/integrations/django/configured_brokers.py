@@ -30,8 +30,10 @@ class ConfiguredBroker(NamedTuple):
 
 
 def configured_brokers() -> list[ConfiguredBroker]:
-    """Return the brokers of ``STREAMFW``, the file and the environment, and that of the tasks."""
-    settings = read()[0]
+    """Return the brokers that `settings.STREAMFW`, `streamfw.toml` and the environment name, and the broker of the
+    tasks.
+    """
+    settings = read()[0]  # The errors in the settings are ignored here.
     tables = settings.brokers
     urls = {name: strip_quotes(table.get("url", "")) for name, table in tables.items()}
     brokers = [
@@ -42,6 +44,6 @@ def configured_brokers() -> list[ConfiguredBroker]:
 
         with suppress(ConfigError):  # the worker and `enqueue` report it
             name, url = broker_of_tasks(settings, {})
-            if not urls.get(name):
+            if not urls.get(name):  # The tasks need a broker that the settings do not name.
                 brokers.append(ConfiguredBroker("TASKS", url, options_for(url, tables.get(name, {}))))
     return brokers

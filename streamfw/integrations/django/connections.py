@@ -1,6 +1,15 @@
 """Checks and closes Django's database connections around handlers, as Django does for requests.
 
-Async handlers share one connection, and each transactional worker keeps its own. ``CONN_MAX_AGE`` applies to neither.
+Django keeps one connection per thread, and drops broken or old ones when a request starts and ends. A worker process
+has no requests, so `manage_connections` installs these hooks:
+
+- Around each `def` handler, the connections of its thread are checked like those of a request.
+- Async handlers all share one connection, which is checked after an error.
+- When a thread ends, its connections are closed.
+- Each connection's thread is recorded, so that the connections of a stuck task can be ended.
+
+Each transactional worker keeps a connection of its own. `CONN_MAX_AGE` applies neither to that one nor to the
+connection of async handlers.
 """
 
 from __future__ import annotations
@@ -41,7 +50,11 @@ def manage_connections() -> None:
 
 
 class _ThreadConnections(WeakSet[BaseDatabaseWrapper]):
-    """Closes the connections of a thread when that ends. Their reference cycles would keep them open."""
+    """The connections of one thread, which are closed when that thread ends.
+
+    The set lives in thread-local storage, so Python deletes it with the thread. The connections have reference cycles,
+    which would otherwise keep them open.
+    """
 
     def __del__(self) -> None:
         for connection in self:
@@ -77,7 +90,7 @@ def _like_a_request() -> Generator[None, None, None]:
     for connection in connections.all(initialized_only=True):
         connection.queries_log.clear()
         connection.close_if_unusable_or_obsolete()
-        if _has_pending_input(connection) and not connection.is_usable():
+        if _has_pending_input(connection) and not connection.is_usable():  # The server may have ended it.
             connection.close()
         if connection.in_atomic_block:
             already_in_transaction.append(connection)
@@ -102,7 +115,10 @@ def _like_a_request() -> Generator[None, None, None]:
 
 
 def _has_pending_input(connection: BaseDatabaseWrapper) -> bool:
-    """Return whether an idle connection has input, as when a server ends it. That needs no round trip."""
+    """Return whether an idle connection's socket has data to read, as when the server has ended the session.
+
+    This test needs no round trip.
+    """
     driver = connection.connection
     if not hasattr(driver, "fileno") or not hasattr(select, "poll"):
         return False
@@ -119,8 +135,9 @@ def _install_health_check(connection: BaseDatabaseWrapper, **_: object) -> None:
 
 
 def _serves_async_handler() -> bool:
-    slot = CURRENT_WORKER.get(None)
-    return slot is not None and not slot.in_thread
+    # Async handlers run their queries in a thread of asgiref, which inherits the worker's context.
+    worker = CURRENT_WORKER.get(None)
+    return worker is not None and not worker.in_thread
 
 
 def _close_if_lost(connection: BaseDatabaseWrapper) -> None:

@@ -1,7 +1,8 @@
-"""Helpers for our extensions of ``migrate``, ``showmigrations`` and ``sqlmigrate``.
+"""Helpers for our extensions of Django's commands `migrate`, `makemigrations`, `showmigrations` and `sqlmigrate`.
 
-Our tables have no migrations of Django, whose record could not follow ``streamfw postgres migrate`` or a broker that
-updates them itself. So these commands inspect the database, and show the result as the one migration `MIGRATION_NAME`.
+streamfw's tables have no Django migrations. They can also be updated by `streamfw postgres migrate`, or by a broker
+itself, and Django's record of applied migrations would not know of that. So these commands inspect the database, and
+show the result as one made-up migration, `MIGRATION_NAME`.
 """
 
 from __future__ import annotations
@@ -21,7 +22,11 @@ MIGRATION_NAME: Final = "tables"
 
 
 def extended_command(name: str) -> Any:
-    """Return the class that would be this command without us: that of a later application, or Django's."""
+    """Return the class of the command `name` that Django would use without our application.
+
+    That is the command of the next application in `INSTALLED_APPS` that has one, or else Django's own. Our command
+    inherits from it, so that other overrides keep working.
+    """
     applications = list(apps.get_app_configs())
     later = applications[applications.index(apps.get_app_config(APP_LABEL)) + 1 :]
     owners = (

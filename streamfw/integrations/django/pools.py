@@ -1,4 +1,9 @@
-"""Warns if a worker process runs more threads than one of Django's connection pools has connections."""
+"""Warns if a worker process runs more threads than one of Django's connection pools has connections.
+
+Each `def` handler and each Django task runs in a thread, and keeps a pooled connection until it ends. With more threads
+than connections, slow handlers make the others fail. `check_pools` is a system check of Django, and `pool_advice` gives
+the same warning for a built app.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +42,7 @@ def pool_advice(built: Built, settings: Settings) -> list[str]:
 
 
 def _pool_warnings(built: Built, settings: Settings) -> Iterator[checks.CheckMessage]:
+    # The subscribers whose handlers run in threads. Their workers add up, within the app's limit on threads.
     threaded = [
         subscriber.declaration for subscriber in built.declared() if actual_place(subscriber.declaration) == "thread"
     ]

@@ -1,6 +1,11 @@
 """Distinguishes Django's real databases from its test databases, so that tests do not reach real data.
 
-Django overwrites ``NAME`` in the settings when it creates a test database. So the real names are recorded beforehand.
+A broker's URL may point at the project's real database, and Django's test runner does not redirect it. To replace such
+a broker under tests, streamfw must know the real databases. But Django overwrites `NAME` in the settings when it
+creates a test database. So the real names are recorded beforehand. If that was missed, a new process loads the settings
+again.
+
+An *address* is a broker's normalized URL (`Broker.address`), by which databases are compared.
 """
 
 from __future__ import annotations
@@ -22,6 +27,8 @@ from streamfw.errors import ConfigError
 
 from .urls import DatabaseSettings, address_of_database
 
+# Runs in a new process. Its argument is our `sys.path` and `sys.argv` as JSON. Its last line of output has the database
+# names by alias, as JSON.
 _PRINT_NAMES_SCRIPT: Final = """
 import json, sys
 sys.path[:], sys.argv[:] = json.loads(sys.argv[1])
@@ -44,6 +51,7 @@ def _real_databases() -> Mapping[str, DatabaseSettings]:
     if not _real_by_alias:  # our application is not installed, and nothing has imported streamfw in time
         names = _names_in_new_process()
         for alias, database in settings.DATABASES.items():
+            # For a database that the new process does not report.
             guess = str(database.get("NAME") or "").removeprefix("test_")
             _real_by_alias[alias] = {**database, "NAME": names.get(alias, guess)}
     return _real_by_alias
@@ -69,9 +77,10 @@ def has_test_database(alias: str) -> bool:
     database = settings.DATABASES[alias]
     name = str(database.get("NAME"))
     real = _real_databases().get(alias, {})
+    # The name has changed, or is the configured test name.
     if name != str(real.get("NAME")) or name == str(database.get("TEST", {}).get("NAME") or ""):
         return True
-    return alias in getattr(running_test_class(), "databases", ())  # its runner has chosen an existing database
+    return alias in getattr(running_test_class(), "databases", ())  # The test runner has chosen an existing database.
 
 
 def real_alias_of(address: str) -> str | None:
@@ -96,7 +105,10 @@ def _aliases_of(address: str, databases: Mapping[str, DatabaseSettings]) -> Iter
 
 
 def same_database(address: str, other_address: str) -> bool:
-    """Return whether two addresses may be one database. In doubt they are: every socket counts as localhost."""
+    """Return whether two addresses may be the same database.
+
+    In doubt, the answer is True. For example, every Unix socket counts as localhost.
+    """
     if not address.startswith("sqlite:") or not other_address.startswith("sqlite:"):
         return not _endpoints(address).isdisjoint(_endpoints(other_address))
     paths = [os.path.realpath(unquote(url.removeprefix("sqlite:///"))) for url in (address, other_address)]
@@ -110,6 +122,7 @@ def _endpoints(address: str) -> set[tuple[str, str, str, str]]:
     endpoints = set()
     for server in servers.split(","):
         host, _, port = server.rpartition(":")
+        # "%2f" is the encoded slash with which the path of a Unix socket begins.
         if host.startswith(("%2f", "%2F", "127.")) or host in ("0.0.0.0", socket.gethostname().lower()):
             host = "localhost"
         endpoints.add((scheme, host, port, database))

@@ -1,6 +1,8 @@
 """Cleans up after a stuck task of Django, whose own thread can no longer do so.
 
-It ends the thread's database sessions, and sends Django's signal for a finished task. Implements
+A task is *stuck* if it runs on after its timeout, because a thread cannot be killed. Its open transaction would keep
+its locks, and might commit beside the task's next attempt. So this module ends the thread's database sessions from
+another thread. It also sends Django's signal for a finished task. Implements
 `streamfw.app.stuck_tasks.TaskIntegration`.
 """
 
@@ -47,7 +49,7 @@ class StuckTasks:
     def end_transactions(self, thread: int) -> None:
         """End the database sessions of a thread.
 
-        If it wakes, it can neither commit nor go on outside of its transaction.
+        If the thread wakes, it can neither commit nor go on outside of its transaction.
         """
         for reference in self._threads.keyrefs():  # a copy, because other threads may connect meanwhile
             connection = reference()
@@ -58,7 +60,7 @@ class StuckTasks:
             except Exception as error:  # of the driver; the end of the process closes the connection too
                 logger.warning("a stuck task's connection to database %r cannot be ended: %r", connection.alias, error)
             else:
-                if connection.vendor == "sqlite":  # it stays usable
+                if connection.vendor == "sqlite":  # It stays usable after the rollback, so keep tracking it.
                     continue
             self._threads.pop(connection, None)
 
@@ -69,6 +71,7 @@ class StuckTasks:
         """
         from .tasks.api import base, signals
 
+        # The package of Django's task API, which is `django.tasks` or its backport.
         backends = import_module(base.__name__.removesuffix(".base")).task_backends
         for backend in (backends[alias] for alias in task_aliases()):
             with suppress(Exception):  # it is a task of another alias, or the database is unreachable
@@ -82,8 +85,9 @@ class StuckTasks:
 
 
 def _end_session(connection: BaseDatabaseWrapper) -> None:
-    """End a connection's transaction from another thread: by a rollback on SQLite, and otherwise by ending
-    its session.
+    """End a connection's transaction from another thread.
+
+    On SQLite, it is rolled back. On the other databases, the connection's session is ended.
     """
     driver = connection.connection
     if driver is None:
@@ -91,7 +95,8 @@ def _end_session(connection: BaseDatabaseWrapper) -> None:
     if connection.in_atomic_block:
         connection.set_rollback(True)
     if connection.vendor == "sqlite":
-        # A rollback waits for a running statement. But after an interruption, an open cursor would make it fail too.
+        # A rollback waits for a running statement, so a timer interrupts that statement after half a second. The
+        # interruption must not come first, because with an open cursor it would make the rollback fail too.
         interruption = threading.Timer(0.5, _interrupt, (driver,))
         interruption.start()
         with suppress(sqlite3.Error):  # the thread has closed it meanwhile
@@ -102,6 +107,7 @@ def _end_session(connection: BaseDatabaseWrapper) -> None:
         with closing(connections.create_connection(connection.alias)) as other, other.cursor() as cursor:
             cursor.execute("kill %s", [driver.thread_id()])
     elif connection.vendor == "postgresql" and not driver.closed:
+        # Shutting down a duplicate of the socket ends the session, and leaves the driver's own descriptor valid.
         with socket.socket(fileno=os.dup(driver.fileno())) as duplicate:
             driver.cancel()  # the server would notice a closed socket only after the statement
             duplicate.shutdown(socket.SHUT_RDWR)

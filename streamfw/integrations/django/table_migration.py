@@ -1,6 +1,11 @@
-"""Lets ``manage.py migrate`` create and update streamfw's tables, and reports whether they are up to date.
+"""Lets `manage.py migrate` create and update streamfw's tables, and reports whether they are up to date.
 
-They are migrated before Django's own, because data migrations may publish.
+A broker on a database keeps its queues in tables of its own, which have no Django migrations. `create_tables` receives
+the signal `pre_migrate`, and runs the broker's own migration. So these tables are ready before Django's migrations,
+which may publish.
+
+The settings may name a broker in a Django database as `django://`, or by a URL that leads to the same database. They
+may also name none, although the code may use `App(broker="django://")`. The tables are created in all three cases.
 """
 
 from __future__ import annotations
@@ -42,7 +47,7 @@ RUNNING_MIGRATE: Final[ContextVar[MigrateOptions | None]] = ContextVar("migrate"
 class TablesState(NamedTuple):
     """The state of one broker's tables."""
 
-    steps: Sequence[str]  # the statements that are still to be run
+    steps: Sequence[str]  # why the missing statements could not be determined
     error: BrokerError | None  # why those are unknown
     is_used: bool  # False if the settings do not name the broker, and the database has none of its tables
 
@@ -101,6 +106,7 @@ def table_states(alias: str) -> list[TablesState]:
 
 
 def _has_tables(broker: Broker, alias: str) -> bool:
+    """Return whether the database has tables of this broker. On Postgres, these are in a schema of their own."""
     connection = connections[alias]
     if (schema := getattr(broker, "schema", None)) is None:
         return "streamfw_format" in connection.introspection.table_names()
@@ -140,6 +146,9 @@ def _is_in_database(broker: Broker, alias: str) -> bool:
 
 
 async def _migrate(broker: Broker, plan: bool = False) -> Sequence[str]:
-    """Call `migrate` in the module of the broker's class. With `plan`, it only returns the missing statements."""
+    """Call the function `migrate` in the module of the broker's class.
+
+    With `plan`, it changes nothing, and only returns the statements that are still to be run.
+    """
     steps: Sequence[str] = await sys.modules[type(broker).__module__].migrate(broker, plan)
     return steps

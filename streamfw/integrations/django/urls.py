@@ -1,4 +1,8 @@
-"""Turns ``django://`` and ``django://alias`` into the URL of that database in Django's settings.
+"""Turns `django://` and `django://alias` into the URL of that database in Django's settings.
+
+A broker needs a URL such as `postgres://user:password@host/shop`, because it connects with its own driver. This module
+builds that URL from an entry of `settings.DATABASES`. It has one translation for each of SQLite, Postgres and MySQL,
+which carries over the login, the server and the TLS options.
 
 This has nothing to do with URL routing. Errors are `ValueError`, and never show a password.
 """
@@ -48,11 +52,14 @@ _MYSQL_SESSION_OPTIONS: Final = (
     *("read_timeout", "write_timeout", "max_allowed_packet", "program_name", "auth_plugin", "use_pure"),
     *("raise_on_warnings", "read_default_group"),
 )
+# The options that decide which database is reached.
 _ADDRESS_OPTIONS: Final = (
     *("host", "hostaddr", "port", "dbname", "database", "db", "user", "unix_socket"),
     *("read_default_file", "read_default_group"),
 )
+# Finds the value of "-c search_path=.." or "--search-path=..", up to the first space without a backslash.
 _SEARCH_PATH: Final = re.compile(r"(?:-c\s*|--)search[_-]path=((?:\\.|[^\s\\])*)", re.IGNORECASE)
+# Other names of MySQL's options, each with the name that the broker's URL uses.
 _MYSQL_SPELLINGS: Final = {
     "passwd": "password",
     "db": "database",
@@ -87,6 +94,7 @@ def url_of(url: str) -> str:
     except ValueError as error:
         raise ValueError(f"settings.DATABASES[{alias!r}] {error}") from None
     BROKER_ALIASES.add(alias)
+    # Merge the two queries. A parameter of the `django://` URL replaces Django's parameter of that name.
     own_query = url.partition("?")[2]
     overridden = {part.partition("=")[0] for part in own_query.split("&")}
     kept = [part for part in query.split("&") if part.partition("=")[0] not in overridden]
@@ -141,7 +149,8 @@ def _sqlite_url(database: DatabaseSettings) -> str:
             raise ValueError("is read-only, and a broker writes")
     url = f"sqlite:///{quote(os.path.abspath(name), errors='surrogateescape')}"
     timeout = database["OPTIONS"].get("timeout", 0)
-    return f"{url}?busy_timeout={min(timeout, 3600)}" if timeout > 15 else url  # never below our own default
+    # 15 seconds is the broker's own default.
+    return f"{url}?busy_timeout={min(timeout, 3600)}" if timeout > 15 else url
 
 
 def _postgres_url(database: DatabaseSettings) -> str:
@@ -156,6 +165,7 @@ def _postgres_url(database: DatabaseSettings) -> str:
         del options["connect_timeout"]
     if "hostaddr" in options and options.get("sslmode") != "verify-full":  # then the host's name has no use
         options["host"] = options.pop("hostaddr")
+    # Host names go before the path of the URL, each with its port. The path of a Unix socket stays in the query.
     servers = ""
     if "host" in options and "/" not in options["host"]:
         hosts = options.pop("host").split(",")
@@ -172,6 +182,8 @@ def _custom_schema(switches: str) -> str | None:
     paths = _SEARCH_PATH.findall(switches)
     if not paths:
         return None
+    # The last setting counts. Undo its backslash escapes, and take its first real schema. Names without quotes are
+    # folded to lower case, as in Postgres.
     for entry in re.sub(r"\\(.)", r"\1", paths[-1]).split(","):
         name = entry.strip()
         if not name.startswith('"'):
@@ -211,6 +223,7 @@ def _pop_mysql_ssl_mode(options: dict[str, str], has_ssl_option: bool) -> str | 
         return options["ssl_mode"].lower()
     if switches.get("ssl_disabled"):
         return "disabled"
+    # PyMySQL checks the host name by default if it has a CA. A project uses it by installing it under the name MySQLdb.
     verifies_by_default = (
         has_ssl_option and "ca" in options and getattr(sys.modules.get("MySQLdb"), "__name__", "") == "pymysql"
     )
@@ -245,7 +258,7 @@ def _read_option_file(path: str, group: str | None) -> dict[str, str]:
         "ssl_key",
         "ssl_mode",
     )
-    if options.get("host", "localhost") != "localhost":
+    if options.get("host", "localhost") != "localhost":  # MySQL uses the socket only for localhost.
         options.pop("socket", None)
     return {name: value for name, value in options.items() if name in login_options}
 
@@ -265,8 +278,9 @@ def _host_and_port(host: str, port: str) -> str:
 
 
 def _build_url(scheme: str, servers: str, database: str, options: dict[str, str]) -> str:
-    """Return a broker's URL. The user and the password move from `options` into its login, and the rest is
-    its query.
+    """Return a broker's URL. The user and the password move from `options` into its login.
+
+    The other options form its query.
     """
     login = quote(options.pop("user", ""), safe="")
     if "password" in options:

@@ -1,6 +1,8 @@
 """Lets the transactions of handlers take SQLite's write lock when they begin.
 
-SQLite does not wait for that lock in a transaction that has read, and the broker writes to the same file all the time.
+By default, a transaction takes that lock at its first write. If it has read before and another connection is writing,
+SQLite does not wait, and fails at once with "database is locked". A broker in the same file writes all the time, so
+handlers would often fail. With `BEGIN IMMEDIATE`, the transaction waits for the lock at its start.
 """
 
 from __future__ import annotations
@@ -25,22 +27,28 @@ def lock_at_begin(connection: BaseDatabaseWrapper, **_: object) -> None:
 
     Receives ``connection_created``. The option ``transaction_mode`` overrides this, and views stay as they are.
     """
+    # `warn` is False if Django lacks internals that we use.
     if connection.vendor != "sqlite" or not WRITE_LOCKS.warn():
         return
     if connection.transaction_mode is not None or _would_wait_for_test(connection):
         return
-    if handler_process.IN_CHILD and not BROKER_ALIASES:  # a child builds no app
+    if handler_process.IN_CHILD and not BROKER_ALIASES:  # A child process builds no app, so find the aliases here.
         BROKER_ALIASES.update(alias_of(broker.url) for broker in configured_brokers() if is_django(broker.url))
-    is_on_loan = connection.allow_thread_sharing  # shared with a transactional handler
+    # Such a handler's connection is shared between threads.
+    is_of_transactional_handler = connection.allow_thread_sharing
     if connection.alias in BROKER_ALIASES and (
-        handler_process.IN_CHILD or is_on_loan or CURRENT_WORKER.get(None) is not None
+        handler_process.IN_CHILD or is_of_transactional_handler or CURRENT_WORKER.get(None) is not None
     ):
         connection.transaction_mode = "IMMEDIATE"
 
 
 @contextmanager
 def locking_in_test_thread() -> Generator[None, None, None]:
-    """Do what `lock_at_begin` does for a handler that borrows the existing connections of a blocking test."""
+    """Within this block, let the test's own connections to a broker's SQLite file use `BEGIN IMMEDIATE`.
+
+    A blocking test runs handlers in its own thread, on connections that exist already. So `lock_at_begin` does not see
+    them.
+    """
     of_brokers = [connections[alias] for alias in connections if alias in BROKER_ALIASES]
     on_sqlite = [connection for connection in of_brokers if connection.vendor == "sqlite" and WRITE_LOCKS.warn()]
     deferred = [

@@ -1,5 +1,7 @@
-"""Checks the Host header of a request, against DNS rebinding: a foreign web page can point its own name at a local
-address.
+"""Checks the Host header of an HTTP request, as a defence against DNS rebinding.
+
+In that attack, a foreign web page points its own domain at a local address, and then reads the local server through the
+user's browser. Its requests have that domain as their Host. So the servers trust only an IP address or ``localhost``.
 """
 
 from __future__ import annotations
@@ -8,11 +10,12 @@ import ipaddress
 import re
 from typing import Final
 
+# Group 1 is an IPv6 address in brackets, and group 2 is a name or an IPv4 address. A port may follow.
 _HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9.]+))(?::\d+)?")
 
 
 def host_of(header: str) -> str:
-    """Return the host of a Host header. Empty unless it may be an address or ``localhost``."""
+    """Return the host of a Host header, without the port. Return an empty string if it has unexpected characters."""
     match = _HOST.fullmatch(header.lower())
     return "" if match is None else match[1] or match[2]
 

@@ -68,7 +68,7 @@ class SingleProcess:
 
 
 def _is_paused(subscriber: str, reports: Mapping[str, Report]) -> bool:
-    """Return whether any process reports a subscriber as paused. Its name may be given with or without its prefix."""
+    """Return whether any process reports a subscriber as paused. The name may lack the part before its last dot."""
     handlers = [
         activity.handler for report in reports.values() for activity in report.activity.subscribers if activity.paused
     ]
@@ -157,7 +157,9 @@ def _make_asgi_app(processes: ServedProcesses, token: str | None, is_local: bool
     def may_see_messages(request: Request) -> bool:
         """Return whether a response may quote ids, keys and errors of messages.
 
-        A web page must not get them by DNS rebinding.
+        A foreign web page must not get them by DNS rebinding, in which it points its own domain at this server. So the
+        request must name an IP address or ``localhost`` as its host, come from something other than a browser, or have
+        the token.
         """
         # A dashboard on another machine may use any name. Unlike every browser, it sends none of these headers.
         is_no_browser = not is_local and not any(
@@ -186,6 +188,7 @@ def _make_asgi_app(processes: ServedProcesses, token: str | None, is_local: bool
             return JSONResponse({"error": str(error)}, 404)
         except StreamError as error:
             return JSONResponse({"error": str(error)}, 503)
+        # The pause of a whole group is stored elsewhere, and this endpoint does not lift it.
         if verb == "resume" and _is_paused(name, await processes.reports()):
             reason = f"its group is paused in all processes, until `{program_name()} resume NAME`"
             return JSONResponse({"subscriber": name, "paused": True, "reason": reason})

@@ -1,12 +1,19 @@
 """The connections of SQLAlchemy that share a handler's transaction, for ``Sessions(join=True)``.
 
-The transaction runs on the *host* connection. Inside the handler, ``engine.connect()`` returns a *guest*, which uses
-the host's driver connection. A guest's commit sends nothing, and its rollback returns to a savepoint of the
-`SavepointLedger`.
+Code inside a handler may open its own sessions, and commit or roll them back. All of that must happen within the one
+transaction of the message, which runs on the *host* connection. So inside the handler, ``engine.connect()`` returns a
+*guest*, which uses the host's driver connection. A guest's commit sends nothing, and its rollback returns to a
+savepoint.
+
+The guests of one message belong to a `JoinScope`. Its `SavepointLedger` records their statements and takes the
+savepoints. If a guest's behaviour cannot be emulated, the whole attempt fails (`scope.fail`, `ledger.refuse`). The
+*store* is the database broker, which sends statements of its own, such as a publish. Each statement is classified by
+its `Effect`, in the rising order `READ`, `STATE`, `LOCK`, `UNKNOWN`, `WRITE`.
 
 The database does not isolate guests from each other. So a guest holds a `Reservation` from its first write or lock
-until its transaction ends. A task that has waited too long *passes* the holder. If another task changes a table that
-the holder relies on, the holder is *overtaken*, and its next write fails the attempt.
+until its transaction ends, and the guests of other tasks wait. A task that has waited too long *passes* the holder and
+goes on. If another task changes a table that the holder relies on, the holder is *overtaken*, and its next write fails
+the attempt.
 """
 
 from __future__ import annotations
@@ -42,6 +49,7 @@ from .scope import JoinScope, current_scope
 from .unflushed_changes import has_changes
 
 T = TypeVar("T")
+# The isolation levels that are stricter than the usual default, in rising order.
 _ISOLATION_RANKS: Final = {"REPEATABLE READ": 1, "SERIALIZABLE": 2}
 _CONFLICT: Final = "the database asks to repeat the transaction, and a session cannot do that alone"
 _OVERTAKEN: Final = (
@@ -75,14 +83,14 @@ class HostConnection(LentConnection):
             result = super()._execute_context(dialect, constructor, statement, *args, **kwargs)
             scope.named_locks.after_statement(parsed_sql)
             if effect is Effect.READ:
-                scope.ledger.known_uses += 1
+                scope.ledger.known_uses += 1  # a read is no work that a guest's rollback could lose
             _record_stream(scope, result)
             return result
 
     async def for_store(self, work: Callable[[], Awaitable[T]], writes: bool) -> T:
         """Run statements of the store, such as a publish, between those of the guests.
 
-        `CallerConnection.run` finds it by name.
+        `CallerConnection.run` finds this method by its name.
         """
         scope = current_scope()
         if scope is None or scope.host is not self:
@@ -114,7 +122,11 @@ class _WatchedConnection:
 
 
 class GuestConnection(SharedConnection):
-    """A connection whose transactions are parts of the handler's transaction. `session` is the one that opened it."""
+    """A connection whose transactions are emulated inside the handler's transaction.
+
+    `session` is the session that has opened it. Every statement goes through `_tracked_statement`. The guest's
+    transaction has nesting *levels*: 0 is the transaction itself, and each ``begin_nested()`` adds one.
+    """
 
     session: Session | None = None
 
@@ -148,6 +160,7 @@ class GuestConnection(SharedConnection):
         """
         if self.session is None or not self.session.in_transaction():
             self.session = session
+        # These two calls create the scope's records of this session, by which it is corrected after a rollback.
         self._scope.session_use(session)
         self._scope.record_use(session)
 
@@ -196,9 +209,10 @@ class GuestConnection(SharedConnection):
         """
         scope = self._scope
         scope.check_usable()
-        scope.ledger.is_unwatched = True
+        scope.ledger.is_unwatched = True  # the ledger can no longer see every statement
         if not self.in_transaction():
-            if self.closed or self.dialect.driver == "asyncpg":  # its statements would commit by themselves
+            # asyncpg's own statements would commit by themselves, so there is no transaction to begin.
+            if self.closed or self.dialect.driver == "asyncpg":
                 return
             self.begin()
         scope.ledger.record_statement(self._guest_transaction, Effect.UNKNOWN)
@@ -212,6 +226,7 @@ class GuestConnection(SharedConnection):
         """
         sql = str(statement)
         parsed_sql = parse_statement(sql)
+        # The text contains a `BEGIN` or `COMMIT`. Treat a commit as the guest's own, and run the text without it.
         if (
             parsed_sql.effect is Effect.UNKNOWN
             and (harmless_sql := without_commits(sql, allows_scripts=False)) is not sql
@@ -223,9 +238,10 @@ class GuestConnection(SharedConnection):
         is_streamed = bool(options.get("stream_results") or options.get("yield_per"))
         ledger = self._scope.ledger
         with self._tracked_statement(parsed_sql, is_streamed) as position:
-            ledger.known_uses += 1
+            ledger.known_uses += 1  # tells the ledger that this use of the transaction is a guest's
             self._scope.named_locks.before_statement(parsed_sql)
             with self._scope.watch.statement(sql):
+                # Skip the overrides of the base classes, and run SQLAlchemy's own method.
                 result = Connection._execute_context(self, dialect, constructor, statement, *args, **kwargs)
             self._scope.named_locks.after_statement(parsed_sql)
             _record_stream(self._scope, result)
@@ -248,7 +264,8 @@ class GuestConnection(SharedConnection):
                 return await work()
             finally:
                 self._runs_store_work = False
-                if scope.unit._cheap_savepoints:  # memory keeps the messages in the handler's own transaction
+                # The memory broker keeps the messages in the handler's transaction. Count those uses as this guest's.
+                if scope.unit._cheap_savepoints:
                     scope.ledger.known_uses += scope.watch.uses - uses_before
 
         return await scope.await_within(
@@ -265,17 +282,19 @@ class GuestConnection(SharedConnection):
         ledger = self._scope.ledger
         with self._reserve_connection(only_reads=parsed_sql.effect is Effect.READ):
             self._refuse_after_error()
-            # On SQLite no query writes, and under a test app a savepoint would keep the locks of reads.
+            # Take a savepoint before a read too, because the query may fail or call a function that writes. SQLite is
+            # the exception: no query writes there, and under a test app a savepoint would keep the locks of reads.
             if parsed_sql.effect > Effect.READ or self.dialect.name != "sqlite":
                 ledger.ensure_savepoint(self._guest_transaction)
             effect = effect_with_functions(self, parsed_sql)
             if effect is Effect.WRITE:
                 self._scope.changed_tables.update(parsed_sql.tables)
-            if effect is not parsed_sql.effect:
+            if effect is not parsed_sql.effect:  # the query calls a function that may write
                 self._guest_transaction.writing_functions |= writing_functions(self.dialect, parsed_sql)
             if self._reservation is not None:
                 self._reservation.excludes_readers |= is_streamed
                 self._record_tables(self._reservation, parsed_sql, effect)
+            # A streamed result leaves a cursor open, which counts as state.
             position = ledger.record_statement(
                 self._guest_transaction, max(effect, Effect.STATE) if is_streamed else effect
             )
@@ -283,13 +302,16 @@ class GuestConnection(SharedConnection):
             try:
                 yield position
             except BaseException as error:
-                if is_conflict(error):  # the snapshot is the handler's, so a new try of the session would fail again
+                # A serialization failure or a deadlock. The snapshot belongs to the handler's transaction, so a retry
+                # by the session would fail again.
+                if is_conflict(error):
                     ledger.refuse(_CONFLICT, error)
+                # The statement itself has failed, or was cancelled.
                 elif self._scope.watch.error is not earlier_error or not isinstance(error, Exception):
                     self._recover_from_failure(error, effect)
                 raise
             finally:
-                if commits_each_statement(self):
+                if commits_each_statement(self):  # autocommit mode
                     self._end_level(0)
 
     def _record_tables(self, reservation: Reservation, parsed_sql: ParsedStatement, effect: Effect) -> None:
@@ -304,6 +326,7 @@ class GuestConnection(SharedConnection):
                 reservation.tables |= parsed_sql.tables
                 reservation.excludes_readers = True
             return
+        # A function, a procedure, a setting or an unknown statement may touch any table.
         has_unknown_tables = (
             effect is not parsed_sql.effect or effect in (Effect.STATE, Effect.UNKNOWN) or parsed_sql.verb == "call"
         )
@@ -320,16 +343,17 @@ class GuestConnection(SharedConnection):
         That happens at once, because other guests may run before this one rolls back.
         """
         if effect < Effect.UNKNOWN:
-            forget_functions(self.dialect)
+            forget_functions(self.dialect)  # a function in the query may not exist yet
         has_reached_server = isinstance(error, DBAPIError) or not isinstance(error, Exception)
         if self.dialect.name != "postgresql" or not has_reached_server or self._abort_error is not None:
             return
         self._abort_error = error
         self._scope.ledger.record_statement(self._guest_transaction, Effect.UNKNOWN)
-        if not self._scope.is_left_behind():
+        if not self._scope.is_left_behind():  # the caller's handler has not ended
             self._scope.ledger.undo(self._guest_transaction, len(self._guest_transaction.levels) - 1)
 
     def _refuse_after_error(self) -> None:
+        """Fail the attempt if the session goes on after a failed statement without a rollback, as Postgres would."""
         if self._abort_error is not None:
             self._scope.fail(_USED_AFTER_ERROR, self._abort_error)
 
@@ -417,7 +441,7 @@ class GuestConnection(SharedConnection):
             and self._reservation.was_passed
             and self._guest_transaction.levels[depth].first_write_position is not None
         ):
-            # The other task may have relied on its rows.
+            # Another task has stopped waiting, and may have read the rows that this rollback undoes.
             scope.ledger.refuse(_OVERTAKEN, transaction=self._guest_transaction)
         try:
             if not scope.is_left_behind():
@@ -453,13 +477,14 @@ class GuestConnection(SharedConnection):
             self._end_reservation()
 
     def dismiss(self, failed: bool) -> None:
-        """Make the session let go of this connection, and give up the reservation. See `JoinScope.dismiss_guests`.
+        """Detach the session from this connection when the handler's call ends, and give up the reservation.
 
-        After a failure, the session is rolled back.
+        A scoped session would otherwise use the connection for its next message. If the call has `failed`, the session
+        is rolled back. See `JoinScope.dismiss_guests`.
         """
         transaction = None if self.session is None else self.session.get_transaction()
         if self.session is not None and transaction is not None and not self._is_busy:
-            with suppress(InvalidRequestError):  # a task that was left behind is using it
+            with suppress(InvalidRequestError):  # a task that has outlived the handler is using the session
                 if failed:
                     self.session.rollback()
                 elif not self.session.in_nested_transaction():
@@ -469,7 +494,7 @@ class GuestConnection(SharedConnection):
     def _close_session_transaction(self, session: Session, transaction: SessionTransaction) -> None:
         """Close the session's transaction after a success, but leave its unflushed changes ready for a commit.
 
-        Until the scope is over, a provider may yet commit them.
+        Until the scope is over, a provider (a function in ``Depends``) may still commit them after the handler.
         """
         if self._scope.is_over:
             transaction.close()
@@ -487,7 +512,8 @@ class GuestConnection(SharedConnection):
 def _record_host_change(scope: JoinScope, parsed_sql: ParsedStatement) -> None:
     """Record a write or lock of the handler's session parameter. Fail the attempt if it is overtaken.
 
-    That session ends only with the handler, so it cannot keep others waiting. They can overtake it.
+    That session ends only with the handler, so others cannot wait for it. It uses the scope's root reservation, which
+    they can overtake.
     """
     reservation = scope.root_reservation
     reservation.owner = scope.caller_identity()
@@ -505,7 +531,8 @@ def _normalize_isolation_level(option: object) -> str:
 def _has_changed_nothing(parsed_sql: ParsedStatement, sql: str, result: CursorResult[Any]) -> bool:
     """Return whether an update or delete has matched no row.
 
-    An update under a condition is a common way to check a balance.
+    A conditional update is a common way to check a balance. If it matches nothing, the session may end without a
+    commit.
     """
     return (
         parsed_sql.verb in ("update", "delete") and ";" not in sql and not result.returns_rows and result.rowcount == 0

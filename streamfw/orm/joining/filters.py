@@ -1,7 +1,12 @@
-"""Keeps the filters of the relationships that `stale_objects` reloads after a failed attempt.
+"""Preserves the filters of SQLAlchemy relationships when their objects are reloaded after a failed attempt.
 
-A refresh forgets the criteria and the order that a relationship was loaded with. So the relationship gets those of its
-earlier *members* (the objects in it) that the database still has. Only members that the attempt has deleted may return.
+With ``Sessions(join=True)``, a session may outlive a rollback, and the module `stale` then refreshes its objects. But a
+refresh forgets the criteria and the order that a relationship was loaded with. For example, ``user.orders`` may have
+been loaded with only the open orders, and a refresh would load all of them.
+
+So `KeptMembers` saves the relationship's *members* (the objects in it) before the refresh. Afterwards, the relationship
+gets those saved members that the database still has. The only others that may return are members that the attempt has
+deleted.
 
 A collection is refreshed, and then filtered. A relationship to one object is set without a query where possible,
 because its refresh would take any of the rows among which the filter has chosen.
@@ -28,15 +33,21 @@ _filtered_by_session: Final[WeakKeyDictionary[Session, set[object]]] = WeakKeyDi
 
 
 def record_filters(session: Session | None, statement: object) -> None:
-    """Record the relationships whose members a query has chosen. A later attempt may use them without that query."""
+    """Record the relationships that a query loads with a filter.
+
+    They are remembered for the life of the session, because a later attempt may use them without repeating that query.
+    """
     if session is not None and (relationships := private.filtered_by_statement(statement)):
         _filtered_by_session.setdefault(session, set()).update(relationships)
 
 
 class KeptMembers:
-    """The members of those relationships of one object that a refresh could get wrong.
+    """The saved members of one object's relationships, for those relationships that a refresh could get wrong.
 
-    `names` are the attributes that the attempt has only read. A relationship to one object has one member, or none.
+    The caller creates it, calls `before_refresh`, refreshes the object, and calls `after_refresh`.
+
+    - `names`: the attributes that the attempt has only read. A relationship to one object has one member, or none.
+    - `changed_tables`, `deleted_keys`: the tables that the attempt has changed, and the objects that it has deleted.
     """
 
     def __init__(
@@ -50,6 +61,7 @@ class KeptMembers:
         filtered = _filtered_relationships(state)
         for relationship in relationships_with_members(state, names):
             is_filtered = relationship in filtered
+            # If the attempt has changed the members' tables, and no filter is known, the refresh must decide alone.
             if is_filtered or _tables_of_members(relationship).isdisjoint(changed_tables):
                 self._save_members(state, relationship, is_filtered)
 
@@ -59,7 +71,7 @@ class KeptMembers:
         Save nothing if a refresh is sure to be right.
         """
         members = members_of(state, relationship)
-        if _refresh_finds_nothing(state, relationship, is_filtered):
+        if _refresh_finds_nothing(state, relationship, is_filtered):  # it is `noload`
             self._to_set[relationship] = members
         elif relationship.uselist or self._may_get_deleted_member(relationship, members):
             self._to_filter[relationship] = members
@@ -79,9 +91,10 @@ class KeptMembers:
                 continue
             refreshed_members = members_of(instance_state(instance), relationship)
             remaining = self._remaining_members(refreshed_members, earlier_members)
+            # The refresh of a relationship to one object has found a different object than the one that was loaded.
             has_taken_another_row = not relationship.uselist and earlier_members and refreshed_members and not remaining
             if has_taken_another_row:
-                session.expire(instance, [relationship.key])  # only the retry's query can find the deleted one
+                session.expire(instance, [relationship.key])  # only the retry's own query can choose the right one
             else:
                 _set_members(instance, relationship, remaining)
         for relationship, earlier_members in self._to_set.items():
@@ -98,6 +111,7 @@ class KeptMembers:
             return False  # its foreign key decides
         if any(instance_state(member).persistent for member in members):
             return False
+        # `key[0]` is the class.
         return any(issubclass(relationship.mapper.class_, key[0]) for key in self._deleted_keys)
 
     def _remaining_members(self, refreshed: list[object], earlier_members: list[object]) -> list[object]:
@@ -159,6 +173,7 @@ def _is_determined_by_key(state: InstanceState[object], relationship: _Relations
     """
     if relationship.direction is RelationshipDirection.MANYTOONE and state.dict[relationship.key] is not None:
         return not is_filtered or _has_unique_target(relationship)
+    # The foreign key decides only if it is null.
     key_attributes = (
         attribute.key
         for attribute in state.mapper.column_attrs
@@ -168,6 +183,7 @@ def _is_determined_by_key(state: InstanceState[object], relationship: _Relations
 
 
 def _has_unique_target(relationship: _Relationship) -> bool:
+    """Return whether the columns that the relationship refers to are unique, so that at most one row can match."""
     columns = relationship.remote_side
     primary_keys = (set(column.table.primary_key) for column in columns)
     return any(getattr(column, "unique", False) for column in columns) or any(

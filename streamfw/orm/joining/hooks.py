@@ -1,8 +1,11 @@
 """Patches SQLAlchemy so that sessions inside a handler join its transaction, for ``Sessions(join=True)``.
 
-A *scope* is one message or batch in its transaction. Inside it, ``engine.connect()`` returns a *guest*, which shares
-the connection of that transaction, the *host*. The listeners here tell the scope what each session does, so that the
-session can be corrected after a rollback.
+A *scope* (`JoinScope`) is one message or batch in its transaction. That transaction runs on the *host* connection.
+Inside a scope, ``engine.connect()`` returns a *guest*, a further `Connection` object that shares the host's driver
+connection. Outside of a scope, nothing changes.
+
+The event listeners here tell the scope what each session adds, flushes and updates. A session may outlive a failed
+attempt, and the scope needs these records to correct its objects after the rollback.
 """
 
 from __future__ import annotations
@@ -65,13 +68,16 @@ def _scope_of_engine(engine: Engine) -> JoinScope | None:
 
 
 def _scope_of_session(session: Session) -> JoinScope | None:
-    """Return the caller's scope, unless the session is the handler's parameter. The loan manages that session."""
-    is_parameter = "get_bind" in vars(session)  # see `SessionLoan.call`
+    """Return the caller's scope, or None if the session is the handler's parameter, which `SessionLoan` manages."""
+    is_parameter = "get_bind" in vars(session)  # `SessionLoan.call` sets this on the instance
     return None if is_parameter else current_scope()
 
 
 def _on_transaction_create(session: Session, transaction: SessionTransaction) -> None:
-    """Record that the scope uses a session, which begins with its first change, long before it takes a connection."""
+    """Record that the scope uses a session.
+
+    A session begins its transaction with its first change, long before it takes a connection.
+    """
     scope = _scope_of_session(session)
     if scope is None:
         return
@@ -98,7 +104,10 @@ def _on_begin(session: Session, _: SessionTransaction, connection: Connection) -
 
 
 def _record_of_non_expiring_session(session: Session | None) -> SessionUse | None:
-    """Return the record of a joined session whose objects keep their values after a commit."""
+    """Return the scope's record of a joined session with ``expire_on_commit=False``, or None for any other session.
+
+    Only the objects of such a session keep their values after a commit, so only their writes need recording.
+    """
     scope = current_scope()
     if scope is None or session is None or session.expire_on_commit:
         return None
@@ -121,9 +130,10 @@ def _on_refresh(state: InstanceState[object], query: object, names: set[str] | N
 
 
 def _delay_listeners_of_empty_commit(session: Session) -> None:
-    """Delay the listeners of a commit without statements, if those of an earlier commit are delayed.
+    """Delay the ``after_commit`` listeners of a commit without statements, if those of an earlier commit are delayed.
 
-    No guest sees such a commit. Its listeners would find the events of the earlier commits.
+    Normally a guest delays the listeners until the real commit, but no guest sees such a commit. Its listeners would
+    run at once, and find the events that the earlier commits have collected.
     """
     scope = current_scope()
     if scope is None or not scope.listeners.has_withheld(session) or scope.is_left_behind():

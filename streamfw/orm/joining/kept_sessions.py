@@ -1,7 +1,11 @@
-"""Follows the sessions of one message, because they may be kept for a later one, as a scoped session is.
+"""Tracks the sessions that one message uses under ``Sessions(join=True)``, because a program may keep them for later
+messages.
 
-After a failure, their unflushed changes are discarded. No correction of a kept session is complete, so its next use
-gets a warning, unless the program has closed it meanwhile.
+A scoped session, for example, serves every message of its thread. If an attempt fails, the changes that it has left
+unflushed would be stored by the next message's commit. So they are discarded here.
+
+No correction of a kept session is complete. So after a failure, its next use gets a warning, unless the program has
+closed it meanwhile.
 """
 
 from __future__ import annotations
@@ -23,17 +27,19 @@ _NOT_CLOSED: Final = (
     "session in each message: call remove() of a scoped session, call close(), or open it in a `with` block"
 )
 
-# Closing a session replaces its identity map. So the map of a failed attempt tells whether the session is still open.
+# The identity map that each session had when an attempt failed. Closing a session replaces its map, so the same map
+# later means that it was not closed.
 _identity_maps_at_failure: Final[WeakKeyDictionary[Session, ref[IdentityMap]]] = WeakKeyDictionary()
 # The scope that has used each session last.
 _latest_users: Final[WeakKeyDictionary[Session, ref[KeptSessions]]] = WeakKeyDictionary()
 
 
 class KeptSessions:
-    """The sessions that one message or batch (a *scope*) has used, also those without a connection.
+    """The sessions that one message or batch (a *scope*) has used, including those without a connection.
 
-    `subscriber` is named in warnings. `new_position` returns rising numbers, which order the calls of a handler and the
-    uses of its sessions.
+    Middleware may call the handler several times in one scope, so the changes are recorded for each *call*.
+    `new_position` returns rising numbers (*positions*), which order the calls and the uses of sessions. `subscriber` is
+    named in warnings.
     """
 
     def __init__(self, dialect: Dialect, subscriber: str, new_position: Callable[[], int]) -> None:
@@ -41,9 +47,10 @@ class KeptSessions:
         self._subscriber = subscriber
         self._new_position = new_position
         self._changes: WeakKeyDictionary[Session, list[UnflushedChanges]] = WeakKeyDictionary()  # one record per call
-        # As of their last use here.
+        # The identity map of each session at its last use in this scope.
         self._identity_maps: WeakKeyDictionary[Session, ref[IdentityMap]] = WeakKeyDictionary()
-        self._with_earlier_changes: WeakSet[Session] = WeakSet()  # those that came with changes of other messages
+        # The sessions that arrived with unflushed changes of other messages.
+        self._with_earlier_changes: WeakSet[Session] = WeakSet()
 
     def record_use(self, session: Session, call: int) -> UnflushedChanges:
         """Return the record of what `call` changes in the session."""
@@ -70,7 +77,8 @@ class KeptSessions:
     def _hand_over(self, session: Session) -> None:
         """Expunge the objects that failed calls have added, before another scope uses the session.
 
-        A thread can take its session to its next message while middleware or a rollback still delays the discard.
+        A thread can take its session to its next message before this scope has discarded the changes, because
+        middleware or the rollback is still running.
         """
         for changes in list(self._changes[session]):
             if changes.has_failed and changes.has_joined_changes(session):
@@ -98,7 +106,7 @@ class KeptSessions:
     def _discard(self, session: Session, changes: UnflushedChanges) -> None:
         """Discard one call's changes.
 
-        Stored objects are reverted only if no other scope or transaction has the session.
+        Changes to objects that already have a row are reverted only if no other scope or transaction has the session.
         """
         if not changes.has_joined_changes(session):
             return
@@ -111,7 +119,9 @@ class KeptSessions:
             end_empty_transaction(session)
 
     def record_failure(self, session: Session) -> None:
-        """Record that the session outlives a failed attempt, if it has objects, or may have lost earlier changes."""
+        """Remember to warn at the session's next use, if it still has objects or may have lost changes of earlier
+        messages.
+        """
         has_objects = bool(session.identity_map) or has_changes(session)
         if session in self._identity_maps and (has_objects or session in self._with_earlier_changes):
             _identity_maps_at_failure[session] = self._identity_maps[session]

@@ -1,15 +1,21 @@
-"""Emulates separate transactions for *guests*, the connections of joined sessions, within one real transaction.
+"""Emulates separate transactions for several sessions within the one real transaction of a message.
 
-Theory of operation
-    A guest takes a savepoint before its first statement. Until the guest has written, it takes a new one whenever
-    others have changed something. A commit sends nothing, and a rollback returns to the savepoint. ``begin_nested()``
-    is a further *level* with the same rules.
+With ``Sessions(join=True)``, each session inside a handler has a *guest*, a connection that shares the real one. A
+guest's commit sends nothing, and its rollback returns to a savepoint. ``begin_nested()`` is a further *level* with the
+same rules.
 
-    A rollback to a savepoint undoes everything after it, so the ledger lists the statements of all guests. Every other
-    use of the transaction is *foreign*, such as a publish. If a rollback would also undo the work of others, it is left
-    out. That is harmless if the guest has not written. Otherwise the ledger has a *refusal*, and the attempt fails.
+The difficulty is that a rollback to a savepoint undoes everything after it. For example, session A writes, the handler
+publishes, and A rolls back. That would also undo the publish. So the ledger lists the statements of all guests, and
+counts every other use of the transaction, which it calls *foreign*. The rules are:
 
-    A *position* orders the events of the transaction. It is a value of the counter `StatementWatch.uses`.
+- A guest takes a savepoint before its first statement. Until the guest has written, it takes a new one whenever others
+  have changed something.
+- If a rollback would also undo the work of others, it is not sent. That is harmless if the guest has not written.
+- If the guest has written, the ledger records a *refusal*, and the whole attempt fails.
+
+The `StatementWatch` observes the real transaction: it counts its `uses`, and lists its savepoints and the *steps* that
+run after its end. A *position* is a value of that counter, and orders the events. An `Effect` of `UNKNOWN` or above
+counts as a write. `STATE` and `LOCK` lie between a read and a write.
 """
 
 from __future__ import annotations
@@ -52,7 +58,10 @@ class _RollbackPoint(NamedTuple):
 
 
 class _NestingLevel:
-    """A guest's transaction itself, or one ``begin_nested()`` inside it."""
+    """A guest's transaction itself, or one ``begin_nested()`` inside it.
+
+    `first_write_position` is None until it writes.
+    """
 
     rollback_point: _RollbackPoint | None = None
     first_write_position: int | None = None
@@ -64,7 +73,7 @@ class GuestTransaction:
     def __init__(self) -> None:
         self.levels = [_NestingLevel()]
         self.strongest_effect = Effect.READ
-        self.change_count = 0  # its statements that do more than read
+        self.change_count = 0  # the number of its statements that do more than read
         self.place: str | None = None  # the line of the user's program that has made its first write
         self.writing_functions: set[str] = set()  # the database functions for which its queries count as writes
 
@@ -80,6 +89,8 @@ class GuestTransaction:
 
 
 class _StatementEntry(NamedTuple):
+    """One statement of a guest."""
+
     position: int
     transaction: GuestTransaction
     effect: Effect
@@ -103,10 +114,11 @@ class _Refusal(NamedTuple):
 class SavepointLedger:
     """The statements and savepoints of the guests of one handler.
 
-    `send` executes a statement that `watch` sees. With `sends_scripts`, it also executes several as one, in one round
-    trip.
+    `send` executes a statement, which `watch` sees. With `sends_scripts`, it can also execute several statements in one
+    round trip.
 
-    - `known_uses`: how many uses and steps of `watch` are not foreign.
+    - `known_uses`: how many of the uses and steps that `watch` has counted belong to guests or to the ledger. The rest
+      are foreign.
     - `is_unwatched`: the handler has the driver's connection, whose statements `watch` does not see.
     """
 
@@ -116,8 +128,8 @@ class SavepointLedger:
         self._execute = send
         self._entries: list[_StatementEntry] = []  # the guests' statements that are not undone, in order
         self._open_transactions: set[GuestTransaction] = set()
-        self._change_count = 0  # the statements of all guests that do more than read
-        # How many rollbacks in `watch.undone` are earlier, or the ledger's own.
+        self._change_count = 0  # the number of statements of all guests that do more than read
+        # How many entries of `watch.undone` are explained: rollbacks from before this ledger, and its own.
         self._known_rollbacks = len(watch.undone)
         self._refusal: _Refusal | None = None  # only the first one is kept
         self.known_uses = 0
@@ -126,6 +138,7 @@ class SavepointLedger:
     def ensure_savepoint(self, transaction: GuestTransaction) -> None:
         """Take the savepoint that the next statement of `transaction` needs, if any."""
         self._open_transactions.add(transaction)
+        # A level that has written must keep its savepoint. The others move theirs past the work of others.
         outdated = [
             level
             for level in transaction.levels
@@ -136,9 +149,11 @@ class SavepointLedger:
         for level in outdated:
             level.rollback_point = None
         unused = self._unused_savepoints()
-        # Few names, so few prepared statements.
+        # Name the savepoint by its depth. That gives few distinct names, and so few prepared statements.
         sql = f"savepoint {_SAVEPOINT_PREFIX}{len(self._watch.savepoints) - len(unused)}"
-        if unused:  # Postgres keeps a lock for each savepoint with writes, and has only some thousands
+        # Release unused savepoints, because Postgres keeps a lock for each savepoint with writes, and has only some
+        # thousands. Releasing the oldest releases the later ones too.
+        if unused:
             release = f"release savepoint {unused[-1].name}"
             if self._sends_scripts:
                 sql = f"{release}; {sql}"
@@ -204,7 +219,7 @@ class SavepointLedger:
             return
         try:
             self._send(f"rollback to savepoint {point.savepoint.name}")
-        except Exception:  # it is the cause of the refusal now
+        except Exception:  # `_send` has recorded the error as a refusal
             return
         self._known_rollbacks += 1
         if point.foreign_uses != self._count_foreign_uses():  # another task has added something during the rollback
@@ -252,6 +267,7 @@ class SavepointLedger:
             if transaction.has_written:
                 self.refuse(_LEFT_OPEN, transaction=transaction)
         self.raise_refusal()
+        # Something other than the ledger has rolled back to a savepoint. Check that no write of a guest was undone.
         if len(self._watch.undone) > self._known_rollbacks:
             writes = (entry.position for entry in self._entries if entry.effect >= Effect.UNKNOWN)
             if not all(map(self._watch.stands, writes)):
@@ -264,6 +280,7 @@ class SavepointLedger:
         return self._watch.uses - 1
 
     def _count_foreign_uses(self) -> int:
+        """Return how many uses and steps of the transaction belong neither to a guest nor to the ledger."""
         return self._watch.uses + len(self._watch.steps) - self.known_uses
 
     def _has_current_savepoint(self, transaction: GuestTransaction, level: _NestingLevel) -> bool:
@@ -292,7 +309,10 @@ class SavepointLedger:
         )
 
     def _unused_savepoints(self) -> list[Savepoint]:
-        """Return the ledger's savepoints that can be released, the newest first."""
+        """Return the ledger's savepoints that can be released, the newest first.
+
+        Only the top of the stack qualifies, because a release also ends all later savepoints.
+        """
         used = {
             level.rollback_point.savepoint
             for transaction in self._open_transactions

@@ -1,7 +1,11 @@
 """Delays the ``after_commit`` listeners of a joined session until the commit of the message.
 
+With ``Sessions(join=True)``, a session's ``commit()`` is not real: the message's transaction may still roll back. A
+listener that sends mail must not run yet. So `withhold` takes the listeners out of that commit, and returns a function
+that calls them after the real one.
+
 By then, the session may have expired its objects, and a listener for rollbacks may have cleared ``session.info``, where
-programs collect their events. So both are restored for the listeners.
+programs collect their events. So both are saved at the session's commit, and restored for the listeners.
 """
 
 from __future__ import annotations
@@ -33,7 +37,9 @@ _DELAY_WARNING: Final = (
 
 
 class _InfoEntry(NamedTuple):
-    """A value of ``session.info`` at the last commit, and the saved info that has its copy."""
+    """One entry of ``session.info`` at the last commit: the program's own value, and the saved dict that has a copy of
+    it.
+    """
 
     original: object
     saved_in: SessionInfo
@@ -67,6 +73,7 @@ class DelayedListeners:
         if self._delay is None:
             for listener in listeners:
                 warn_once(_full_name(listener), _DELAY_WARNING)
+        # Save the loaded attributes of every object. Popping and inserting again moves this entry to the end.
         loaded = self._loaded_values.pop((session, call), {})
         self._loaded_values[session, call] = loaded
         for instance in session:
@@ -86,7 +93,9 @@ class DelayedListeners:
     def _save_info(self, session: Session) -> SessionInfo:
         """Return a copy of ``session.info`` for the listeners of this commit.
 
-        Commits share a collection's copy while it only grows. Otherwise a listener would find its events twice.
+        A listener normally removes the events that it has processed. Because it is delayed, a second commit still finds
+        the events of the first in the same collection, and a second copy would repeat them. So commits share one copy
+        of a collection for as long as it only grows.
         """
         earlier_entries = self._entries.get(session, {})
         continued_keys = {
@@ -94,6 +103,7 @@ class DelayedListeners:
             for name, entry in earlier_entries.items()
             if _is_unchanged_or_grown(name, entry, session.info.get(name))
         }
+        # Start a new saved dict if any entry was replaced, was removed or has lost items since the last commit.
         if session not in self._saved_infos or len(continued_keys) < len(earlier_entries):
             self._saved_infos[session] = {}
         info = self._saved_infos[session]
@@ -110,13 +120,15 @@ class DelayedListeners:
     def _call_listeners(self, session: Session, listeners: list[Listener], info: SessionInfo, blocking: bool) -> None:
         """Restore the objects and ``session.info`` as they were at the commit, and call the listeners."""
         self._restore_objects()
+        # Remove the program's own collections. Each is put back, as a copy, for the commit that has saved it.
         for name, entry in self._entries.pop(session, {}).items():
             if isinstance(entry.original, _COLLECTIONS):
                 session.info.pop(name, None)  # it returns with the commit that has saved it
         session.info.update(info)
-        info.clear()
+        info.clear()  # a later commit that shares this dict must not get the events again
 
-        is_idle = not blocking and not session.in_transaction()  # a thread may serve its next message at any moment
+        # Only for an async session. The thread of a blocking one may be serving its next message already.
+        is_idle = not blocking and not session.in_transaction()
         try:
             for listener in listeners:
                 listener(session)

@@ -1,7 +1,9 @@
 """The loan of ``Sessions(join=True)``: a connection that all sessions inside a handler share.
 
-That connection is the *host*, and the sessions' connections are its *guests*. Each message or batch runs in a
-`JoinScope`, which admits the guests and checks their work before the commit.
+A *loan* is a connection that the ORM lends to the database broker for one transaction. Here that connection is the
+*host*, and the connections of the sessions are its *guests*. Each message or batch runs in a `JoinScope`, which admits
+the guests and checks their work before the commit. The scope's *ledger* records their statements, to decide what a
+session's rollback may undo.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ def call_in_scope(call: Call, delay_listeners: bool | None, message: Message | M
     assert unit is not None
     loan = unit.loan
     assert isinstance(loan, JoiningLoan)
-    if loan.listeners is None:  # a shared transaction has several scopes
+    if loan.listeners is None:  # Only once per transaction, which several messages may share, each in its own scope.
         loan.listeners = DelayedListeners(delay_listeners)
         serialize_store_statements(unit)
     return JoinScope(unit, loan._connection, loan.listeners, loan.named_locks).run(call, message)
@@ -61,7 +63,9 @@ class JoiningLoan(SessionLoan):
         self.named_locks = NamedLocks()
 
     async def end(self, commit: bool) -> None:
-        """See `Loan.end`. A connection that may hold a lock is closed, because the pool would keep that lock."""
+        """See `Loan.end`. If the connection may still hold an advisory lock, discard it, so that the pool does not keep
+        the lock.
+        """
         self.lost |= self.named_locks.may_be_locked(commit)
         await super().end(commit)
 
@@ -109,7 +113,7 @@ class JoiningLoan(SessionLoan):
         call = partial(handler, *args, **kwargs)
         for argument in (*args, *kwargs.values()):
             self._hand_out(argument)
-            if argument is SESSION:
+            if argument is SESSION:  # the placeholder for a session parameter
                 call = partial(super().call, handler, args, kwargs)
         scope = current_scope()
         if scope is None or scope.is_in_loop():
@@ -118,11 +122,11 @@ class JoiningLoan(SessionLoan):
 
 
 def _call_blocking_handler(scope: JoinScope, call: Callable[[], object]) -> object:
-    """Call a `def` handler, and take the connection from its sessions when it ends.
+    """Call a `def` handler, and detach its sessions from the connection when it ends.
 
     Its thread, and so a scoped session, may serve another message before the scope ends.
     """
-    correct_in_this_thread()
+    correct_in_this_thread()  # first repair this thread's sessions after an earlier rollback
     start_position = scope.watch.uses
     failed = True
     try:

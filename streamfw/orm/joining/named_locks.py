@@ -1,6 +1,8 @@
 """Notices locks that belong to a connection, and so do not end with the message's transaction.
 
-Examples are ``pg_advisory_lock()`` and MySQL's ``get_lock()``. Joined sessions get a warning for them.
+Examples are ``pg_advisory_lock()`` and MySQL's ``get_lock()``. With ``Sessions(join=True)``, a session's commit is
+deferred until the message's commit. So code that locks, commits and unlocks now unlocks too early, and gets a warning.
+The counts also show whether the connection must be discarded, because it may still hold a lock.
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ from streamfw.orm.escapes import warn_once
 from streamfw.orm.statement_effects import ParsedStatement
 from streamfw.util.user_code import user_code_location
 
+# For each locking function, what to use instead.
 _REMEDIES: Final = {
     "pg_advisory_lock": "pg_advisory_xact_lock()",
     "pg_advisory_lock_shared": "pg_advisory_xact_lock_shared()",
@@ -46,7 +49,11 @@ class NamedLocks:
         self._released += len(statement.calls & _UNLOCK_FUNCTIONS)
 
     def may_be_locked(self, committed: bool) -> bool:
-        """Return whether the connection may still hold a lock. A failed attempt refuses the statements that unlock."""
+        """Return whether the connection may still hold a lock.
+
+        After a failed attempt, any lock counts, because such an attempt refuses further statements, including those
+        that unlock.
+        """
         if committed:
             return self._taken > self._released
         return self._taken > 0

@@ -1,17 +1,19 @@
-"""Lets the *guests* (connections of joined sessions) of concurrent tasks or threads run their transactions one after
-another.
+"""Makes the sessions of concurrent tasks or threads in one handler run their transactions one after another.
 
-Theory of operation
-    Guests share a connection, so the database does not isolate them: ``for update`` excludes none of them, and one's
-    rollback would undo another's writes. So a guest *reserves* the connection from its first write or lock until its
-    commit or rollback. The code that it calls meanwhile, and the tasks that it starts, make nested reservations.
+With ``Sessions(join=True)``, the connections of all sessions (the *guests*) share one real connection. So the database
+does not isolate them: ``for update`` excludes none of them, and the rollback of one would undo the writes of another.
+So a guest *reserves* the connection from its first write or lock until its commit or rollback.
 
-    A holder may itself be waiting for the task that wants the connection. So after a while with the same holder, that
-    task *passes* it, with a nested reservation. If another task changes a table that the holder relies on, the holder
-    is *overtaken*. It may still commit, but a further write could lose an update, and fails the attempt.
+Reservations form a chain. The outermost belongs to the handler, and each has at most one *holder* nested inside it. The
+code that a holder calls, and the tasks that it starts, make nested reservations. Other tasks wait.
 
-    A task that passes can read the holder's uncommitted writes. So the clock can decide what is stored, and the
-    holder's guest warns of that.
+Waiting could deadlock, because a holder may itself be awaiting the task that wants the connection. So after a while
+with the same holder, that task *passes* it: it makes a nested reservation and goes on. Passing has two risks:
+
+- The task may change a table that the holder relies on, because the holder has locked or written it. The holder is then
+  *overtaken*. It may still commit, but a further write could lose an update, and fails the attempt.
+- The task can read the holder's uncommitted writes. So timing can decide what is stored, and the holder's guest warns
+  of that.
 """
 
 from __future__ import annotations
@@ -85,22 +87,24 @@ class Reservation:
         """Return a new reservation within this one, once the current holder has ended or may be passed."""
         waited = 0.0
         while True:
-            # This one has ended, or another has the connection now.
+            # This reservation has ended, so reserve one level further out.
             if self._outer is not None and self._outer._holder is not self:
                 return self._outer.reserve_nested(only_reads)
             holder = self._holder
             if holder is not None and holder._allows_nested(only_reads):
                 return holder.reserve_nested(only_reads)
+            # Wait for the holder to end, in slices of `PASS_AFTER_SECONDS`.
             if self._inner_lock.acquire(PASS_AFTER_SECONDS):
                 if self._outer is None or self._outer._holder is self:
                     self._holder = Reservation(self._blocking, self)
                     return self._holder
-                self._inner_lock.release()
+                self._inner_lock.release()  # this reservation has ended during the wait
+            # Timed out with the same holder. `_allows_nested` uses this time to decide on passing.
             elif holder is not None and holder is self._holder:
                 waited += PASS_AFTER_SECONDS
                 holder._longest_wait = max(holder._longest_wait, waited)
             else:
-                waited = 0.0
+                waited = 0.0  # the holder has changed, so there is progress
 
     def notify_passed(self) -> None:
         """Call `on_pass` of the other tasks' reservations that this one has passed."""
@@ -109,11 +113,15 @@ class Reservation:
                 holder.on_pass()
 
     def record_change(self, tables: Set[str]) -> None:
-        """Overtake the other tasks' reservations around and within this one, if they rely on these tables."""
+        """Record that this reservation's guest changes `tables`.
+
+        Each enclosing or nested reservation of another task is overtaken, if it relies on one of these tables.
+        """
         for holder in self._overlapping():
             if holder.owner == self.owner or not holder.tables:
                 continue
             is_concurrent = holder.was_passed or self.was_passed  # otherwise one has started the other
+            # `ALL_TABLES` conflicts with everything, but only between tasks that really run concurrently.
             if is_concurrent and ALL_TABLES in {*tables, *holder.tables}:
                 holder.overtaken_tables |= tables
             else:
@@ -125,6 +133,7 @@ class Reservation:
         All of the owner's reservations count, because it may lock with one session, and write with another.
         """
         of_owner = [self, *(other for other in self._overlapping() if other.owner == self.owner and not other._is_over)]
+        # A read is refused only after a change of unknown reach. A write is refused after any change.
         return any(
             ALL_TABLES in reservation.overtaken_tables if only_reads else reservation.overtaken_tables
             for reservation in of_owner
@@ -150,14 +159,15 @@ class Reservation:
             return
         outer._holder = None
         outer._inner_lock.release()
-        if outer._is_over:
+        if outer._is_over:  # its own end was waiting for this one
             outer.end()
 
     def _allows_nested(self, only_reads: bool) -> bool:
         """Return whether the caller may reserve within this reservation now. Set `was_passed` if it only passes it."""
-        if self._is_of_caller():  # it has taken the reservation in a copy of its context
+        if self._is_of_caller():  # The same task or thread holds it. It took the reservation in a copy of its context.
             return True
-        # Before Python 3.12, `wait_for` runs a statement in a task of its own.
+        # The holder's task may have ended while its session goes on: before Python 3.12, `wait_for` runs a statement in
+        # a task of its own.
         task_has_ended = self._task is not None and self._task.done()
         conflicts_with_locks = self.is_exclusive and not only_reads
         if task_has_ended and not conflicts_with_locks:

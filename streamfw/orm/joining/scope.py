@@ -1,10 +1,19 @@
-"""The scope of one message or batch under ``Sessions(join=True)``: its guests, and the order of their statements.
+"""`JoinScope`: coordinates the sessions of one message or batch under ``Sessions(join=True)``.
 
-The transaction runs on the *host* connection. A *guest* is the connection of a session that shares it. Guests of
-concurrent tasks wait for a `Reservation`, and a mutex allows one statement at a time.
+The message's transaction (`unit`) runs on the *host* connection. A *guest* is the connection of a session that shares
+the host. The scope lasts from before the first middleware until after the last, and has three jobs:
+
+- It orders the statements. Guests of concurrent tasks wait for a `Reservation`, and a mutex allows one statement at a
+  time.
+- Before the commit, it has the `SavepointLedger` check that the transaction has exactly the writes that the sessions
+  have committed.
+- After a failure, it cleans up the sessions that the program keeps. `KeptSessions` discards their unflushed changes,
+  and the module `stale` corrects the objects that they regard as committed.
 
 Middleware may *call* the handler several times in one scope, and undo a single call. A *position* is a number from the
-`SavepointLedger` that orders statements, guests and calls. A *step* runs after the real commit or rollback.
+ledger that orders statements, guests and calls. A *step* runs after the real commit or rollback. `watch.steps` has
+pairs of (step after a commit, step after a rollback). A task is *left behind* if it still runs after its call has
+ended.
 """
 
 from __future__ import annotations
@@ -76,6 +85,7 @@ class _CallerState(NamedTuple):
 
 
 _CALLER_STATE: Final[ContextVar[_CallerState]] = ContextVar("streamfw_visit")
+# Has the scope's `_statement_token` in the context that runs the current statement.
 _STATEMENT_TOKEN: Final[ContextVar[object]] = ContextVar("streamfw_statement")
 
 
@@ -88,7 +98,11 @@ def current_scope() -> JoinScope | None:
 
 
 class JoinScope:
-    """Admits guests to the transaction `unit`, which runs on `host`. Its plain methods block as SQLAlchemy's do."""
+    """Admits guests to the transaction `unit`, which runs on `host`.
+
+    Its methods that are not async may block, as SQLAlchemy's do. They run in a thread, or in a greenlet for an async
+    engine.
+    """
 
     def __init__(
         self, unit: UnitOfWork, host: Connection, listeners: DelayedListeners, named_locks: NamedLocks
@@ -99,14 +113,15 @@ class JoinScope:
         self.watch = unit.loan.watch
         self.ledger = SavepointLedger(self.watch, self._send, sends_scripts=host.dialect.driver == "asyncpg")
         self.guests: set[ScopeGuest] = set()  # those that are not closed
-        self.is_streaming: Callable[[], bool] = bool  # returns whether a result still occupies the connection
+        # Returns whether a result still occupies the connection. The default, `bool()`, is False.
+        self.is_streaming: Callable[[], bool] = bool
         self.is_over = False  # whether the handler and its middleware have ended
         self.blocking = not host.dialect.is_async
         self._loan = unit.loan
         self._loop = asyncio.get_running_loop()
         self.listeners = listeners
         self.named_locks = named_locks
-        self.began_at = next_tick()  # the `next_tick` of its start, or of the latest repetition of its handler
+        self.began_at = next_tick()  # when it started, or its handler was last repeated, on a logical clock
         self.changed_tables: set[str] = set()  # the tables whose existing rows a guest may have changed
         self._committed_keys: set[object] = set()  # the identity keys of the objects that its sessions have committed
         self._session_uses: WeakKeyDictionary[Session, list[SessionUse]] = WeakKeyDictionary()  # one record per call
@@ -120,7 +135,7 @@ class JoinScope:
     # -- the handler
 
     async def run(self, call: Call, message: Message | MessageBatch) -> object:
-        """Make the call, and return its result.
+        """Call the handler and its middleware in this scope, and return the result.
 
         Raises `BrokerRefused` instead of a success if the transaction does not have exactly the writes that its
         sessions have committed.
@@ -130,7 +145,7 @@ class JoinScope:
         try:
             try:
                 result = await call(message)
-            except DELIBERATE as raised:
+            except DELIBERATE as raised:  # an outcome that the handler raises as its result
                 result = raised
             await self._end_and_wait_for_statement()
             if keeps_writes(message, result):
@@ -142,13 +157,15 @@ class JoinScope:
             raise
         finally:
             self.is_over = True
+            # A statement is still running, so the connection must not be reused.
             self._loan.lost |= self._mutex.locked()
             _CALLER_STATE.reset(token)
             self._kept_sessions.record_end(failed=not succeeded)
-            if not succeeded:  # as a step, because the program's own steps may still commit those changes
+            # Discard only after the rollback, because the program's own steps may still commit those changes.
+            if not succeeded:
                 self.watch.steps.append((None, self._kept_sessions.discard_changes))
             if self._session_uses:
-                self.watch.steps.append((None, self._mark_sessions_stale))
+                self.watch.steps.append((None, self._mark_sessions_stale))  # runs only if the transaction rolls back
             if self.guests:
                 await self._run_blocking(partial(self.dismiss_guests, failed=not succeeded))
 
@@ -162,10 +179,10 @@ class JoinScope:
         self._mutex.release()
 
     def dismiss_guests(self, failed: bool, since: int = 0) -> None:
-        """Take the connection from the open sessions whose guests date from the position `since` on.
+        """Detach the open sessions from their guests, for the guests that were opened at the position `since` or later.
 
-        A scoped session would otherwise use it for its next message. After a success, a guest that has written stays,
-        because its provider may yet commit.
+        A scoped session would otherwise use its guest for its next message. After a success, a guest that has written
+        stays, because its provider may yet commit.
         """
         self._kept_sessions.record_end(failed, since)
         for guest in list(self.guests):
@@ -173,8 +190,12 @@ class JoinScope:
                 guest.dismiss(failed)
 
     def leave_thread(self, failed: bool, since: int) -> None:
-        """End the call of a `def` handler. Its thread may take the session to the next message, whose changes cannot be
-        told from these. So discard them now, unless middleware or a step after the rollback may still commit them."""
+        """Clean up in the thread of a `def` handler, when its call ends.
+
+        The thread may take its session to the next message, whose changes cannot be told apart from this call's. So
+        after a failure, discard the unflushed changes now, unless middleware or a step after the rollback may still
+        commit them.
+        """
         may_be_committed = self._caller_state().call >= 0 or any(otherwise for _, otherwise in self.watch.steps)
         if failed and not may_be_committed:
             self._kept_sessions.discard_changes(since)
@@ -208,6 +229,7 @@ class JoinScope:
             if session is None:
                 continue
             uses = self._session_uses[session]
+            # `since` is -1 by default, which includes the uses outside of any call of middleware.
             while uses and uses[-1].call >= since:
                 use = uses.pop()
                 self.listeners.forget(session, use.call)
@@ -222,7 +244,9 @@ class JoinScope:
 
         async def forget_call() -> None:
             self._undone_calls.append(range(position, self.watch.uses))
+            # The caller itself goes on, in a new call.
             _CALLER_STATE.set(self._caller_state()._replace(call=self.ledger.new_position()))
+            # Wait for a statement that is still running.
             await self._mutex.acquire_in_loop()
             self._mutex.release()
             self.ledger.forget_all_since(position)
@@ -238,7 +262,7 @@ class JoinScope:
         if (call_listeners := self.listeners.withhold(session, self._caller_state().call, self.blocking)) is None:
             return
         context = context_after_commit()
-        self.ledger.known_uses += 1
+        self.ledger.known_uses += 1  # the step is the guest's own, so it is no obstacle to a later rollback
         if self.blocking:
             self.watch.steps.append((partial(in_handler_thread, partial(context.run, call_listeners)), None))
         else:
@@ -247,7 +271,7 @@ class JoinScope:
     # -- statements
 
     def is_left_behind(self) -> bool:
-        """Return whether the caller belongs to a call that has ended."""
+        """Return whether the caller has outlived its handler, or belongs to a call that middleware has undone."""
         call = self._caller_state().call
         return self.is_over or any(call in undone for undone in self._undone_calls)
 
@@ -268,7 +292,7 @@ class JoinScope:
         return asyncio._get_running_loop() is self._loop
 
     def is_in_statement(self) -> bool:
-        """Return whether the caller already has the connection, as a listener of a statement does."""
+        """Return whether the caller already holds the mutex, as an event listener does that runs during a statement."""
         # The default is `self`, because None would match when no statement runs.
         return self._statement_token is _STATEMENT_TOKEN.get(self)
 
@@ -360,7 +384,7 @@ class JoinScope:
 
     def _send(self, sql: str) -> None:
         """Execute a statement or script of the ledger on the host."""
-        if self.unit._cheap_savepoints:  # no store has sent BEGIN
+        if self.unit._cheap_savepoints:  # the memory broker: no store has sent BEGIN
             lock_on_sqlite(self.host)
         if ";" in sql:
             self._send_script(sql)
@@ -389,7 +413,10 @@ def _correct_before_use(session: Session) -> None:
 
 
 def serialize_store_statements(unit: UnitOfWork) -> None:
-    """Let the store's own statements in `unit` run between those of the guests."""
+    """Let the store's own statements in `unit` run between those of the guests.
+
+    It replaces the methods of this one `unit` that use the connection, such as `publish`, with wrappers.
+    """
     for name in unit._statements:
         vars(unit)[name] = partial(_run_between_guests, unit, getattr(unit, name))
 

@@ -1,16 +1,18 @@
-"""Corrects the objects of a session that outlives a rolled-back attempt, such as a scoped session.
+"""Corrects the objects of a session that outlives a rolled-back attempt, such as a scoped session under
+``Sessions(join=True)``.
 
-The session assumes that its commits were real, so the retry would trust objects that the database does not have.
-Inserted objects are expunged, and written attributes are restored or expired. What the attempt has read may show an
-undone write. It is loaded again when a later call first uses the session, because async code and detached objects
-cannot load an expired attribute. `stand_ins` keeps that reload from hiding the retry's own writes.
+A joined session's commits take effect only with the message's commit. But the session assumes that they were real, so
+after a rollback the retry would trust objects that the database does not have. Inserted objects are expunged, and
+written attributes are restored or expired. What the attempt has read may show an undone write. It is loaded again when
+a later call first uses the session, because async code and detached objects cannot load an expired attribute.
+`stand_ins` keeps that reload from hiding the retry's own writes. The sequence is: a `SessionUse` records what each call
+of a handler does, `mark_stale` notes its rollback, and `correct_if_stale` repairs the session.
 
 A blocking session is not thread-safe, and its thread may serve another message by now. So the rollback only marks it. A
 later call undoes its flushes: at its start if it runs in that thread, or else at its first use of the session.
 
-The correction is not complete, and no rule that we tried is. **Add no case to this module or to
-`relationship_filters`.** Programs must close their session in each message, and `kept_sessions` warns those that do
-not. These limits are known:
+The correction is not complete, and no rule that we tried is. **Add no case to this module or to `filters`.** Programs
+must close their session in each message, and `kept_sessions` warns those that do not. These limits are known:
 
 - Objects that the failed attempt has loaded or written are loaded again, with one query each. An attribute that it has
   loaded after an undone write is loaded once more by the next query or ``get``. Until then it is readable, but
@@ -47,6 +49,7 @@ from .filters import IdentityKey, KeptMembers
 from .stand_ins import SeenValues, names_with_stand_ins, try_refresh, unload_changed
 
 _NamesByObject = dict[InstanceState[object], set[str]]
+# In place of a saved value: the attribute was loaded, but its value cannot be trusted.
 _UNKNOWN: Final[object] = LoaderCallableStatus.NO_VALUE
 
 next_tick: Final = count().__next__
@@ -76,21 +79,28 @@ class SessionUse:
         # The names of the loaded attributes that `update()` has set, for each object.
         self.set_in_bulk: WeakKeyDictionary[InstanceState[object], set[str]] = WeakKeyDictionary()
         self.deleted_keys: set[IdentityKey] = set()  # the identity keys of the objects whose deletion it has flushed
-        self.undone_at = 0  # the tick of its rollback
-        self.began_at = next_tick()  # the tick of its first use of the session
+        self.undone_at = 0  # when it was rolled back, by `next_tick`
+        self.began_at = next_tick()  # when it first used the session, by `next_tick`
         # The attributes that were loaded before the call, for each object.
         self.values_before: dict[InstanceState[object], dict[str, object]] = {}
 
     def record_begin(self, session: Session) -> None:
-        """Record the values that were loaded before the call. Another session may have handed over its own writes."""
+        """Record the values that were loaded before the call.
+
+        Objects that the attempt has already committed are left out, because another session may have handed over its
+        own writes.
+        """
         if not session.expire_on_commit:
             states = (state for state in session.identity_map.all_states() if state.key not in self.committed_keys)
+            # `committed_state` has the original values of modified attributes.
             self.values_before = {state: state.dict | state.committed_state for state in states}
 
     def record_correction(self, failed_use: SessionUse, only_read: _NamesByObject) -> None:
-        """Correct the recorded values, which may date from before or during the correction of the session.
+        """Adjust `values_before` after the session was corrected for `failed_use`.
 
-        What the failed call has `only_read` may be an undone write. What was loaded before it still counts as loaded.
+        This use has saved its values before or during that correction. The attributes that the failed call has
+        `only_read` may have shown an undone write, so their saved values are dropped. Attributes that were loaded
+        before the failed call still count as loaded, with an unknown value.
         """
         for state, names in only_read.items():
             own_values = {name: value for name, value in self.values_before.get(state, {}).items() if name not in names}
@@ -108,6 +118,7 @@ class SessionUse:
         }
         row_may_be_written = any(table.description.lower() in self.changed_tables for table in state.mapper.tables)
         if row_may_be_written:
+            # A mutable value may have been changed in place, so it does not count as untouched.
             unchanged -= {
                 name
                 for name in unchanged
@@ -122,6 +133,7 @@ class SessionUse:
             names = self.written.setdefault(state, set())
             names.update(_changed_attributes(state))
             self.overwritten[state] = _overwritten_columns(state) | self.overwritten.get(state, {})
+            # A flush also changes the version column and the columns with `onupdate`.
             for name, column in state.mapper.columns.items():
                 if column is state.mapper.version_id_col or getattr(column, "onupdate", None) is not None:
                     names.add(name)
@@ -145,7 +157,8 @@ class SessionUse:
 
         Without `discards_changes`, an updated object that has unflushed changes is left alone.
         """
-        instances = {state: state.object for state in (*self.inserted, *self.updated)}  # an expiry could free them
+        # Keeps strong references, because an expiry could free them.
+        instances = {state: state.object for state in (*self.inserted, *self.updated)}
         for state, instance in instances.items():
             if instance is None or state.session is not session or not state.persistent:
                 continue
@@ -166,7 +179,7 @@ class SessionUse:
         unflushed = set(state.mapper.attrs.keys()) - state.unmodified
         if names or unflushed:
             session.expire(state.object, names | unflushed)
-        if self.thread is None:  # async code cannot read an expired attribute
+        if self.thread is None:  # an async session, whose code cannot read an expired attribute
             self._restore_columns(state, names | unflushed)
 
     def _restore_columns(self, state: InstanceState[object], names: set[str]) -> None:
@@ -200,7 +213,9 @@ def mark_stale(session: Session, use: SessionUse, before_use: Callable[[Session]
     `before_use` must call `correct_if_stale`.
     """
     if any(other.undone_at > use.began_at for other in _undone_uses.get(session, ())):
-        use.forget_values()  # they may be the writes of that other call
+        # Another call was rolled back after this one began, so the saved values may be its undone writes.
+        use.forget_values()
+    # An idle async session can be undone at once. A blocking one may be in use by its thread.
     if use.thread is None and not private.has_connection(session):
         use.undo(session, discards_changes=True)
     with _lock:
@@ -230,7 +245,8 @@ def correct_in_this_thread() -> None:
 
 
 def correct_if_stale(session: Session, call_began_at: int, running_uses: Iterable[SessionUse] = ()) -> None:
-    """Correct the objects, unless the call has begun before the rollback, and so may be working with them.
+    """Correct the objects of a session that `mark_stale` has marked. Do nothing if the current call began before the
+    rollback, because it may be working with them.
 
     `running_uses` has the call's own uses of the session. The correction may add one.
     """
@@ -245,7 +261,7 @@ def correct_if_stale(session: Session, call_began_at: int, running_uses: Iterabl
 
     instances = {instance_state(instance): instance for instance in session.identity_map.values()}
     untouched = {state: _untouched_by_all(state, uses) | names_with_stand_ins(state) for state in instances}
-    if session.expire_on_commit:  # its program expects expired objects
+    if session.expire_on_commit:  # the program expects expired objects, so nothing needs reloading
         _expire_touched(session, untouched)
         return
     only_read = _reload(session, instances, untouched, uses)
@@ -274,6 +290,7 @@ def _reload(
     only_read = {}
     seen_values = {}
     to_reload = {}
+    # Step 1: for each object, save what the refresh would lose, and choose the attributes to reload.
     for state in instances:
         written = {name for use in uses for name in use.written.get(state, ())}
         only_read[state] = state.unmodified.intersection(state.dict) - written - untouched[state]
@@ -283,6 +300,7 @@ def _reload(
         if not state.expired:
             never_loaded = state.unloaded - written
             to_reload[state] = state.unmodified - never_loaded - untouched[state]
+    # Step 2: expire and refresh them.
     _expire_touched(session, untouched)
 
     restored = {state: kept_members[state].before_refresh(instance) for state, instance in instances.items()}
@@ -292,11 +310,13 @@ def _reload(
             to_refresh = names - restored[state]
             if to_refresh and not try_refresh(session, instances[state], to_refresh):
                 missing_rows.add(state)
+    # Step 3: apply the filters of the relationships again.
     for state, instance in instances.items():
         if state not in missing_rows:
             kept_members[state].after_refresh(session, instance, missing_rows)
         elif state.persistent:
             _expire_unchanged(session, state, set())  # so that `get` looks for its row
+    # Step 4: unload what the rollback has changed, so that the retry's queries load it again; see `stand_ins`.
     may_unload = {
         state: names - _attributes_to_keep_loaded(state, uses)
         for state, names in to_reload.items()

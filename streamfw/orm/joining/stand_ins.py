@@ -1,11 +1,15 @@
-"""Lets a retry load again the attributes that have shown an undone write.
+"""Lets a retry load again the attributes that have shown an undone write, under ``Sessions(join=True)``.
 
-After a rollback, `stale_objects` reloads an object before the retry has repeated its writes, and a query never
-overwrites a loaded attribute. So the retry would miss its own write. Such an attribute is therefore unloaded again, and
-the next query, ``get`` or lazy load fills it. Its reloaded value is a *stand-in* for code that cannot load it: async
-code, and a detached object.
+After a rollback, the module `stale` reloads the objects of a session that the program keeps. That happens before the
+retry has repeated its writes, and a query never overwrites a loaded attribute. For example, a handler runs an
+``UPDATE`` of a balance, and then queries the account. On the retry, the account already has the old balance loaded, so
+the handler would miss its own write.
+
+Such an attribute is therefore unloaded again, and the next query, ``get`` or lazy load fills it. Its reloaded value is
+kept as a *stand-in* for code that cannot load it: async code, and a detached object.
 
 The relationships that lead to such an attribute are unloaded too, because a query does not descend into a loaded one.
+The *members* of a relationship are the objects in it. A *correction* is one such reload of a session.
 """
 
 from __future__ import annotations
@@ -75,10 +79,12 @@ class _StandIn:
         """Load the attribute from the database if that is possible. Otherwise return the stand-in's value."""
         if not passive & PassiveFlag.SQL_OK:  # a backref, or the condition of an `update()`
             return self._peek(state)
+        # The saved value was dropped, so fall back to SQLAlchemy's own loading.
         if self.value is LoaderCallableStatus.NO_VALUE:
             private.remove_loader(state, self.name)
             getattr(state.object, self.name)
             return LoaderCallableStatus.ATTR_WAS_SET
+        # No query is possible: the object is detached, a refresh would be wrong, or the caller is async code.
         if state.session is None or not self.may_refresh or not _may_block():
             return self.value
         private.remove_loader(state, self.name)
@@ -90,7 +96,8 @@ class _StandIn:
     def _peek(self, state: _State) -> object:
         """Return the value for a read that may send no SQL, or `PASSIVE_NO_RESULT`.
 
-        A returned value counts as loaded. So only a relationship to one object returns it, because it is being set.
+        SQLAlchemy treats a returned value as loaded, which would defeat the stand-in. So the value is returned only for
+        a relationship to one object, which is about to be set anyway.
         """
         relationship = state.mapper.relationships.get(self.name)
         if relationship is None or relationship.uselist or self.value is LoaderCallableStatus.NO_VALUE:
@@ -121,7 +128,9 @@ def _load_expired(instance: object, names: Collection[str]) -> None:
 
 
 def unload_changed(session: Session, reloaded: Mapping[_State, set[str]], seen: Mapping[_State, SeenValues]) -> None:
-    """Give stand-ins to those of the `reloaded` attributes whose values the rollback has changed."""
+    """Unload each of the `reloaded` attributes whose value differs from the one `seen` by the failed attempt, and give
+    it a stand-in.
+    """
     loaded = {state: _loaded_attributes(state, names) for state, names in reloaded.items()}
     changed = {state: set(filter(seen[state].has_changed, names)) for state, names in loaded.items()}
     _add_leading_relationships(changed, loaded)
@@ -156,7 +165,8 @@ def _release_old_members(session: Session, newest: WeakSet[_StandIn]) -> None:
 def _let_first_get_query(session: Session) -> None:
     """Make the first ``get`` of each object with stand-ins send a query, and later ones not.
 
-    The failed attempt has found the object in the identity map from its second ``get`` on, without an autoflush.
+    That matches the failed attempt, whose later ``get`` calls found the object in the identity map, without an
+    autoflush.
     """
     queried: WeakSet[_State] = WeakSet()
 
@@ -170,7 +180,7 @@ def _let_first_get_query(session: Session) -> None:
 
 
 def names_with_stand_ins(state: _State) -> set[str]:
-    """Return the attributes that nothing has loaded since `unload_changed`."""
+    """Return the attributes that still have a stand-in, because nothing has loaded them since `unload_changed`."""
     return {
         name for name, loader in private.instance_loaders(state).items() if isinstance(loader, _StandIn)
     } - state.dict.keys()
@@ -178,6 +188,7 @@ def names_with_stand_ins(state: _State) -> set[str]:
 
 def _add_leading_relationships(changed: dict[_State, set[str]], loaded: Mapping[_State, set[str]]) -> None:
     """Add to `changed` every loaded relationship that leads to a changed object, directly or through others."""
+    # For each object, the (owner, relationship name) pairs that contain it.
     owners: dict[_State, list[tuple[_State, str]]] = {}
     for state, names in loaded.items():
         for name in names.intersection(state.mapper.relationships.keys()):

@@ -5,6 +5,11 @@ hold changes of earlier messages, which must stay. So ``rollback()`` and ``expun
 
 A change inside a mutable value, such as JSON, stays. So does a change that no event reports: if the session still has
 changes of earlier messages, a call is noticed only when it adds an object or sends a statement.
+
+A session is *joined* if it takes part in the handler's transaction through ``Sessions(join=True)``. `UnflushedChanges`
+takes a snapshot when a call first uses the session, and later undoes only what has changed since.
+
+In SQLAlchemy's `InstanceState`, `committed_state` has the value that each modified attribute had before its change.
 """
 
 from __future__ import annotations
@@ -28,9 +33,11 @@ def has_changes(session: Session) -> bool:
 
 
 class UnflushedChanges:
-    """Distinguishes the changes of one call from those that the session had before. Only objects of `dialect` count.
+    """Distinguishes the changes of one call from those that the session had before.
 
-    `call` and `position` are the ledger's positions of the call, and of its first use of the session.
+    - `dialect`: identifies the joined engine. Objects that belong to another engine are left alone.
+    - `call`, `position`: rising numbers that order the events of the transaction. They say when the call began, and
+      when it first used the session.
     """
 
     def __init__(self, session: Session, dialect: Dialect, call: int, position: int) -> None:
@@ -82,7 +89,7 @@ class UnflushedChanges:
 def end_empty_transaction(session: Session) -> None:
     """Close a transaction that began automatically and has no changes, so that the next change begins a new one.
 
-    No other event shows that a call changes an attribute.
+    That beginning is the only event which shows that the next call changes an attribute.
     """
     transaction = session.get_transaction()
     if transaction is None or has_changes(session) or session.in_nested_transaction():
@@ -92,7 +99,10 @@ def end_empty_transaction(session: Session) -> None:
 
 
 def _changed_values(state: _State) -> dict[str, object]:
-    """Return the attributes that differ from the row. SQLAlchemy already lists one that is only about to be set."""
+    """Return the attributes that differ from the row.
+
+    The history is checked too, because `committed_state` already lists an attribute that is only about to be set.
+    """
     names = [name for name in state.committed_state if name in state.dict and state.attrs[name].history.has_changes()]
     return {name: state.dict[name] for name in names}
 
@@ -120,8 +130,9 @@ def _revert_to_row(session: Session, state: _State, name: str) -> None:
         session.expire(state.object, [name])
     elif is_collection:
         _restore_collection(state, name, loaded)
-    elif not isinstance(loaded, LoaderCallableStatus):
+    elif not isinstance(loaded, LoaderCallableStatus):  # a plain value that was loaded
         set_committed_value(state.object, name, loaded)
+    # It was not loaded before the change, so unload it again.
     elif relationship is not None or not _was_changed_in_place(state, name):
         state.dict.pop(name, None)
         del state.committed_state[name]

@@ -19,7 +19,8 @@ errors show no password).
 
 There are three levels. `SourceConformance` uses connections and sources directly. Start with it, because its failures
 are closest to their cause. `AppConformance` runs handlers in an `App`. `PromiseConformance` starts, stops and kills
-processes, and checks each promise from which the broker declares no exemption. `BrokerConformance` is all three.
+processes, and checks the *promises*: the guarantees in `PROMISES`, such as at-least-once delivery. It leaves out those
+from which the broker declares an exemption. `BrokerConformance` is all three.
 
 If a broker declares that it lacks something, a test checks what the contract says for that case: it is refused, or the
 runtime provides it. A test of the missing feature itself then ends as skipped, and ``pytest -rs`` shows the reason.

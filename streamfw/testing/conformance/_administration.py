@@ -1,5 +1,5 @@
-"""Conformance tests of `Administration`: the status of queues, and peeking at waiting messages. Also of
-``strict_names``.
+"""Conformance tests of `Administration`, which reports the status of queues and peeks at waiting messages, and of
+``App(strict_names=True)``.
 
 `ConformanceKit.member` opens a connection and a source, like one process of a group. `needs` skips the rest of a test
 if the broker lacks a feature.
@@ -22,6 +22,7 @@ class AdministrationConformance(ConformanceKit):
     """Tests of ``queues`` and ``peek``. A broker may lack either."""
 
     async def test_what_waits_for_a_group_can_be_counted_and_seen(self, broker: Broker, name: str) -> None:
+        """The status counts three waiting messages, and `peek` shows them in order without consuming them."""
         subscription = Subscription(name, dead_letter=f"{name}.dead")
         async with self.member(broker, name, dead_letter=f"{name}.dead") as member:
             await member.close()  # the group stays registered
@@ -29,13 +30,13 @@ class AdministrationConformance(ConformanceKit):
             status = await _queue_status(member.connection, subscription)
             if status is not None:
                 assert status.waiting == 3
-                assert not status.in_work
+                assert not status.in_work  # no message is being handled
                 assert not status.consumers
-                assert status.oldest is None or 0 <= status.oldest < 3600
+                assert status.oldest is None or 0 <= status.oldest < 3600  # the age of the oldest message, in seconds
             try:
                 peeked = await Administration.of(member.connection).peek(subscription, 2)
             except Unsupported:
-                needs(status is not None, "status and no peek")
+                needs(status is not None, "status and no peek")  # skips the test if the broker has neither
             else:
                 assert [(message.message_id, message.body) for message in peeked] == [
                     (sent_ids[0], b"0"),

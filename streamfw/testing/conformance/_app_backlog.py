@@ -1,4 +1,8 @@
-"""Conformance test of a retry that becomes due behind a backlog of slow handlers."""
+"""Conformance test of a retry that becomes due behind a backlog of slow handlers.
+
+Fetched messages may go back to the broker while all workers are busy. A due retry among them must not lose its count of
+attempts. `AppKit.until` waits for a condition.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +46,7 @@ class AppBacklogConformance(AppKit):
             dead_letters.append(message)
 
         async with self.app(broker, handle, bury).running() as app:
-            await app.publish_many(name, range(5), key_of=str)
+            await app.publish_many(name, range(5), key_of=str)  # message N gets the key "N"
             await self.until(
                 lambda: dead_letters and len(handled) >= 4, "the backlog is handled, and the dead letter comes"
             )

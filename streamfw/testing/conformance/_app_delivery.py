@@ -2,7 +2,8 @@
 
 Each test runs real apps on the broker under test. A second app on ``self.another(broker)`` plays a second process.
 `AppKit.until` waits for a condition, and `AppKit.still` asserts that no further message arrives. `needs` skips the rest
-of a test if the broker lacks a feature.
+of a test if the broker lacks a feature. The fixture `name` is an unused queue name, and `self.grace` is the number of
+seconds that a timed event may be late.
 """
 
 from __future__ import annotations
@@ -98,6 +99,10 @@ class AppDeliveryConformance(AppKit):
     async def test_a_busy_key_does_not_keep_idle_workers_from_other_keys(
         self, broker: Broker, name: str, capabilities: Capabilities
     ) -> None:
+        """Message 0 blocks its key, with 299 more messages behind it.
+
+        The ten later messages of other keys still run.
+        """
         needs("key" in capabilities.ordered_by, "order by key")
         handled_of_other_keys: list[int] = []
         may_finish = asyncio.Event()
@@ -172,6 +177,7 @@ class AppDeliveryConformance(AppKit):
             assert [number for handled_key, number in handled if handled_key == f"key-{key}"] == list(range(key, 90, 3))
 
     async def test_a_batch_is_never_larger_than_asked(self, broker: Broker, name: str) -> None:
+        """No batch has more than 16 messages. After a `PartialFailure`, only the failed message comes again."""
         batches: list[list[int]] = []
         failed: list[int] = []
 
@@ -248,7 +254,8 @@ class AppDeliveryConformance(AppKit):
                 await app.publish(name, number, key=f"key-{number % 10}")
             await self.until(lambda: len(handled) >= 20, "some are handled")
             was_cut = await self.interrupt(broker)
-            self.patience += 60  # rows of a claim whose reply was cut off come back when their lease expires
+            # The reply to a claim may have been cut off. Its rows then come back only when their lease expires.
+            self.patience += 60
             await self.until(lambda: set(handled) >= set(range(100)), "all are handled in spite of the cut")
             await self.until(lambda: app.health().ok, "the app is well again")
         needs(was_cut, "hook `interrupt` in its suite, so no connection was broken")
@@ -287,6 +294,7 @@ class AppDeliveryConformance(AppKit):
             after_publish = time.monotonic()
             await self.until(lambda: handled_at, "it comes")
         assert handled_at[0] - before_publish >= 0.5, "never early"
+        # `capabilities.delay` is the number of seconds by which the broker may deliver a delayed message late.
         assert handled_at[0] - after_publish <= 0.5 + capabilities.delay + self.grace, "nor much too late"
 
     async def test_messages_with_different_delays_that_are_published_together(
@@ -316,7 +324,10 @@ class AppDeliveryConformance(AppKit):
     async def test_what_is_not_declared_is_refused_at_build(
         self, broker: Broker, name: str, capabilities: Capabilities
     ) -> None:
-        """Options that the broker's capabilities lack are mistakes. All are reported together, before any I/O."""
+        """Options that the broker's capabilities lack are refused by the build.
+
+        All are reported together, before any I/O.
+        """
 
         class Foreign:  # a source object that no broker knows
             pass
@@ -342,6 +353,10 @@ class AppDeliveryConformance(AppKit):
         assert all(isinstance(error, BuildError) for error in caught.value.exceptions)
 
     async def test_a_transactional_handler(self, broker: Broker, name: str, capabilities: Capabilities) -> None:
+        """A handler that fails once runs exactly twice.
+
+        Without transactions, the test runs plainly and then ends as skipped.
+        """
         attempts: list[int] = []
 
         @subscriber(name, transactional=capabilities.transactions, attempts=3, backoff=FAST_BACKOFF)
@@ -375,6 +390,7 @@ class AppDeliveryConformance(AppKit):
 
         @subscriber(name, transactional=capabilities.transactions)
         async def handle(number: int) -> None:
+            # Message 1 is published while the handler still runs, and message 2 only after its commit.
             tasks.extend(
                 (asyncio.create_task(app.publish(f"{name}.out", number)), asyncio.create_task(publish_later()))
             )
@@ -391,6 +407,7 @@ class AppDeliveryConformance(AppKit):
             await self.until(lambda: app.snapshot().subscribers[0].counters["acked"], "it is committed")
             handled.set()
             results = await asyncio.gather(*tasks, return_exceptions=True)
+            # A publish that succeeds returns the message id.
             accepted = {number for number, result in enumerate(results, 1) if isinstance(result, str)}
             await self.until(lambda: received >= accepted, "what was accepted is delivered")
             assert len(tasks) == 2, "the handler ran once"

@@ -3,6 +3,9 @@
 Most tests subscribe a handler `bury` to ``{name}.dead``, to collect the dead letters. An app on
 ``self.another(broker)`` plays a second process. `AppKit.until` waits for a condition, and `AppKit.still` asserts that
 no further message arrives.
+
+`needs` skips the rest of a test if the broker lacks a feature. In the checks of timing, `capabilities.delay` and
+`self.grace` are the seconds by which the broker and the machine may be late.
 """
 
 from __future__ import annotations
@@ -37,7 +40,8 @@ from streamfw.vocabulary.declaration import subscriber
 from ._app_kit import FAST_BACKOFF, AppKit
 from ._kit import errors_of, needs, outgoing
 
-# Only logs and a service's tables have them.
+# The headers that say where the original message was. Only the dead letters of logs and of the user's own tables have
+# them.
 LOCATION_HEADERS = (ORIGIN_PARTITION, ORIGIN_OFFSET, ONLY_FOR, ROW_HEADER, ROW_ORIGIN_HEADER)
 DETAIL_HEADERS = (ERROR_PLACE, TRACEBACK)  # a broker that makes its own dead letters may leave out `DeadLetter.details`
 
@@ -151,6 +155,7 @@ class AppFailureConformance(AppKit):
         @subscriber(name)
         async def fail(message: Message) -> None:
             attempts.append((message.attempt, len(message.headers["large"])))
+            # The 1-second delay is long enough for a broker to store the retry.
             raise Retry(after=1.0) if message.attempt == 1 else DeadLetter("broken")
 
         @subscriber(f"{name}.dead")
@@ -166,12 +171,13 @@ class AppFailureConformance(AppKit):
                 except TooLarge as error:
                     if not error.headers_over:
                         raise
-                    size -= error.headers_over
+                    size -= error.headers_over  # the number of bytes above the limit
             await self.until(lambda: dead_letters, "the dead letter comes")
             await self.still(dead_letters, 1)
         assert attempts == [(1, size), (2, size)]
         headers = dead_letters[0].headers
         assert (dead_letters[0].body, headers["tenant"], headers[ERROR]) == (b"1", "acme", "broken")
+        # The large header has survived, or the header `LEFT_OUT` names it.
         assert headers.raw("large") == bytes(size) or headers[LEFT_OUT] == "large"
 
     async def test_a_handler_that_is_cancelled_by_itself_or_by_what_it_waits_for_has_failed(
@@ -210,6 +216,7 @@ class AppFailureConformance(AppKit):
             for topic in names:
                 for mode in (*cancelling_modes, "well"):
                     await app.publish(topic, mode, key=mode)
+            # Each of the two names has two modes that fail twice and one that succeeds, so there are ten calls.
             await self.until(
                 lambda: len(dead_letters) >= 4 and len(attempts) >= 10, "four end as dead letters, two well"
             )
@@ -219,6 +226,9 @@ class AppFailureConformance(AppKit):
         assert {dead_letter.headers[ERROR_TYPE] for dead_letter in dead_letters} == {"CancelledError"}
 
     async def test_what_cannot_be_decoded_is_put_aside_as_it_is(self, broker: Broker, name: str) -> None:
+        """A body that is no JSON, or has the wrong type, becomes a dead letter at its first attempt, with its raw
+        bytes.
+        """
         handled: list[int] = []
         dead_letters: list[Message] = []
 
@@ -294,12 +304,15 @@ class AppFailureConformance(AppKit):
     async def test_a_retry_that_is_not_counted_uses_no_attempt(
         self, broker: Broker, name: str, capabilities: Capabilities
     ) -> None:
-        """``Retry(counted=False)`` uses no attempt, whether it waits in the process or, if it has retries, on the
-        server.
+        """``Retry(counted=False)`` uses no attempt, whether the retry waits in the process or on the server.
+
+        A broker with retries of its own gets those with a delay of at least `retry_after` seconds, so both delays are
+        tested.
         """
         for delay in sorted({0.0, capabilities.retry_after if capabilities.retry else 0.0}):
             attempts: list[int] = []
 
+            # The defaults bind the values of this iteration.
             def make_handler(delay: float = delay, attempts: list[int] = attempts) -> Callable[..., Any]:
                 @subscriber(f"{name}.{delay:g}", attempts=2)
                 async def handle(message: Message) -> None:
@@ -315,7 +328,7 @@ class AppFailureConformance(AppKit):
                 await app.publish(f"{name}.{delay:g}", 1)
                 await self.until(lambda: len(attempts) >= 5, "it is tried again")  # noqa: B023 - awaited at once
                 await self.still(attempts, 5)
-            assert attempts == [1, 1, 1, 1, 2]
+            assert attempts == [1, 1, 1, 1, 2]  # three uncounted retries, and then a counted one
 
     async def test_a_retry_holds_up_nobody_else(self, broker: Broker, name: str) -> None:
         handled: list[int] = []

@@ -1,6 +1,6 @@
 """Conformance tests of creating an app's groups before its subscribers run, so that they miss no message.
 
-An app on ``self.another(broker)`` plays a further process.
+An app on ``self.another(broker)`` plays a further process. `AppKit.until` waits for a condition.
 """
 
 from __future__ import annotations
@@ -33,6 +33,10 @@ class AppGroupsConformance(AppKit):
     """Tests of `App.create_groups`, and of an app that runs only some of its subscribers."""
 
     async def test_created_groups_collect_their_messages(self, broker: Broker, name: str) -> None:
+        """A group that `create_groups` has created keeps its messages until a subscriber runs.
+
+        Further calls change nothing.
+        """
         handled: list[tuple[str, int, int]] = []
         bill, ship = _handlers_of_two_groups(name, handled)
         full_app = self.app(broker, bill, ship)
@@ -41,7 +45,7 @@ class AppGroupsConformance(AppKit):
             (name, "billing", None),
             (name, "shipping", None),
         ]
-        async with self.app(self.another(broker)).running() as web:
+        async with self.app(self.another(broker)).running() as web:  # an app that only publishes
             await web.publish(name, 1)
             assert await full_app.create_groups() == created
             assert not handled
@@ -58,7 +62,7 @@ class AppGroupsConformance(AppKit):
         handled: list[tuple[str, int, int]] = []
         bill, ship = _handlers_of_two_groups(name, handled)
         first = self.app(broker, bill, ship)
-        first.settings.only = ["bill"]
+        first.settings.only = ["bill"]  # run only this subscriber
         async with first.running():
             await first.publish(name, 1)
             await self.until(lambda: handled == [("billing", 1, 1)], "the running group has the message")

@@ -1,7 +1,13 @@
 """Conformance tests of jobs: of the `JobStore` contract, and of apps that keep a record of each job.
 
-A `Record` stores the state of one job. Its positional arguments start with the key, the queue's name and the state. A
-*set* is a group of jobs, its members, whose records have the set's key as their `tag`.
+A *job* is a message whose state and result are stored in a `Record`. The positional arguments of a record are its key,
+the queue's name, the state and the *round*, a number that rises when an ended job is requeued. `keep` is the number of
+seconds until `prune` may remove the record. Without `keep`, it stays until its set is closed.
+
+A *set* is a group of jobs, its members, whose records have the set's key as their `tag`.
+
+`add` writes only records with new keys. `put` also overwrites a record that has not ended, or has a lower round. Both
+return the keys that they have written, and `put` maps each key to its stored tag.
 """
 
 from __future__ import annotations
@@ -43,8 +49,11 @@ class JobStoreConformance(ConformanceKit):
             records = JobStore.of(store).jobs()
             key_a = f"{name}.a"
             key_b = f"{name}.b"
+            # `add` stores a key once.
             assert set(await records.add([Record(key_a, name, "waiting", tag=name, keep=HOUR)] * 2)) == {key_a}
             assert not await records.add([Record(key_a, name, "waiting", keep=HOUR)])
+            # `put` ends job a and creates job b. After the state come the round, owner, attempt, error, progress, value
+            # and start time.
             dead_record = Record(key_a, name, "dead", 0, "shop", 2, "ü", b"1", b"\0", 12.5, keep=HOUR)
             assert await records.put([Record(key_b, name, "retrying", keep=HOUR), dead_record]) == {
                 key_a: name,
@@ -60,32 +69,39 @@ class JobStoreConformance(ConformanceKit):
             )
             assert stored.created <= stored.changed
             assert 0 <= stored.age < HOUR
+            # Job a has ended, so a write of the same round is refused. So is a write with another queue's name.
             for late_write in (
                 Record(key_a, name, "retrying"),
                 Record(key_a, name, "cancelled"),
                 Record(key_a, "other", "done", 1),
             ):
                 assert not await records.put([late_write])
+            # Only a job that has not ended can be cancelled.
             assert (await records.cancel(key_a), await records.cancel(key_b), await records.cancel(key_b)) == (
                 False,
                 True,
                 False,
             )
+            # A higher round reopens job a. Its record of round 0 is then outdated, and job b stays cancelled.
             assert await records.put([Record(key_a, name, "retrying", 1, keep=HOUR)]), "a requeued job is open again"
             assert not await records.put([dead_record, Record(key_b, name, "done", keep=HOUR)])
-            # A negative `keep` has expired already.
+            # With a negative `keep`, job b has expired already, so `prune` removes it.
             assert await records.put([Record(key_b, name, "cancelled", keep=-1.0)])
             while await records.prune(1000):
                 pass
             assert [record.key for record in await records.read([key_a, key_b])] == [key_a]
+            # With `but`, `cancel` takes a tag, and cancels the last job with this tag that was created before the job
+            # `but`.
             for key in ("c", "d"):
                 await records.add([Record(f"{name}.{key}", name, "waiting", tag=name, keep=HOUR)])
             assert await records.cancel(name, but=f"{name}.d")
             assert await records.tagged(name) == {key_a: "retrying", f"{name}.c": "cancelled", f"{name}.d": "waiting"}
             assert not await records.cancel(name, but=key_a), "later ones stay"
+            # `cancel_one` has an effect only if the queue's name matches.
             for queue, state in (("other", "waiting"), (name, "cancelled")):
                 await records.cancel_one(f"{name}.d", queue)
                 assert (await records.tagged(name))[f"{name}.d"] == state
+            # `claim` adds a record unless its key exists. It returns the stored tag, and whether the key was new.
             claims = [await records.claim(Record(f"{name}.e", name, "done", tag=tag, keep=HOUR)) for tag in "xy"]
             assert claims == [("x", True), ("x", False)]
 
@@ -122,16 +138,20 @@ class JobStoreConformance(ConformanceKit):
         async with broker.connect() as store:
             records = JobStore.of(store).jobs()
             members = [f"{name}.{index}" for index in range(3)]
+            # The set's own record has the key `name`. A leading space keeps its tag apart from the tag of its members.
             await records.add([Record(name, name, "waiting", tag=f" {name}")])
             await records.add([Record(key, name, "waiting", tag=name) for key in members])
             await records.put([Record(key, name, "done", keep=-1.0) for key in members[:2]])
             await records.prune(1000)
             assert len(await records.tagged(name)) == 3, "members are held"
+            # `complete` returns the open sets whose members have all ended.
             assert not await records.complete([name])
             assert await records.cancel(members[2])
+            # A transaction that is left without `finish` is rolled back, so the set is still open in the second pass.
             for commits in (False, True):
                 assert list(await records.complete([name])) == [name]
                 async with Transactions.of(store).transaction() as unit:
+                    # The set and its finished members expire at once (-1.0). The cancelled member stays for an hour.
                     assert await JobStore.of(store).jobs(unit).close(name, -1.0, HOUR)
                     if commits:
                         await unit.finish(ACK)
@@ -178,10 +198,12 @@ class AppJobsConformance(AppKit):
         @subscriber(f"{name}.merge")
         async def merge(finished: Finished[str]) -> int:
             merged.append(finished)
-            return await jobs.result(finished.done[-1], int)
+            return await jobs.result(finished.done[-1], int)  # the result of the last successful member
 
         jobs = Jobs(name, keep=timedelta(hours=1))
         async with self.with_jobs(broker, jobs, work, merge).running():
+            # Members 0 and 5 succeed, 1 is dead after two attempts, 2 is dropped, and 3 hangs until it is cancelled.
+            # Member 4, "text", cannot be decoded, so it is dead too.
             set_id = await jobs.publish_all(name, [0, 1, 2, 3, "text", 5], then=f"{name}.merge", value="doc")
             assert (await self.job_is(jobs, f"{set_id}.3", "running")).progress == 3
             assert await jobs.cancel(f"{set_id}.3")
@@ -192,12 +214,18 @@ class AppJobsConformance(AppKit):
                 await jobs.result(f"{set_id}.1", int)
             assert failed.value.job.attempt == 2
         ids = [f"{set_id}.{index}" for index in range(6)]
+        # The fields are the set's value, the ids that succeeded, the ids that failed, and the set's id.
         assert merged == [Finished("doc", [ids[0], ids[5]], ids[1:5], set_id)]
 
     @pytest.mark.parametrize("second_runs", [False, True])
     async def test_a_replacement_cancels_the_jobs_that_it_removes(
         self, broker: Broker, name: str, second_runs: bool
     ) -> None:
+        """``if_waiting="replace"`` cancels the job of each waiting message that it removes, and no job that runs.
+
+        Three jobs have the unique key "u". When the third is published, the first waits for a retry and is cancelled.
+        The second is cancelled too if it still waits, and finishes if it runs (`second_runs`).
+        """
         needs(broker.offers(UniqueMessages), "UniqueMessages")
         may_finish = {number: asyncio.Event() for number in (1, 2)}
 
@@ -228,6 +256,7 @@ class AppJobsConformance(AppKit):
             await self.job_is(jobs, third, "done")
 
     async def test_only_a_requeue_runs_an_ended_job_again(self, broker: Broker, name: str) -> None:
+        """A requeued dead letter runs its job again. A plain publish with the id of an ended job does not."""
         needs(broker.offers(Administration), "Administration")
         handled: list[int] = []
 
@@ -236,7 +265,7 @@ class AppJobsConformance(AppKit):
             handled.append(number)
             if handled == [1]:
                 raise ValueError("not yet")
-            return len(handled)
+            return len(handled)  # so the result shows how many calls there have been
 
         jobs = Jobs(name)
         app = self.with_jobs(broker, jobs, work)
@@ -251,6 +280,7 @@ class AppJobsConformance(AppKit):
                 while not await dead_letters.requeue():  # noqa: ASYNC110 - a poll
                     await asyncio.sleep(0.05)
             await self.job_is(jobs, first, "done")
+            # The handler is not called for this duplicate, so the next job is the third call.
             await app.publish(name, 1, message_id=first)
             assert await jobs.result(await app.publish(name, 2), int, timeout=self.patience) == 3
             assert (await jobs.result(first, int), handled) == (2, [1, 1, 2])

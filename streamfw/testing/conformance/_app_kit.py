@@ -1,4 +1,7 @@
-"""The base class of the conformance tests that run handlers in an `App`."""
+"""The base class of the conformance tests that run handlers in an `App`.
+
+`ConformanceKit` supplies the fixtures `broker` and `name`, and the waiting times `patience` and `quiet` in seconds.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Conformance test of concurrency limits that hold over all processes of a group."""
+"""Conformance test of concurrency limits that hold over all processes of a group.
+
+An app on ``self.another(broker)`` plays a second process. `needs` skips the test if the broker has no such limits.
+"""
 
 from __future__ import annotations
 
@@ -21,12 +24,14 @@ class AppLimitsConformance(AppKit):
         self, broker: Broker, name: str, capabilities: Capabilities
     ) -> None:
         needs(broker.capabilities_of(Subscription(name)).limits, "limits over all processes")
+        # The broker declares which scopes it supports: one limit for the whole group, or one limit per key.
         limits = {"group": Limit(3), "key": Limit(1, by="key")}
         for scope in sorted(broker.capabilities_of(Subscription(name)).limits):
             await self._check_limit(broker, f"{name}.{scope}", limits[scope])
 
     async def _check_limit(self, broker: Broker, name: str, limit: Limit) -> None:
         """Check that two apps together never run more handlers at once than `limit` allows."""
+        # The current and the highest number of running handlers, by key. A limit of the whole group counts under None.
         running = Counter[str | None]()
         peak = Counter[str | None]()
         handled: list[int] = []

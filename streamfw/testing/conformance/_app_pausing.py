@@ -38,4 +38,5 @@ class AppPausingConformance(AppKit):
             await self.still(handled, 2)
             await first.resume("see")
             await self.until(lambda: handled[2:] == [("first", 3)], "it goes on")
+            # The paused subscriber never fetched message 2.
             assert first.snapshot().subscribers[0].counters["fetched"] == 2

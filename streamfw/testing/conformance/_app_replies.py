@@ -1,7 +1,8 @@
 """Conformance tests of requests and replies. A broker that does not declare them refuses a request and sends nothing.
 
-The last two tests cover messages that the broker does not keep, and groups that are withdrawn. `AppKit.until` waits for
-a condition, and `AppKit.still` asserts that no further message arrives.
+The last two tests cover two features that reply queues also need: a message that is not kept for a future group, and
+the removal of a group (`Administration.withdraw`). `AppKit.until` waits for a condition, and `AppKit.still` asserts
+that no further message arrives.
 """
 
 from __future__ import annotations
@@ -65,6 +66,10 @@ class AppRepliesConformance(AppKit):
                 assert await app.request(name, 2, int, timeout=self.patience) == 2
 
     async def test_a_reply_goes_only_where_the_handler_allows(self, broker: Broker, name: str) -> None:
+        """A reply is sent only to a name in ``replies_to``.
+
+        Otherwise a sender could make the handler write into any queue.
+        """
         replies: list[bytes] = []
 
         @subscriber(name, replies_to=[f"{name}.answers"])
@@ -89,6 +94,7 @@ class AppRepliesConformance(AppKit):
         assert replies == [b"4"]
 
     async def test_a_handler_that_returns_nothing_answers_with_null(self, broker: Broker, name: str) -> None:
+        """Only the third message has ``reply_to``, so exactly one reply comes, with the JSON body ``null``."""
         replies: list[bytes] = []
 
         @subscriber(name, replies_to=[f"{name}.answers"])
@@ -108,7 +114,9 @@ class AppRepliesConformance(AppKit):
         assert replies == [b"null"]
 
     async def test_a_reply_that_can_never_be_sent_is_a_dead_letter(self, broker: Broker, name: str) -> None:
-        """Retrying the handler would not help."""
+        """A result that cannot be encoded makes the request a dead letter at once, because retrying the handler would
+        not help.
+        """
         handled: list[int] = []
         dead_letters: list[Message] = []
 
@@ -158,12 +166,15 @@ class AppRepliesConformance(AppKit):
         """
         async with broker.connect() as connection:
             message = outgoing(f"{name}.nobody", b"1")
-            message.kept = not capabilities.replies  # replies are not kept; other brokers have none
+            # A broker with replies is tested with a message that must not be kept, as a reply is. Others get an
+            # ordinary message.
+            message.kept = not capabilities.replies
             errors = await connection.publish([message])
             is_kept = capabilities.kept and message.kept
             assert [type(error) for error in errors if error] == ([] if is_kept else [Unroutable])
 
     async def test_a_group_that_is_withdrawn_gets_nothing_more(self, broker: Broker, name: str) -> None:
+        # Create both groups.
         async with self.member(broker, name, "stays"), self.member(broker, name, "goes"):
             pass
         async with self.member(broker, name, "stays") as member:
@@ -173,5 +184,5 @@ class AppRepliesConformance(AppKit):
             except Unsupported:
                 pytest.skip("the broker cannot withdraw a group")
             assert await Administration.of(member.connection).withdraw(name, "goes") == 0, "twice is once"
-            assert removed_count in (1, None)
+            assert removed_count in (1, None)  # None: the broker does not count the removed messages
             assert [delivery.body for delivery in await member.take(1)] == [b"1"], "other groups keep what they have"

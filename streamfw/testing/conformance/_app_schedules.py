@@ -1,4 +1,7 @@
-"""Conformance test of schedules (`every`). A broker that stores no schedules refuses them at build."""
+"""Conformance test of schedules (`every`). A broker that stores no schedules refuses them at build.
+
+A *firing* is one run of a schedule. An app on ``self.another(broker)`` plays a second process.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,10 @@ class AppSchedulesConformance(AppKit):
         async with broker.connect() as connection:
             schedule = first.snapshot().subscribers[0].subscription.name
             store = ScheduleStore.of(connection)
+            # The second argument counts only for a schedule that is not stored yet.
             last_fired_at = await store.fired(schedule, 0.0)
+            # `fire` is a compare-and-set on the time of the last firing. With an outdated time, it must refuse and
+            # change nothing.
             assert not await store.fire(schedule, last_fired_at - 1, last_fired_at + 1, ()), (
                 "another process was faster"
             )

@@ -1,7 +1,8 @@
 """Conformance tests of a broker as a store: for an inbox, an outbox, and the transactions of other brokers' handlers.
 
-If the broker lacks the contract for one of these, the build must refuse it, and the test then ends as skipped. A *mark*
-is the inbox's record that a message was handled.
+If the broker lacks the contract for one of these, the build must refuse it, and the test then ends as skipped. The
+*inbox* skips duplicate messages, and a *mark* is its record that a message was handled. The *outbox* stores a handler's
+publishes in the handler's transaction, and forwards them after the commit.
 """
 
 from __future__ import annotations
@@ -34,6 +35,10 @@ class AppStoreConformance(AppKit):
 
     @pytest.mark.parametrize("mode", ["transactional", "done", "claim"])
     async def test_the_inbox_handles_a_message_once(self, broker: Broker, name: str, mode: InboxMode) -> None:
+        """Messages 1 and 2 are each published twice with the same id, and the inbox stops both duplicates.
+
+        The handler sees message 2 twice only because its first attempt fails.
+        """
         handled: list[int] = []
         transactional = "db" if mode == "transactional" else False
 
@@ -94,7 +99,8 @@ class AppStoreConformance(AppKit):
             with pytest.raises(ExceptionGroup, match="has no transactions"):
                 app.build()
             pytest.skip("the broker has no Transactions")
-        # The outbox has no ordered source of its own.
+        # The outbox is read in order by key. If `ordered_source` returns the plain name, the broker has no special
+        # source for that, and its ordinary queue must keep this order.
         needs_key_order = OutboxSources.of(broker).ordered_source(name) == name
         if needs_key_order and "key" not in broker.capabilities_of(Subscription(name, ordered_by="key")).ordered_by:
             with pytest.raises(ExceptionGroup, match="ordered_by='key'"):

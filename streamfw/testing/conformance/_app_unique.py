@@ -1,4 +1,9 @@
-"""Conformance tests of unique messages, cancelling and rescheduling. A broker without `UniqueMessages` refuses them."""
+"""Conformance tests of unique messages, cancelling and rescheduling. A broker without `UniqueMessages` refuses them.
+
+At most one message with a given *unique key* waits in a queue. In ``publish_unique(name, payload, unique_key)``,
+`if_waiting` says what happens to a second one: by default the first is kept. `AppKit.until` waits for a condition, and
+`AppKit.still` asserts that no further message arrives.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +48,7 @@ class AppUniqueConformance(AppKit):
             assert (await app.publish_unique(name, 5, "b")).how == "new"
             await app.resume(see)
             await self.until(lambda: sorted(handled) == [3, 5], "one of each key")
+            # For `window` seconds, the message counts as waiting even after it was handled.
             assert (await app.publish_unique(name, 6, "a", window=3600)).how == "new"
             await self.until(lambda: sorted(handled) == [3, 5, 6], "the key is free again")
             assert (await app.publish_unique(name, 7, "a")).how == "kept", "in the window, although it is done"

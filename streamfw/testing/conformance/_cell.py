@@ -1,11 +1,16 @@
-"""The harness of the promise tests. A *cell* is one test on one broker, either ordered by key or unordered.
+"""The harness of the promise tests, which check a broker's guarantees with real processes that are stopped and killed.
 
-A test uses its `Cell` to start, stop and kill worker processes (*replicas*), to publish messages (`Item`), and to judge
-the result. Each process runs a `ProcessPlan`. Its handlers do what an item's `act` says, and record each step in the
-`Ledger`, a file that the test reads.
+A *promise* is a guarantee that `PROMISES` lists, such as "delivery" (at least once). A broker may declare an exemption
+from a promise, which names here call an "exception". A *cell* is one test on one broker, either ordered by key or
+unordered.
 
-A *promise* is a guarantee that `PROMISES` lists. A broker may declare an exemption from one, which names here call an
-"exception".
+A test uses its `Cell` in four steps:
+- It starts worker processes (*replicas*). Each runs a `ProcessPlan`, the description of its app.
+- It publishes messages (`Item`). The `act` of an item says what its handler does. For example, "hold pass" blocks at
+  the first delivery, and returns at the second.
+- It stops or kills processes, and waits for the effects. The handlers record each step in the `Ledger`, a file that the
+  test reads.
+- It calls `Cell.judge`, which compares the result with what the broker has promised.
 """
 
 from __future__ import annotations
@@ -53,7 +58,7 @@ class TaskReplica:
     def terminate(self) -> None:
         self._stop.set()
 
-    kill = terminate
+    kill = terminate  # a task cannot be killed, so it stops gracefully
 
 
 Replica: TypeAlias = Process | TaskReplica
@@ -62,7 +67,8 @@ Replica: TypeAlias = Process | TaskReplica
 def split_options(plan_type: type[ProcessPlan], ordered_by: str | None, options: dict[str, Any]) -> dict[str, Any]:
     """Return the keyword arguments for a plan of the class `plan_type`.
 
-    Options that its class lacks go to the subscriber.
+    An option that is a field of that class is passed as it is. All others are collected under "options", for
+    ``@subscriber``.
     """
     field_names = {option.name for option in fields(plan_type)}
     plan_options = {name: value for name, value in options.items() if name in field_names}
@@ -78,6 +84,7 @@ def subscription_of(plan: ProcessPlan) -> tuple[Broker, Subscription]:
 
 
 async def _result_of(condition: Callable[[], object]) -> object:
+    """Call `condition`, which may be sync or async, and return its result."""
     result = condition()
     return await result if inspect.isawaitable(result) else result
 
@@ -97,13 +104,18 @@ class Cell(ABC):
     Otherwise it is skipped.
     """
     published_by_app = True
-    """False if the messages are changes of a table, which have no headers and no other names."""
+    """False if the messages are the captured changes of a database table.
+
+    Such messages have no headers, and cannot be sent to other names.
+    """
     requeues = True
     """False if dead letters cannot return to the source."""
     claims_together = False
     """True if the messages of a claim stay locked until the last of them is settled."""
     may_have_long_lease = False
-    """True if the suite may be older than the tests that wait for leases."""
+    """True if the broker's test class may have been written before the tests that wait for leases existed, so that its
+    lease may be too long for them.
+    """
 
     def __init__(
         self, site: Workspace, ordered: bool, launch: Launcher, patience: float, takeover: float = 0.0
@@ -170,7 +182,7 @@ class Cell(ABC):
     async def start(self, **options: Any) -> Replica:
         """Start a process, and wait until its app runs."""
         replica = self.launch(**options)
-        # A server may let a start wait for the transactions of other tests.
+        # Wait four times as long as usual, because a server may let a start wait for the transactions of other tests.
         await self.until(f"{replica.name} has started", lambda: self.noted("started", replica), patience=4)
         return replica
 
@@ -186,11 +198,14 @@ class Cell(ABC):
         await self.until(f"{member.name} is dead", lambda: not member.alive())
 
     async def register(self, **options: Any) -> None:
-        """Make the group exist, without leaving a process."""
+        """Start a process and stop it again, so that the group exists and collects messages."""
         await self.stop(await self.start(**options))
 
     def open_gate(self) -> None:
-        """Let the handlers of "hold" items return, and make "kill" items harmless."""
+        """Let the handlers of "hold" items return, and make "kill" items harmless.
+
+        The *gate* is a file, whose existence the handlers in all processes check.
+        """
         (self.site.directory / "open").touch()
 
     async def close(self) -> None:
@@ -240,7 +255,10 @@ class Cell(ABC):
             return None
 
     async def letters(self) -> DeadLettersByItem:
-        """Return the dead letters by their items."""
+        """Return the dead letters by their items.
+
+        If the broker cannot list dead letters, consume them from their queue, and remember them for later calls.
+        """
         if (stored := await self.dead_letters()) is not None:
             return {self.item_of(dead_letter.body): dead_letter for dead_letter in await stored.list()}
         if self._dead_letter_reader is None:
@@ -273,11 +291,13 @@ class Cell(ABC):
         return self.handled(group).keys() >= set(items)
 
     async def have_ended(self, items: Iterable[Item]) -> bool:
-        """Return whether each of them was handled, or is a dead letter."""
+        """Return whether each of `items` was handled, or is a dead letter."""
         return set(items) <= {*self.handled(), *await self.letters()}
 
     def states(self) -> dict[str, bool]:
-        """Return whether each running process is healthy, by the text "state: reason" of its latest health entry."""
+        """Return the latest health entry of each running process, as a mapping from its text, "state: reason", to
+        whether the process is healthy.
+        """
         latest = {entry.replica: entry for entry in self.ledger.of("health")}
         return {
             latest[replica.name].text: bool(latest[replica.name].count)
@@ -286,7 +306,7 @@ class Cell(ABC):
         }
 
     def is_in(self, state: str, *words: str, ok: bool = True) -> bool:
-        """Return whether a process is in this state, with these words in its reason."""
+        """Return whether a process is in this state, with these words in its reason, and its health is `ok`."""
         texts = [text for text, healthy in self.states().items() if healthy == ok and text.startswith(f"{state}:")]
         return any(all(word in text for word in words) for text in texts)
 
@@ -302,8 +322,9 @@ class Cell(ABC):
     async def until(self, what: str, condition: Callable[[], object], tick: float = 0.03, patience: int = 1) -> None:
         """Poll `condition` every `tick` seconds until it is true. `what` describes it for the failure message.
 
-        The wait fails after `patience` times the cell's patience. Only sleeps without a newly started or handled item
-        count, so a loaded machine gets more time. It also fails if a process has raised an error.
+        The wait fails after `patience` times the cell's patience. Only the sleeps between two polls count, so a loaded
+        machine gets more time. The count starts again whenever a new item is started or handled. It also fails if a
+        process has raised an error.
         """
         idle_seconds = 0.0
         progress = 0
@@ -317,7 +338,10 @@ class Cell(ABC):
             idle_seconds = idle_seconds + tick if progress == previous_progress else 0.0
 
     def _fail_unless_in_takeover(self, what: str, overdue_seconds: float) -> None:
-        """Fail, unless the messages of a dead process may still come."""
+        """Fail the test, unless a process has died and its messages may still be on their way to another one.
+
+        `overdue_seconds` is the time since the normal patience ran out.
+        """
         message = f"waiting until {what}; {len(self.handled())} handled, states: {self.states()}"
         if self._takeover and any(
             not replica.alive() and not self.noted("stopped", replica) for replica in self._replicas
@@ -337,6 +361,7 @@ class Cell(ABC):
 
     async def until_all_work(self) -> None:
         """Wait until each process has its share of the keys or partitions, which takes some time after a start."""
+        # Publish rounds of messages with 12 different keys, until every process has started a handler.
         for _ in range(int(4 * self._patience)):
             await self.until_handled(await self.publish(*self.items(12)))
             if len({entry.replica for entry in self.ledger.of("begin")}) == len(self._replicas):
@@ -362,7 +387,8 @@ class Cell(ABC):
     async def fence(self) -> None:
         """Publish messages with new keys, and wait until they are handled.
 
-        Messages that were due before have then been fetched.
+        This is a barrier: messages that were due before it have then been fetched. So a test can assert that a message
+        has *not* come.
         """
         await self.until_handled(await self.publish(*self.items(6, f"fence{next(self._item_numbers)}-{{}}")))
 
@@ -413,7 +439,10 @@ class Cell(ABC):
             self.judge(promise, await _result_of(condition), what)
 
     def refuses(self, feature: str, **options: Any) -> bool:
-        """Return whether the build refuses these options. A subclass may know for which features it must."""
+        """Return whether the build refuses these options.
+
+        `feature` names what the options need. It is for a subclass that knows which features its broker must refuse.
+        """
         try:
             self.plan(**options).service().app.build()
         except ExceptionGroup:
@@ -432,5 +461,6 @@ class Cell(ABC):
         latest: dict[str, Item] = {}
         for item in items if self.ordered else ():
             if previous := latest.get(item.key):
+                # `place` is an entry's position in the ledger, and so its order in time.
                 assert handled[previous][0].place < starts[item][0].place, f"{item} has overtaken {previous}"
             latest[item.key] = item

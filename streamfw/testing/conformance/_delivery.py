@@ -3,6 +3,9 @@
 ``self.member(broker, name, group)`` opens a connection with one source, like one process of the group. Its
 `Member.take` fetches a number of deliveries, and `Member.poll` fetches once. ``self.another(broker)`` is the broker as
 a second process configures it.
+
+The class attributes are in seconds: `patience` is the wait for something that must come, `quiet` the wait for something
+that must not, and `grace` the time that an event may be late.
 """
 
 from __future__ import annotations
@@ -58,6 +61,7 @@ class DeliveryConformance(ConformanceKit):
             taken: list[Delivery] = []
 
             async def work(member: Member) -> None:
+                """Fetch and acknowledge until nothing has come for `quiet` seconds."""
                 while chunk := await member.poll(self.quiet, limit=5):
                     taken.extend(chunk)
                     await member.acknowledge(chunk)
@@ -95,6 +99,10 @@ class DeliveryConformance(ConformanceKit):
     async def test_what_was_published_before_the_first_group(
         self, broker: Broker, name: str, capabilities: Capabilities
     ) -> None:
+        """A broker that declares `kept` stores such messages for the first group.
+
+        Any other refuses them as `Unroutable`.
+        """
         async with broker.connect() as connection:
             early = [outgoing(name, body, key="one") for body in numbered(5)]
             results = result_per_message(early, await connection.publish(early))
@@ -155,8 +163,9 @@ class DeliveryConformance(ConformanceKit):
         ['"; drop table x; --', "two words", "ünïcödé", "../../../etc/passwd", "%s{}$1", "UPPER", "x" * 200],
     )
     async def test_an_odd_name_works_or_is_refused(self, broker: Broker, name: str, odd: str) -> None:
+        """A name with special characters either works unchanged, or is refused with a `StreamError` that has a text."""
         odd = f"{name}{odd}"
-        refusal = "it worked"
+        refusal = "it worked"  # not empty, so that the last assertion passes without an error
         try:
             async with self.member(broker, odd) as member:
                 message = outgoing(odd, b"x")

@@ -1,8 +1,13 @@
-"""Conformance tests of a `JournalStore`, where shared readers record their claims on a log.
+"""Conformance tests of a `JournalStore`.
 
-A journal is an append-only list of rows, with snapshots of the state up to a row. ``exchange(seen, stamp, row)``
-appends `row` unless it is None, and returns the *tail*: all rows after the row with the number `seen` and the time
-`stamp`. It returns None if the journal lacks that row.
+Several processes can share the reading of one log. They agree on who handles which message by appending their claims to
+a *journal*, an append-only list of rows in a store. A journal also keeps snapshots of the state up to a row, so that
+older rows can be deleted.
+
+A position in a journal is a pair: `seen` is the number of a row, and `stamp` is its time.
+``exchange(seen, stamp, row)`` appends `row` unless it is None, and returns the *tail*, which is the rows after that
+position. It returns None if the journal lacks the position. ``snapshots()`` returns (seen, stamp, data) of each
+snapshot, the newest first.
 """
 
 from __future__ import annotations
@@ -28,6 +33,7 @@ class JournalConformance(StoreKit):
         store = JournalStore.of(connected_store)
         rows = [bytes([number]) for number in range(4)]
         journals = [await store.open_journal(name, "group") for _ in rows]
+        # A new journal has one empty snapshot.
         seen, stamp, snapshot = (await journals[0].snapshots())[0]
         assert snapshot == b""
         tails = await asyncio.gather(
@@ -37,6 +43,7 @@ class JournalConformance(StoreKit):
         full_tail = await journals[0].exchange(seen, stamp, None)
         assert full_tail is not None
         assert sorted(full_tail.rows) == rows
+        # Each reader's tail is the start of the full tail, up to its own row.
         for journal, row, tail in zip(journals, rows, tails, strict=True):
             end = full_tail.rows.index(row) + 1
             assert tail is not None
@@ -51,6 +58,7 @@ class JournalConformance(StoreKit):
         store = JournalStore.of(connected_store)
         with closing(await store.open_journal(name, "group")) as journal:
             saved = [(await journal.snapshots())[0]]  # (row number, time, data) of each snapshot, the newest first
+            # Append three rows, and save a snapshot after each.
             for data in (b"1", b"2", b"3"):
                 seen, stamp, _ = saved[0]
                 tail = await journal.exchange(seen, stamp, data)
@@ -58,6 +66,8 @@ class JournalConformance(StoreKit):
                 saved.insert(0, (seen + 1, tail.times[-1], data))
                 await journal.save(*saved[0])
             assert list(await journal.snapshots()) == saved[:2]
+            # ``[:2]`` is a snapshot's position. `saved[1]` is the second newest snapshot, and `saved[3]` is the initial
+            # one.
             assert await journal.exchange(*saved[1][:2], None) is not None, "the older snapshot can be continued"
             assert await journal.exchange(*saved[3][:2], None) is None, "earlier rows are deleted"
             await store.drop_journal(name, "group")

@@ -1,7 +1,8 @@
 """The base of all conformance tests: the hooks that a broker's suite overrides, and helpers for the tests.
 
-A *suite* is the test class of one broker. A `Member` is one source that a test drives by hand, in the place of a
-process of a group.
+A *suite* is the test class of one broker. A *source* is the object from which a subscriber fetches deliveries, and to
+which it reports their outcomes (it *settles* them). A `Member` is one source that a test drives by hand, in the place
+of a process of a group.
 """
 
 from __future__ import annotations
@@ -74,7 +75,7 @@ class ConformanceKit:
     def unreachable(self, broker: Broker, password: str) -> Broker:
         """Return a broker of the same kind whose URL contains `password`. If it is a server, it must be unreachable."""
         scheme = broker.url.partition("://")[0]
-        url = f"{scheme}://somebody:{password}@127.0.0.1:1"
+        url = f"{scheme}://somebody:{password}@127.0.0.1:1"  # no server listens on port 1
         try:
             return type(broker)(f"{url}/nowhere")
         except ValueError:  # its URLs have no path
@@ -97,7 +98,8 @@ class ConformanceKit:
 
         It has 1,000 workers unless it is transactional, so it can take that many messages without settling them.
         """
-        if not options.get("transactional"):  # each may need its own connection there
+        # A transactional subscriber may need a database connection for each worker.
+        if not options.get("transactional"):
             options.setdefault("workers", MEMBER_WORKERS)
         subscription = Subscription(name, group, member=f"member-{uuid4().hex[:8]}", **options)
         async with broker.connect() as connection:
@@ -139,7 +141,7 @@ class Member:
             if self._pending_fetch is None:
                 self._fetch_limit = limit
                 self._pending_fetch = asyncio.create_task(self._fetch(limit, max_bytes))
-                # A failed test leaves it behind, and its result does not matter then.
+                # A failed test leaves the fetch behind. Retrieve its error, so that asyncio does not log it.
                 self._pending_fetch.add_done_callback(lambda task: task.cancelled() or task.exception())
             await asyncio.wait({self._pending_fetch}, timeout=max(0.0, deadline - time.monotonic()))
             if not self._pending_fetch.done():
@@ -201,9 +203,11 @@ class Member:
         assert await self.settle(deliveries) == []
 
     async def flush(self) -> None:
+        """Wait until the source has made its settlements durable."""
         await self.source.flush(asyncio.get_running_loop().time() + self._patience)
 
     async def reopen(self) -> None:
+        """Reopen the source, and try again after each transient error until the patience runs out."""
         deadline = time.monotonic() + self._patience
         while True:
             try:

@@ -1,4 +1,5 @@
-"""The ledger of a promise test: a file to which all its threads and processes append what happens.
+"""The ledger of a promise test: a file to which all its threads and processes append what happens. A promise test
+checks a guarantee of a broker with worker processes that it starts and kills.
 
 Each line is an `Entry` as JSON, and the order of the lines is the order of the events. The test reads the file to see
 what its worker processes have done.
@@ -15,6 +16,7 @@ from typing import Any, Final
 
 import msgspec
 
+# The consumer groups of the tests. Only tests of several groups use the second one.
 MAIN_GROUP: Final = "main"
 OTHER_GROUP: Final = "other"
 
@@ -22,7 +24,8 @@ OTHER_GROUP: Final = "other"
 class Item(msgspec.Struct, frozen=True):
     """The payload of a test message.
 
-    `number` tells items apart, and `act` lists what the handler does at each delivery.
+    `key` is the message's key, and `number` tells items apart. `act` has one word for each delivery, which says what
+    the handler does. For example, "fail pass" raises an error first, and succeeds at the retry.
     """
 
     key: str
@@ -42,7 +45,8 @@ class Entry(msgspec.Struct, omit_defaults=True, repr_omit_defaults=True):
     - `replica`: the name of the process.
     - `text`, `count`: details that depend on the kind. The `count` of a "begin" is its attempt.
     - `time`: by `time.monotonic`.
-    - `place`: the position in the file. It is set when the entry is read.
+    - `place`: the byte offset of the line's end in the file, which orders entries of different kinds. It is set when
+      the entry is read.
     """
 
     kind: str
@@ -60,6 +64,8 @@ class Ledger:
     """Appends entries to the ledger's file, and reads those of all processes. Thread-safe."""
 
     def __init__(self, path: Path) -> None:
+        # Append mode without a buffer makes each entry a single write at the end, so the lines of different processes
+        # do not mix.
         self._file = open(path, "a+b", buffering=0)  # noqa: SIM115, `close` closes it
         self._lock = threading.RLock()
         self._entries_by_kind: defaultdict[str, list[Entry]] = defaultdict(list)

@@ -3,6 +3,9 @@
 ``self.member(broker, name)`` opens a connection with one source, like one process of a group. ``self.another(broker)``
 is the broker as a second process configures it. A *cut* breaks every connection, by the suite's hook
 `ConformanceKit.interrupt`.
+
+`Member.take` fetches a number of deliveries, and `Member.poll` fetches once. `self.patience` is the wait for something
+that must come, and `self.quiet` the wait for something that must not.
 """
 
 from __future__ import annotations
@@ -53,7 +56,7 @@ class LifecycleConformance(ConformanceKit):
 
     async def test_stop_ends_a_pending_fetch(self, broker: Broker, name: str) -> None:
         async with self.member(broker, name) as member:
-            await member.expect_nothing(self.quiet / 2)
+            await member.expect_nothing(self.quiet / 2)  # leaves a fetch pending
             started_at = time.monotonic()
             assert await member.stop() == []
             assert time.monotonic() - started_at < self.grace + 1
@@ -63,7 +66,7 @@ class LifecycleConformance(ConformanceKit):
         async with broker.connect() as connection:
             source = await connection.open(Subscription(name))
             fetch = asyncio.create_task(_fetch_outcome(source.fetch, 1))
-            await asyncio.wait({fetch}, timeout=self.quiet / 2)
+            await asyncio.wait({fetch}, timeout=self.quiet / 2)  # give the fetch time to start waiting
             await source.close()
             await asyncio.wait({fetch}, timeout=self.patience)
             assert fetch.done(), "a pending fetch ends with its source"
@@ -116,22 +119,23 @@ class LifecycleConformance(ConformanceKit):
             sent_ids = [
                 message_id for number in range(40) for message_id in await first.send(name, b"x", key=f"key-{number}")
             ]
-            of_first = await first.poll(self.patience, limit=5)
-            assert of_first
+            taken_by_first = await first.poll(self.patience, limit=5)
+            assert taken_by_first
             await first.stop()
-            of_second = await second.take_all(self.quiet)
-            await second.acknowledge(of_second)
-            assert not set(ids(of_first)) & set(ids(of_second)), "what is out stays ours after stop"
-            await first.acknowledge(of_first)
+            taken_by_second = await second.take_all(self.quiet)
+            await second.acknowledge(taken_by_second)
+            assert not set(ids(taken_by_first)) & set(ids(taken_by_second)), "what is out stays ours after stop"
+            await first.acknowledge(taken_by_first)
             await first.close()
-            remaining = await second.take(40 - len(of_first) - len(of_second))
-            assert sorted(ids(of_first + of_second + remaining)) == sorted(sent_ids), (
+            remaining = await second.take(40 - len(taken_by_first) - len(taken_by_second))
+            assert sorted(ids(taken_by_first + taken_by_second + remaining)) == sorted(sent_ids), (
                 "settled, given to the other, or released: once"
             )
             await second.acknowledge(remaining)
             await second.expect_nothing(self.quiet)
 
     async def test_flush_and_close_lose_no_settlement(self, broker: Broker, name: str) -> None:
+        """Of 200 deliveries, 120 are acknowledged just before the close. Exactly the other 80 come back."""
         async with self.member(broker, name) as first:
             sent_ids = [
                 message_id
@@ -159,6 +163,7 @@ class LifecycleConformance(ConformanceKit):
     async def test_handles_of_a_closed_connection_say_so(
         self, broker: Broker, name: str, capabilities: Capabilities
     ) -> None:
+        """After the connection has closed, calls on it and on its source raise `BrokerClosed`."""
         async with self.member(broker, name) as member:
             await member.send(name, b"x")
             taken = await member.take(1)
@@ -198,6 +203,7 @@ class LifecycleConformance(ConformanceKit):
         assert fetch.result() in ("nothing", "BrokerClosed")
 
     async def test_two_connections_are_apart(self, broker: Broker, name: str) -> None:
+        """Closing one connection neither closes another one, nor loses the message that it has published."""
         async with self.member(broker, name) as member:
             async with self.member(broker, f"{name}.other") as other:
                 await other.send(name, b"x")
@@ -217,6 +223,7 @@ class LifecycleConformance(ConformanceKit):
             await member.flush()
             if await self.interrupt(broker):
                 await self._check_after_cut(member, taken, sent_ids)
+            # The suite cannot break connections, so close the member instead, and let a successor go on.
             else:
                 await member.close()
                 async with self.member(self.another(broker), name) as successor:
@@ -252,6 +259,7 @@ class LifecycleConformance(ConformanceKit):
             was_cut = await self.interrupt(broker)
             message = outgoing(name, b"after")
             deadline = time.monotonic() + self.patience
+            # A result that is not None is an error, so publish until there is none.
             while any(await member.connection.publish([message])):
                 assert time.monotonic() < deadline, "publishing did not recover"
                 await asyncio.sleep(0.05)  # there is no event for a server that comes back
@@ -279,8 +287,10 @@ class LifecycleConformance(ConformanceKit):
             assert SECRET not in text
 
     async def test_capabilities_are_whole(self, broker: Broker, name: str, capabilities: Capabilities) -> None:
-        """The declared capabilities have valid values, and `mistakes` accepts a plain name but no unknown source
-        object.
+        """The declared capabilities have valid values.
+
+        `Broker.mistakes`, which lists what is wrong with a subscription, accepts a plain name and refuses an unknown
+        source object.
         """
         assert isinstance(capabilities, Capabilities)
         assert capabilities.prefetch >= 1

@@ -1,7 +1,8 @@
 """Conformance tests of an `OffsetStore`, which keeps the offsets of groups in streams.
 
-A `Place` names the offset of one group in one stream. A `Bookmark` is one reader's handle on it. Its `take` makes it
-the owner and returns the stored offset, and only the owner can `store`.
+A `Place` names the offset of one group in one stream. A `Bookmark` is one reader's handle on that offset.
+`Bookmark.take` makes the reader the owner, and returns the stored offset or None. Only the owner can `store` an offset,
+and `is_ours` says whether the reader is still the owner.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ async def open_bookmark(store: OffsetStore, place: Place) -> AsyncIterator[Bookm
 class OffsetsConformance:
     """Tests of an `OffsetStore`.
 
-    A suite needs a fixture ``kept`` that returns the store, and an unused `Place` in it.
+    A suite needs a fixture ``kept`` that returns a pair: the store, and an unused `Place` in it.
     """
 
     async def test_nothing_is_stored_at_first(self, kept: tuple[OffsetStore, Place]) -> None:

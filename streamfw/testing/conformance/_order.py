@@ -1,7 +1,8 @@
 """Conformance tests of ordering by key or by partition, over all members of a group.
 
-A `Member` is a connection with one source, like one process of the group. A delivery's *lane* is the value by which the
-runtime runs deliveries one after another.
+A `Member` is a connection with one source, like one process of the group. Its `take` fetches a number of deliveries,
+and its `poll` fetches once. A delivery's *lane* stands for its key or partition: the runtime runs the deliveries of one
+lane one after another.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ class OrderConformance(ConformanceKit):
                 elif order == "key":
                     assert all(len(lanes_of_key) == 1 and None not in lanes_of_key for lanes_of_key in lanes.values())
                     assert lanes["a"] != lanes["b"]
+                # Two keys may be in one partition, so their lanes need not differ.
                 else:
                     assert all(len(lanes_of_key) == 1 and None not in lanes_of_key for lanes_of_key in lanes.values())
                 await member.acknowledge(taken)
@@ -46,6 +48,10 @@ class OrderConformance(ConformanceKit):
     async def test_a_key_is_in_order_over_the_members(
         self, broker: Broker, name: str, capabilities: Capabilities
     ) -> None:
+        """Two members fetch at once.
+
+        They never have messages of the same key at the same time, and each key stays in order.
+        """
         needs(capabilities.ordered_by, "order")
         for number, order in enumerate(sorted(capabilities.ordered_by)):
             topic = f"{name}.{number}"
@@ -58,6 +64,7 @@ class OrderConformance(ConformanceKit):
                 taken: list[Delivery] = []
                 holders: dict[str | None, Member] = {}  # the member that has unsettled messages of each key
 
+                # The defaults bind the values of this iteration.
                 async def work(
                     member: Member, taken: list[Delivery] = taken, holders: dict[str | None, Member] = holders
                 ) -> None:
@@ -66,7 +73,8 @@ class OrderConformance(ConformanceKit):
                             assert holders.setdefault(key, member) is member, f"{key} went to two members at once"
                         taken.extend(chunk)
                         await asyncio.sleep(0.01)  # long enough for the other member to get a wrong message
-                        for delivery in chunk:  # first, because the server frees a key before its reply arrives
+                        # Before the acknowledgement, because the server frees a key before its reply arrives here.
+                        for delivery in chunk:
                             holders.pop(delivery.key, None)
                         await member.acknowledge(chunk)
 
@@ -116,6 +124,7 @@ class OrderConformance(ConformanceKit):
 
 
 def _assert_in_order(taken: list[Delivery]) -> None:
+    """Assert that the numbers in the bodies rise within each key, and that none is missing or repeated."""
     by_key: dict[str | None, list[int]] = {}
     for delivery in taken:
         by_key.setdefault(delivery.key, []).append(int(delivery.body))

@@ -1,8 +1,14 @@
-"""Starts the worker processes of the promise tests, which a test can stop and kill. Each runs a *plan*, a `Servable`.
+"""Starts the worker processes of the promise tests, which check a broker's guarantees by stopping and killing
+processes.
 
-On Linux, a fork server has imported streamfw, so a process starts in milliseconds. Elsewhere a fork is not safe, and
-each process is a new interpreter. A plan travels through a pipe, so no file or command line has its passwords. Only the
-new process unpickles it, so processes share nothing that a broker's module creates when it is imported.
+Each process runs a *plan*, a picklable object with a method ``serve`` (`Servable`). `launcher` yields the function that
+starts such a process, in one of two ways:
+- On Linux, a *fork server* does it. That is a helper process that has imported streamfw, so each of its forks starts in
+  milliseconds.
+- Elsewhere a fork is not safe, and each process is a new interpreter.
+
+A plan travels through a pipe, so no file or command line has its passwords. Only the new process unpickles it, so
+processes share nothing that a broker's module creates when it is imported.
 """
 
 from __future__ import annotations
@@ -57,7 +63,8 @@ class _StartRequest(NamedTuple):
 class Process:
     """A handle on a worker process.
 
-    Only `has_ended` reaps the process, so a signal never reaches another one with the same id.
+    The system reuses a process id only after the process was reaped, and only `has_ended` reaps it. `send` checks
+    `alive` first, so a signal never reaches another process with the same id.
     """
 
     def __init__(self, name: str, pid: int, has_ended: Callable[[], bool]) -> None:
@@ -111,11 +118,16 @@ def _send(interpreter: subprocess.Popen[bytes], request: _StartRequest | int) ->
 
 
 def _query_fork_server(server: subprocess.Popen[bytes], request: _StartRequest | int) -> int:
+    """Send a request to the fork server, and return the number that it replies. `_serve_forks` describes both."""
     _send(server, request)
     return int(cast("IO[bytes]", server.stdout).readline())
 
 
 def _fork(server: subprocess.Popen[bytes], plan: Servable) -> Process:
+    """Start `plan` in a fork of `server`.
+
+    The process is the server's child, so only the server can tell whether it has ended.
+    """
     pid = _query_fork_server(server, _StartRequest.of(plan))
     return Process(plan.name, pid, lambda: _query_fork_server(server, pid) == pid)
 
@@ -142,24 +154,24 @@ def _serve_forks() -> None:
     """
     for module in sys.argv[1:]:
         import_module(module)
-    gc.freeze()
+    gc.freeze()  # the forks' garbage collector then leaves the shared memory pages alone
     try:
         while True:
             request = pickle.load(sys.stdin.buffer)
             if isinstance(request, int):
                 pid, _ = os.waitpid(request, os.WNOHANG)
             else:
-                pid = os.fork() or _run_plan(request)
+                pid = os.fork() or _run_plan(request)  # `fork` returns 0 in the child, and `_run_plan` never returns
             os.write(1, b"%d\n" % pid)
     finally:
-        os.killpg(os.getpid(), signal.SIGKILL)  # its own group
+        os.killpg(os.getpid(), signal.SIGKILL)  # the server leads the process group of all its forks
 
 
 def _serve_one() -> None:
     """Run the one plan that arrives on stdin, in a spawned interpreter. Exit when stdin closes."""
 
     def exit_when_stdin_closes() -> None:
-        os.read(0, 1)
+        os.read(0, 1)  # returns when the test's process closes the pipe, or dies
         os._exit(1)
 
     request = pickle.load(sys.stdin.buffer)
@@ -182,10 +194,14 @@ def _run_plan(request: _StartRequest) -> NoReturn:
     except BaseException:
         traceback.print_exc()
     finally:
-        os._exit(0)
+        os._exit(0)  # a fork must not return into the fork server's loop
 
 
 def _unpickle_plan(request: _StartRequest) -> Servable:
+    """Return the plan of `request`.
+
+    If it cannot be unpickled, tell the test by a "crashed" entry in its ledger file.
+    """
     try:
         return cast("Servable", pickle.loads(request.plan))
     except Exception as error:

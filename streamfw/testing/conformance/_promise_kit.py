@@ -1,8 +1,9 @@
 """The base of the promise tests: their hooks, the decorator `Check`, and the fixture ``cell``.
 
-A *promise* is a guarantee that `PROMISES` lists, and a broker may declare exemptions. A *suite* is the test class of
-one broker. Each test runs twice, unordered and ordered by key, and gets a `Cell`, which starts and kills worker
-processes.
+A *promise* is a guarantee that `PROMISES` lists, such as at-least-once delivery. A broker may declare exemptions, which
+are promises that it does not keep. A *suite* is the test class of one broker. Each test runs twice, unordered and
+ordered by key, and gets a `Cell`, which starts and kills worker processes. A *plan* (`ProcessPlan`) is the picklable
+description of one such process.
 """
 
 from __future__ import annotations
@@ -38,7 +39,8 @@ _LAUNCHER = pytest.StashKey[Launcher]()
 class Check:
     """A decorator that says which promise a test checks.
 
-    - `promise`: an exemption from it skips the test, so a test of several rules has None.
+    - `promise`: a key of `PROMISES`. The test is skipped if the broker is exempt from it. A test of several promises
+      has None, and checks the exemptions itself.
     - `kills`: the test kills processes, so it needs messages that outlive their process.
     """
 
@@ -47,12 +49,13 @@ class Check:
 
     def __call__(self, test: TestT) -> TestT:
         assert self.promise is None or self.promise in PROMISES
-        vars(test)["check"] = self
+        vars(test)["check"] = self  # the fixture `cell` reads it
         return test
 
     def skip_unless_it_applies(self, cell: Cell) -> None:
         if self.kills and cell.broker.process_local:
             pytest.skip("the broker's messages die with their process")
+        # A cell with `proves_exceptions` runs the test all the same, to show that the exemption is real.
         if self.promise is not None and not cell.proves_exceptions:
             cell.needs(self.promise)
 
@@ -97,7 +100,7 @@ class PromiseKit(ConformanceKit):
         the result of `another`."""
         other = self.another(broker)
         if broker.process_local:
-            return lambda: other
+            return lambda: other  # the plan then runs in a task of this process, and is not pickled
         try:
             return partial(pickle.loads, pickle.dumps(other))
         except (pickle.PicklingError, TypeError, AttributeError) as error:
@@ -124,6 +127,7 @@ class PromiseKit(ConformanceKit):
     async def _running_cell(
         self, broker: Broker, check: Check, ordered: bool, directory: Path, launch: Launcher
     ) -> AsyncIterator[Cell]:
+        """Yield a running cell with a new queue name and directory, or skip the test if it cannot run on `broker`."""
         name = f"conformance.{uuid4().hex[:12]}"
         site = Workspace(name, directory / name)
         if not has_declared(broker, Subscription(name)):
@@ -148,10 +152,12 @@ class PromiseKit(ConformanceKit):
 def _has_foreign_exemptions(broker: Broker) -> bool:
     """Return whether the broker's `exemptions_of` comes from streamfw, or from another package than the broker.
 
-    Its suite may then be older than the promise tests, and know nothing of their hooks.
+    That is the case for a third-party subclass of a built-in broker. Its author has then not asked for the promise
+    tests, and the suite may be older than they are and lack their hooks.
     """
     declaring_class = next(cls for cls in type(broker).__mro__ if "exemptions_of" in vars(cls))
     package = declaring_class.__module__.partition(".")[0]
+    # The packages of the brokers that come with streamfw.
     built_in = {
         entry_point.module.partition(".")[0]
         for entry_point in schemes().values()
@@ -161,7 +167,9 @@ def _has_foreign_exemptions(broker: Broker) -> bool:
 
 
 def report_missing_hook(broker: Broker, reason: str) -> NoReturn:
-    """Fail the test, or skip it if the suite may be older than the hook."""
+    """Raise `NotImplementedError` because the suite lacks a hook, or skip the test if the suite may be older than the
+    hook.
+    """
     if _has_foreign_exemptions(broker):
         pytest.skip(reason)
     raise NotImplementedError(reason)

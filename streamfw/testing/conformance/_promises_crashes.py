@@ -4,6 +4,10 @@ Each test gets a `Cell`, which starts and kills worker processes, publishes item
 names. The second argument of `Cell.item` lists what the handler does at each delivery. "hold" blocks until
 `Cell.open_gate`, "pause" asks for a retry in a second, "nap" sleeps briefly, and "pass" returns. "kill" kills the
 process, so such an item is a poison message, or *killer*.
+
+A *takeover* is the move of a dead process's messages to another process, typically after their lease has expired. Of
+the options of a process, `lease` is in seconds, and ``static=True`` lets it replace a killed process at once, as a
+static member of a Kafka group does. `Cell.begins` lists the starts of an item's handler.
 """
 
 from __future__ import annotations
@@ -31,9 +35,9 @@ _MAX_LEASE_SECONDS: Final = 10.0  # with a longer lease, the test of many killer
 async def restart_until(
     cell: Cell, is_done: Callable[[], Awaitable[bool]], max_deaths: int, wait: float = 0.0, **options: Any
 ) -> bool:
-    """Start a process, and replace each that dies after `wait` seconds.
+    """Start a process, and each time it dies, start another one `wait` seconds later.
 
-    Return True once `is_done`, or False after `max_deaths` deaths.
+    Return True as soon as `is_done` returns true, or False after `max_deaths` deaths.
     """
     for _ in range(max_deaths):
         replica = cell.launch(lease=SHORT_LEASE_SECONDS, static=True, **options)
@@ -55,12 +59,12 @@ async def harmless_dead_letters(cell: Cell, killers: int) -> list[Item]:
     """
     options: dict[str, Any] = {"attempts": 3, "workers": 4}
     await cell.register(static=True, **options)
-    killer_indexes = {number * 60 // killers for number in range(killers)}
+    killer_indexes = {number * 60 // killers for number in range(killers)}  # evenly spread
     items = [cell.item(f"key{number % 7}", "kill" if number in killer_indexes else "") for number in range(60)]
     await cell.publish(*items)
     have_ended = await restart_until(cell, partial(cell.have_ended, items), 5 * killers, **options)
     assert have_ended, f"{killers} deadly messages have not ended after {5 * killers} deaths"
-    return [item for item in await cell.letters() if not item.act]
+    return [item for item in await cell.letters() if not item.act]  # a harmless item has no `act`
 
 
 def _has_started(cell: Cell, item: Item, times: int) -> bool:
@@ -76,10 +80,11 @@ async def _require_short_lease(cell: Cell) -> None:
 
 
 class CrashPromises(PromiseKit):
-    """Tests that kill processes while they have messages."""
+    """Tests that kill processes while they have unsettled messages."""
 
     @Check("delivery", kills=True)
     async def test_at_least_once(self, cell: Cell) -> None:
+        """A process is killed in a handler. Its successor handles all messages, in the order of their keys."""
         victim = await cell.start(workers=4, lease=SHORT_LEASE_SECONDS)
         blocking = cell.item("key0", "hold pass")
         items = await cell.publish(*cell.items(4), blocking, *cell.items(4), *cell.items(4))
@@ -99,7 +104,7 @@ class CrashPromises(PromiseKit):
         await cell.until_ended(retried)
         items += await cell.publish(cell.item("retried"), blocking, *cell.items(3, "held"), *cell.items(20))
         await cell.until("a handler is at work", lambda: cell.begins(blocking))
-        await asyncio.sleep(self.quiet)  # the broker has the retry by then, if it takes it
+        await asyncio.sleep(self.quiet)  # time for the broker to store the retry, if it stores retries
         await cell.kill(victim)
         items += await cell.publish(cell.item("retried"), cell.item("held"))
         await cell.start(static=True)
@@ -108,6 +113,7 @@ class CrashPromises(PromiseKit):
 
     @Check("crash counts", kills=True)
     async def test_a_crash_counts_as_an_attempt(self, cell: Cell) -> None:
+        """The first attempt fails, and the process is killed in the second. The next delivery must be attempt 3."""
         victim = await cell.start(attempts=5, lease=3 * SHORT_LEASE_SECONDS, static=True)
         (item,) = await cell.publish(cell.item("key", "pause hold pass"))
         await cell.until("the second attempt runs", lambda: len(cell.begins(item)) == 2)
@@ -132,10 +138,12 @@ class CrashPromises(PromiseKit):
 
     @Check("poison message", kills=True)
     async def test_a_killer_takes_no_other_with_it(self, cell: Cell) -> None:
+        """One poison message among 40 harmless ones becomes a dead letter, and no harmless message does."""
         options: dict[str, Any] = {"attempts": 3, "workers": 4}
         await cell.register(static=True, **options)
         items = await cell.publish(cell.item("killer", "kill"), *cell.items(40, act="nap"))
         killer = items[0]
+        # If the broker is exempt, the killer never ends, and a few deaths are enough to show that.
         max_deaths = MAX_DEATHS if cell.keeps("poison message") else 5
         have_ended = await restart_until(cell, partial(cell.have_ended, items), max_deaths, **options)
         dead_letters = await cell.letters()
@@ -144,7 +152,7 @@ class CrashPromises(PromiseKit):
         if have_ended:
             assert dead_letters[killer].headers[ERROR_TYPE] == "ProcessDied"
         else:
-            cell.open_gate()
+            cell.open_gate()  # makes the killer harmless, so that the rest can be handled
             await cell.start(static=True, **options)
             await cell.until_handled(items)
 

@@ -1,11 +1,14 @@
 """Conformance tests of the promises about who owns a message: a dead process loses it, and a live one keeps it.
 
-The tests cannot know a broker's lease, so they measure how long the message of a killed process stays away.
+The tests cannot know a broker's lease, so they measure the *takeover*: the time until the message of a killed process
+is delivered to another one.
 
 Each test gets a `Cell`, which starts and kills worker processes, publishes items, and judges the promise that `Check`
 names. The second argument of `Cell.item` lists what the handler does at each delivery. "hold" blocks until
 `Cell.open_gate`, "wait" fails with a retry that no test outlasts, "cut" breaks the process's connections, and "pass"
 returns.
+
+`Cell.begins` lists the starts of an item's handler, and `Cell.keeps` says whether the broker makes a promise.
 """
 
 from __future__ import annotations
@@ -52,6 +55,7 @@ async def _assert_no_redelivery(
 
     `when` completes the failure message.
     """
+    # Wait for one and a half leases and a second, in ten steps, so that a failure shows early.
     for _ in range(10):
         await asyncio.sleep((1.5 * lease + 1) / 10)
         redelivered = [item for item in items if len(cell.begins(item)) > max_deliveries]
@@ -60,6 +64,7 @@ async def _assert_no_redelivery(
 
 async def _add_idle_process(cell: Cell) -> None:
     """Start another process, which would take any message whose lease expires."""
+    # The promise "free process" says that an idle process gets the messages that wait behind a slow handler.
     if cell.keeps("free process"):
         await cell.start(workers=4)
     else:
@@ -81,10 +86,12 @@ class LeasePromises(PromiseKit):
         and a retry waits. Then the handler runs as long again in a drain. An idle process is ready to take all of them.
         """
         cell.needs("delivery")
+        # First measure the lease. The successor of the killed process is the owner in the rest of the test.
         victim = await cell.start(lease=_LEASE_SECONDS)
         owner, lease = await measure_takeover(
             cell, victim, successor_runs_first=False, lease=_LEASE_SECONDS, prefetch=6
         )
+        # A waiting retry is included only if the broker stores its delay, which the promise "pause lasts" says.
         waiting = await cell.publish(cell.item("waiting", "wait")) if cell.keeps("pause lasts") else ()
         for item in waiting:
             await cell.until_ended(item)
@@ -99,7 +106,7 @@ class LeasePromises(PromiseKit):
         cell.open_gate()
         await cell.until_handled(items)
         await cell.until("the drain has ended", lambda: cell.noted("stopped", owner))
-        await cell.fence()
+        await cell.fence()  # any redelivery has been fetched after this
         cell.assert_order(items)
         if cell.keeps("no repeats"):
             redelivered = {item: cell.attempts(item) for item in (*items, *waiting) if cell.attempts(item) != [1]}
@@ -115,6 +122,7 @@ class LeasePromises(PromiseKit):
         await cell.until("a handler is at work", lambda: cell.begins(item))
         await cell.kill(victim)
         cell.launch(lease=_LEASE_SECONDS)
+        # True at the second delivery.
         await cell.until("the message of the killed process is delivered again", lambda: cell.begins(item)[1:])
         first, second = cell.begins(item)[:2]
         await _add_idle_process(cell)
@@ -128,9 +136,10 @@ class LeasePromises(PromiseKit):
         await cell.start(workers=4, lease=_LEASE_SECONDS)
         items = await cell.publish(*cell.items(10), cell.item("key0", "cut pass"), *cell.items(10))
         await cell.until("the connections are broken", lambda: cell.ledger.of("cut"))
-        if not cell.ledger.of("cut")[0].count:
+        if not cell.ledger.of("cut")[0].count:  # the number of broken connections
             pytest.skip("the broker connects to no server")
         items += await cell.publish(*cell.items(10))
-        patience = 2 + int(self.takeover / self.patience)  # a message that was lost on its way waits for its lease
+        # A multiple of the normal patience, because a message that was lost on its way waits for its lease.
+        patience = 2 + int(self.takeover / self.patience)
         await cell.until("all are handled after the connections broke", lambda: cell.has_handled(items), 0.1, patience)
         cell.assert_order(items)

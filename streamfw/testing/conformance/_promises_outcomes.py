@@ -3,6 +3,10 @@
 Each test gets a `Cell`, which starts and kills worker processes, publishes items, and judges the promise that `Check`
 names. The second argument of `Cell.item` lists what the handler does at each delivery. "hold" blocks, "pause" asks for
 a retry in a second, "fail" raises an error, "drop" raises `Drop`, and "pass" returns.
+
+A *promise* is a guarantee in `PROMISES`, and `Cell.keeps` says whether the broker makes it. `Cell.register` creates the
+group without leaving a process, so that messages wait. `Cell.attempts` lists the attempt number of each delivery of an
+item.
 """
 
 from __future__ import annotations
@@ -52,8 +56,11 @@ class OutcomePromises(PromiseKit):
 
     @Check("expiry")
     async def test_no_attempt_begins_after_the_deadline(self, cell: Cell) -> None:
+        """No handler starts after the publisher's ``expires=``, or after the subscriber's ``max_age=``."""
         options = _expiry_options(cell)
         await cell.register(**options)
+        # First ``expires=``, which needs a header. `stale` expires before any process runs, and `retried` before its
+        # retry is due. The third message of the key does not expire, and is handled.
         if cell.published_by_app:
             (stale,) = await cell.publish(cell.item("key"), expires=0.001)
             await asyncio.sleep(0.002)
@@ -63,6 +70,7 @@ class OutcomePromises(PromiseKit):
             await until_expired(cell, stale, retried)
             assert (cell.attempts(stale), cell.attempts(retried)[1:]) == ([], [])
             await cell.stop(replica)
+        # Then ``max_age=``.
         if cell.refuses("max_age", max_age=0.1):
             cell.judge("expiry", False, "the build refuses max_age=")
             return
@@ -74,6 +82,7 @@ class OutcomePromises(PromiseKit):
 
     @Check("requeue renews")
     async def test_a_requeued_letter_has_no_deadline(self, cell: Cell) -> None:
+        """A message that has expired into the dead letters is handled after a requeue."""
         if not cell.published_by_app or not cell.requeues:
             pytest.skip("dead letters cannot return to this source")
         options = _expiry_options(cell)
@@ -116,6 +125,11 @@ class OutcomePromises(PromiseKit):
 
     @Check("requests")
     async def test_a_request_gets_its_own_reply(self, cell: Cell) -> None:
+        """Concurrent requests each get their own reply, also after a retry. A request whose message is dropped times
+        out.
+
+        The handler replies with the number of its item.
+        """
         await cell.start(workers=4)
 
         def request(item: Item, timeout: float = 2 * self.patience) -> Awaitable[int]:
@@ -126,6 +140,6 @@ class OutcomePromises(PromiseKit):
             items = [cell.item("retried", "fail pass"), *cell.items(10)]
             assert await asyncio.gather(*map(request, items)) == [item.number for item in items]
         else:
-            unanswered = Item("key", 1)
+            unanswered = Item("key", 1)  # the broker is exempt, so even an ordinary request must time out
         with pytest.raises(ReplyTimeout):
             await request(unanswered, timeout=0.2)

@@ -2,6 +2,9 @@
 
 This holds whatever happens to the server or the publisher. Each test publishes under some fault, and then starts a
 worker process through its `Cell` to see that every accepted message arrives.
+
+An `Item` is the payload of a test message. Processes report to the test through the `Ledger`, a file of entries.
+`Cell.register` creates the group without leaving a process, so that published messages wait.
 """
 
 from __future__ import annotations
@@ -49,6 +52,7 @@ def _outage() -> Iterator[None]:
 
     break_connections()
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    # The maximum file size becomes 0, which stops a broker that writes to a local file.
     resource.setrlimit(resource.RLIMIT_FSIZE, (0, limits[1]))
     try:
         yield
@@ -60,9 +64,13 @@ def _outage() -> Iterator[None]:
 class _DyingPublisher(ProcessPlan):
     """The plan of a process that publishes, records what was accepted, and kills itself.
 
-    It publishes `first`, and then all of `calls` at once, with `in_outage` during an outage. It dies without a further
-    iteration of its event loop. A call that takes more than `timeout` seconds has accepted nothing. `client` is the
-    plan that builds its app.
+    It dies without a further iteration of its event loop, so a client cannot send buffered messages afterwards.
+
+    - `client`: the plan that builds its app.
+    - `first`: an item that it publishes alone and first, without a fault.
+    - `calls`: the items of each further publish call. All calls run at once.
+    - `in_outage`: whether these calls run during an `_outage`.
+    - `timeout`: a call that takes more than this many seconds has accepted nothing.
     """
 
     client: ProcessPlan
@@ -119,6 +127,7 @@ async def _publish_and_die(cell: Cell, calls: list[list[Item]], in_outage: bool,
         site=cell.site, client=client, first=first, calls=calls, in_outage=in_outage, timeout=timeout
     )
     publisher = cell.launch_plan(plan)
+    # `patience` is a multiple of the cell's normal wait.
     await cell.until("the publisher has died", lambda: not publisher.alive(), patience=2 + int(timeout))
     assert not cell.ledger.of("crashed"), cell.ledger.of("crashed")[0].text
     (entry,) = cell.ledger.of("accepted")
@@ -135,6 +144,7 @@ class PublishPromises(PromiseKit):
         await cell.register()
         calls = [cell.items(size) for size in (1, 1, 5, 50)]
         entry = await _publish_and_die(cell, calls, in_outage, self.patience + self.takeover)
+        # `first`, and 1 + 1 + 5 + 50.
         assert in_outage or len(entry.items) == 58, "a healthy broker accepts all messages"
         await _assert_all_arrive(cell, entry.items, "in an outage" if in_outage else "just before their publisher died")
 
@@ -148,6 +158,8 @@ class PublishPromises(PromiseKit):
         messages = [
             _message(name, cell.item("small")),
             _message(name, cell.item("headers"), limit, headers=padding),
+            # `stored=True` marks a body that the broker has accepted before, as in a dead letter. The client does not
+            # check its size.
             _message(name, cell.item("letter"), limit + MIB, stored=True),
             _message(name, cell.item("small")),
         ]
@@ -157,9 +169,14 @@ class PublishPromises(PromiseKit):
 
     @Check("delivery")
     async def test_a_refusal_of_the_server_reaches_the_publisher(self, cell: Cell) -> None:
+        """While the suite's hook `refusing` makes the server refuse, some publish reports an error, and all others
+        arrive.
+        """
         await cell.register()
         refusing = self.refusing(cell.broker, cell.site.name)
         if refusing is None:
+            # The hook is required only of a broker with a server. A trial process counts its network connections to
+            # find that out.
             if cell.broker.process_local or not (await _publish_and_die(cell, [], False, self.patience)).count:
                 pytest.skip("the broker connects to no server")
             report_missing_hook(

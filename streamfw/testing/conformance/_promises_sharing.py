@@ -4,6 +4,10 @@ Each test gets a `Cell`, which starts and kills worker processes, publishes item
 names. The second argument of `Cell.item` lists what the handler does at each delivery. "hold" blocks until
 `Cell.open_gate`, "nap" sleeps briefly, and "pass" returns. "fail" raises an error, "pause" asks for a retry in a
 second, and "wait" for one that no test outlasts.
+
+A *promise* is a guarantee in `PROMISES`, and `Cell.keeps` says whether the broker makes it. Two are easy to confuse.
+"processes share" says that all processes of a group work at the same time. "free process" says that an idle process
+gets the messages that wait behind a slow handler. `Cell.judge_soon` waits for a condition that a promise implies.
 """
 
 from __future__ import annotations
@@ -56,23 +60,29 @@ class SharingPromises(PromiseKit):
 
     @Check("no repeats")
     async def test_a_stop_repeats_nothing_behind_an_unfinished_message(self, cell: Cell) -> None:
+        """The first message waits for a retry, and nine later ones are handled. After a restart, none of the nine comes
+        again.
+
+        A broker that commits one position cannot commit past the first message, and needs an exemption.
+        """
         replica = await cell.start()
         unfinished, *items = await cell.publish(cell.item("key", "wait"), *cell.items(9))
         await cell.until_ended(unfinished)
         await cell.until_handled(items)
         await cell.stop(replica)
         await cell.start()
-        await cell.fence()
+        await cell.fence()  # any repeated message has been fetched after this
         if not cell.keeps("no repeats"):
             await cell.until_ended(items[0], times=2)
         cell.judge("no repeats", set(cell.handled().values()) == {1}, cell.handled())
 
     @Check("processes share")
     async def test_free_processes_share_a_backlog(self, cell: Cell, record_property: _RecordProperty) -> None:
+        """Three processes with one worker each all start a handler, when twelve blocking messages arrive."""
         for _ in range(3):
             await cell.start()
         if cell.keeps("processes share") and not cell.keeps("free process"):
-            await cell.until_all_work()
+            await cell.until_all_work()  # until each process has its share of the keys or partitions
         items = list(await cell.publish(*cell.items(12, act="hold")))
         published_at = time.monotonic()
 
@@ -80,7 +90,7 @@ class SharingPromises(PromiseKit):
             return {entry.replica for item in items for entry in cell.begins(item)}
 
         async def are_all_busy() -> bool:
-            # Busy ones may keep all that they have claimed.
+            # A busy process may keep all the messages that it has claimed, so publish more for the idle ones.
             if len(busy_replicas()) < 3 and not cell.keeps("free process"):
                 items.extend(await cell.publish(cell.item(f"more{len(items)}", "hold")))
             return len(busy_replicas()) == 3
@@ -99,17 +109,25 @@ class SharingPromises(PromiseKit):
     async def test_a_free_process_gets_what_waits_behind_a_long_job(
         self, cell: Cell, record_property: _RecordProperty, options: dict[str, Any]
     ) -> None:
+        """A process blocks in a long job, with five quick jobs behind it. A second process gets them, and also later
+        ones.
+
+        The first process is full because it has one worker, or because of its limit of one handler.
+        """
         await cell.start(**options)
         long_job = cell.item("long", "hold")
+        # Many quick messages make the process fetch far ahead, so that it also takes the jobs behind the long one.
         warm_up = cell.items(200)
         quick = cell.items(5, "behind{}")
-        if cell.claims_together:  # after an idle moment, the long job would have a claim to itself
+        # The messages of one claim stay locked together. After an idle moment, the long job would have a claim to
+        # itself, so publish all at once.
+        if cell.claims_together:
             await cell.publish(*warm_up, long_job, *quick)
         else:
             await cell.until_handled(await cell.publish(*warm_up))
             await cell.publish(long_job, *quick)
         await cell.until("the long job has begun", lambda: cell.begins(long_job))
-        await cell.until_state("limited" if options else "busy")
+        await cell.until_state("limited" if options else "busy")  # the state that health reports
         if cell.keeps("free process"):
             await cell.start()
             started_at = time.monotonic()
@@ -144,6 +162,8 @@ class SharingPromises(PromiseKit):
             return
         await cell.register(groups=(OTHER_GROUP,))
         await cell.start()
+        # A stray message goes to the name "<queue>.<group>", which a broker might confuse with the group's own queue.
+        # No group may get it.
         if cell.published_by_app:
             with suppress(Unroutable):
                 await cell.client.publish(f"{cell.site.name}.{MAIN_GROUP}_{cell.site.name}", cell.item("stray"))
@@ -159,6 +179,7 @@ class SharingPromises(PromiseKit):
     @Check("first publish")
     async def test_early_messages_reach_every_group_of_the_first_app(self, cell: Cell) -> None:
         groups = (MAIN_GROUP,) if cell.refuses("groups", groups=GROUPS) else GROUPS
+        # A broker that does not keep early messages must refuse them.
         if not cell.keeps("first publish") and cell.published_by_app:
             with pytest.raises(Unroutable):
                 await cell.publish(cell.item("early"))

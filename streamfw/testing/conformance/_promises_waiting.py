@@ -4,6 +4,11 @@ Each test gets a `Cell`, which starts and kills worker processes, publishes item
 names. The second argument of `Cell.item` lists what the handler does at each delivery. "pause" asks for a retry in a
 second. "wait" raises an error whose retry no test outlasts, and "scatter" asks for such a retry with a random delay.
 "hold" blocks.
+
+A *promise* is a guarantee in `PROMISES`, and `Cell.keeps` says whether the broker makes it. `Cell.until_ended` waits
+until an item's handler has returned or raised. `Cell.fence` waits until all messages that were due have been fetched.
+`Cell.until_state` waits until a process's health reports a state, with the given words in its reason. The state is
+"held" if messages wait behind the retry of their key.
 """
 
 from __future__ import annotations
@@ -27,7 +32,7 @@ _REPLACEMENT_MODES: Final = ("restart", "move")
 async def _block_one_key(cell: Cell, backlog: int, **options: Any) -> tuple[tuple[Item, ...], tuple[Item, ...]]:
     """Let one key wait for a retry, with `backlog` messages behind it.
 
-    Return those, and 20 later messages of other keys.
+    Return two tuples: the messages behind the retry, and 20 later messages of other keys.
     """
     await cell.start(workers=4, **options)
     (first,) = await cell.publish(cell.item("hot-key", "wait"))
@@ -41,7 +46,7 @@ async def _judge_other_keys(cell: Cell, feature: str, **options: Any) -> None:
     Skip the test if the build refuses them. `feature` names them in that message.
     """
     cell.requires(feature, **options)
-    cell.judged_with = options
+    cell.judged_with = options  # the exemptions depend on these options
     _, others = await _block_one_key(cell, 5, **options)
     await cell.judge_soon("waiting key", "the other keys are handled", lambda: cell.has_handled(others))
 
@@ -64,6 +69,10 @@ class WaitingPromises(PromiseKit):
 
     @Check("waiting key")
     async def test_a_waiting_key_holds_back_no_other(self, cell: Cell) -> None:
+        """The other keys are handled while one key waits for a retry, and health names that key and its error.
+
+        Without an order, the later messages of the same key are handled too.
+        """
         behind, others = await _block_one_key(cell, 5000 if cell.ordered and cell.keeps("any backlog") else 600)
         await cell.until_handled(others if cell.ordered else behind + others)
         if cell.ordered:
@@ -84,6 +93,7 @@ class WaitingPromises(PromiseKit):
 
     @Check("waiting key")
     async def test_a_backlog_behind_a_limit_holds_back_no_other(self, cell: Cell) -> None:
+        """One key has 600 messages, and a rate limit of one per hour. The other keys are handled all the same."""
         await cell.start(limit=Limit(1, per=3600, by="key", each_process=True), workers=4)
         hot = await cell.publish(*cell.items(600, "hot-key"))
         await cell.until_handled(await cell.publish(*cell.items(20)))
@@ -92,6 +102,10 @@ class WaitingPromises(PromiseKit):
 
     @Check("any backlog")
     async def test_a_backlog_beyond_held_is_passed_over_or_named(self, cell: Cell) -> None:
+        """More messages wait behind one key than the process may keep in memory (``held=50``).
+
+        The other keys are still handled. If the broker is exempt, health must fail instead, and name the key.
+        """
         _, others = await _block_one_key(cell, 1500 if cell.ordered else 200, held=50)
         if not cell.keeps("any backlog"):
             await cell.until_state("held", "hot-key", LAST_ERROR, ok=False)
@@ -100,6 +114,7 @@ class WaitingPromises(PromiseKit):
     @Check("pause lasts")
     @pytest.mark.parametrize("how", _REPLACEMENT_MODES)
     async def test_a_pause_outlasts_its_process(self, cell: Cell, how: str) -> None:
+        """A retry with a long delay does not come early when its process is replaced."""
         replica = await cell.start(attempts=3)
         (item,) = await cell.publish(cell.item("key", "wait"))
         await cell.until_ended(item)
@@ -107,6 +122,7 @@ class WaitingPromises(PromiseKit):
         for _ in range(3 if cell.keeps("pause lasts") else 1):
             replica = await _replace_process(cell, replica, how, attempts=3)
             await cell.fence()
+        # If the broker is exempt, the retry must really come early.
         if not cell.keeps("pause lasts"):
             await cell.until_ended(item, times=2)
             return
@@ -118,8 +134,12 @@ class WaitingPromises(PromiseKit):
     @Check("count lasts")
     @pytest.mark.parametrize("how", _REPLACEMENT_MODES)
     async def test_the_count_outlasts_its_process(self, cell: Cell, how: str) -> None:
+        """The attempts go on as 1, 2, 3 although the process is replaced, and the message then becomes a
+        dead letter.
+        """
         replica = await cell.start(attempts=3)
         (item,) = await cell.publish(cell.item("key", "pause" if cell.keeps("count lasts") else "pause wait"))
+        # If the broker is exempt, replace the process during the second retry's delay, and show that the count is lost.
         if not cell.keeps("count lasts"):
             await cell.until_ended(item, times=2)
             await _replace_process(cell, replica, how, attempts=3)
@@ -134,6 +154,7 @@ class WaitingPromises(PromiseKit):
         await cell.until_dead(item)
         assert cell.attempts(item) == [1, 2, 3]
         if cell.keeps("pause lasts"):
+            # The delays have outlasted the processes too. The factor 0.99 allows for imprecise clocks.
             assert all(
                 later.time - earlier.time > 0.99 * RETRY_DELAY_SECONDS for earlier, later in pairwise(cell.begins(item))
             )
@@ -154,7 +175,10 @@ class WaitingPromises(PromiseKit):
 
     @Check("many restarts")
     async def test_a_retry_waits_through_many_restarts(self, cell: Cell) -> None:
-        """There are more restarts than the deliveries that servers commonly allow."""
+        """A retry still waits after 25 restarts.
+
+        That is more than the number of deliveries that servers commonly allow.
+        """
         cell.needs("pause lasts")
         replica = await cell.start(attempts=3)
         (item,) = await cell.publish(cell.item("key", "wait"))
@@ -170,6 +194,7 @@ class WaitingPromises(PromiseKit):
 
     @Check("many retries")
     async def test_many_retries_outlast_their_process(self, cell: Cell) -> None:
+        """2,500 retries, each with another long delay, all keep waiting after a restart."""
         cell.needs("many retries")  # an exemption's limit may be above the number of retries here
         replica = await cell.start(attempts=3, workers=8)
         items = await cell.publish(*cell.items(2500, act="scatter"))

@@ -2,6 +2,9 @@
 
 ``self.member(broker, name)`` opens a connection with one source. Its `Member.take` fetches a number of deliveries. A
 publish returns one result per message, an error or None. An empty sequence means that all were accepted.
+
+``key="one"`` gives messages the same key, so that every broker keeps their order. `Member.expect_nothing` asserts that
+no delivery comes.
 """
 
 from __future__ import annotations
@@ -36,6 +39,7 @@ HEADERS: tuple[tuple[tuple[str, bytes | None], ...], ...] = (
     tuple((f"h{number}", b"%d" % number) for number in range(100)),
 )
 
+# The last key is a lone surrogate, which UTF-8 cannot encode.
 KEYS = ("", "k", "ünïcödé €", "with\x00nul", "x" * 1000, '"; drop table x; --', "\udcff")
 
 
@@ -102,7 +106,7 @@ class PublishingConformance(ConformanceKit):
         async with self.member(broker, name) as member:
             calls = [[outgoing(name, body) for body in numbered(1 + number % 3)] for number in range(40)]
             bad = self.unpublishable(broker, name)
-            calls[17].append(bad)
+            calls[17].append(bad)  # any one of the calls
             results_by_call = await asyncio.gather(*(member.connection.publish(call) for call in calls))
             for call, results in zip(calls, results_by_call, strict=True):
                 failed = [
@@ -137,6 +141,7 @@ class PublishingConformance(ConformanceKit):
 
     async def test_one_message_for_several_names(self, broker: Broker, name: str) -> None:
         async with self.member(broker, f"{name}.a") as member_a, self.member(broker, f"{name}.b") as member_b:
+            # Even numbers go to the name ending in "a", and odd ones to "b".
             messages = [outgoing(f"{name}.{'ab'[number % 2]}", body) for number, body in enumerate(numbered(10))]
             assert errors_of(await member_a.connection.publish(messages)) == []
             for member, first in ((member_a, 0), (member_b, 1)):
@@ -159,6 +164,7 @@ class PublishingConformance(ConformanceKit):
                 taken += await member.take(1)
                 assert bodies(taken) == [b"now", b"later"]
                 assert time.monotonic() - before_publish >= 0.7, "never early"
+                # `capabilities.delay` and `grace` are the seconds by which the broker and the machine may be late.
                 assert time.monotonic() - after_publish <= 0.7 + capabilities.delay + self.grace, "nor much too late"
             await member.acknowledge(taken)
 
@@ -168,7 +174,7 @@ class PublishingConformance(ConformanceKit):
             messages = [outgoing(name, b"%d" % priority, priority=priority, key="one") for priority in priorities]
             assert errors_of(await member.connection.publish(messages)) == []
             taken = await member.take(len(priorities))
-            expected = sorted(priorities) if capabilities.priorities else priorities
+            expected = sorted(priorities) if capabilities.priorities else priorities  # the lowest number comes first
             assert [int(body) for body in bodies(taken)] == expected, "without priorities, the order is that published"
             await member.acknowledge(taken)
 

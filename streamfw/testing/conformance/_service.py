@@ -1,7 +1,11 @@
-"""The app that a worker process of the promise tests runs.
+"""The app that a worker process of the promise tests runs. These tests check a broker's guarantees by stopping and
+killing such processes.
 
 The test describes the process with a `ProcessPlan`, and the process builds a `Service` from it. Its handlers do what
 the `act` of a message (an `Item`) says, and record each step in the `Ledger`, a file that the test reads.
+
+For example, the act "fail hold pass" raises an error at the first delivery, blocks at the second, and returns at the
+third. `Service._perform_step` has all the words.
 """
 
 from __future__ import annotations
@@ -54,11 +58,11 @@ class Workspace:
 class ProcessPlan(ABC):
     """The description of one worker process. It is pickled and sent to that process.
 
-    - `options`: those of ``@subscriber``.
-    - `groups`: it has one subscriber for each. Without any, it only publishes.
+    - `options`: the options of ``@subscriber``.
+    - `groups`: the process has one subscriber for each group. Without any, it only publishes.
     - `drain`: its drain timeout, in seconds.
     - `lease`: in seconds. It is short if the process will be killed.
-    - `static`: it may replace a killed process at once.
+    - `static`: the process may replace a killed one at once, as a static member of a Kafka group does.
 
     `lease` and `static` are hints for a subclass that knows its broker's options.
     """
@@ -104,6 +108,7 @@ class Service:
         options = {"backoff": Backoff(first=0.05, max=0.2), **self._plan.options, **options}
         options["on_error"] = {Outage: Retry(after=LONG_SECONDS), Hopeless: DeadLetter}
         handler = self._batch_handler(group) if "batch" in options else self._handler(group)
+        # The queue's name is unique to the test, and makes the group's name unique too.
         self.app.subscriber(source, group=f"{group}_{self._plan.site.name}", **options)(handler)
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -113,6 +118,7 @@ class Service:
             last_recorded: object = None
             while not stop.is_set():
                 health = self.app.health()
+                # The state of the last subscriber, leaving out the relays of an outbox.
                 *_, diagnosis = (state for name, state in health.states.items() if not name.startswith("relay_"))
                 if (health.ok, diagnosis) != last_recorded:
                     last_recorded = health.ok, diagnosis
@@ -136,7 +142,7 @@ class Service:
             failed: dict[int, Exception] = {}
             for index, item in enumerate(items):
                 try:
-                    await self._handle(item, 0, group)
+                    await self._handle(item, 0, group)  # a batch has no attempt number, so 0 is recorded
                 except Failure as error:
                     failed[index] = error
             if failed:
@@ -171,7 +177,7 @@ class Service:
         if len(steps) == 1:
             return steps[0]
         assert self._ledger is not None
-        deliveries = len(self._ledger.by_item("begin", group)[item])
+        deliveries = len(self._ledger.by_item("begin", group)[item])  # includes the current delivery
         return steps[min(deliveries, len(steps)) - 1]
 
     async def _perform_step(self, step: str, item: Item) -> None:
@@ -184,7 +190,7 @@ class Service:
             case "kill" if not self._is_gate_open():
                 await asyncio.sleep(0)
                 os.kill(os.getpid(), signal.SIGKILL)
-            case "cut":
+            case "cut":  # breaks all network connections of this process
                 self._record("cut", count=break_connections())
             case "fail":
                 raise Failure("out of tea")

@@ -3,6 +3,10 @@
 ``self.member(broker, name)`` opens a connection with one source, like one process of a group. Its `Member.take` fetches
 a number of deliveries. ``self.another(broker)`` is the broker as a second process configures it. `needs` skips a test
 if the broker lacks a feature.
+
+To *settle* a delivery is to tell the broker its outcome. `Member.settle` returns the errors, so an empty list means
+success. A *release* gives a message back without counting an attempt. A *cut* (``self.interrupt``) breaks every
+connection.
 """
 
 from __future__ import annotations
@@ -60,6 +64,7 @@ class SettlementConformance(ConformanceKit):
         async with self.member(broker, name) as member:
             await member.send(name, *numbered(8), key="one")
             taken = await member.take(8)
+            # Messages 1 and 3 stay unsettled.
             for indexes in ((0, 2, 4), (5, 6, 7)):
                 await member.acknowledge(taken[index] for index in indexes)
                 await member.flush()
@@ -69,6 +74,7 @@ class SettlementConformance(ConformanceKit):
                 redelivered += await successor.take(1)
                 await successor.acknowledge(redelivered[-1:])
             assert bodies(redelivered)[0] == b"1"
+            # A log repeats everything from message 1 on.
             assert len(redelivered) == 2 or capabilities.settlement == "positional"
 
     async def test_settling_twice_changes_nothing(self, broker: Broker, name: str) -> None:
@@ -127,7 +133,7 @@ class SettlementConformance(ConformanceKit):
             for counted in (True, True, False):
                 assert await member.settle(taken, Retry(0.0, counted=counted)) == []
                 taken = await member.take(1)
-            assert taken[0].attempt == 3
+            assert taken[0].attempt == 3  # only the first two retries have counted
             await member.acknowledge(taken)
 
     async def test_the_pause_of_a_retry(self, broker: Broker, name: str, capabilities: Capabilities) -> None:
@@ -188,15 +194,18 @@ class SettlementConformance(ConformanceKit):
                     break
         async with self.member(self.another(broker), name) as successor:
             (delivery,) = await successor.take(1)
+            # A durable count is 3 after two retries, or 1 if the broker has no retries. Any other count may have
+            # restarted.
             assert delivery.attempt == (3 if capabilities.retry else 1) if is_durable else delivery.attempt >= 1
             await successor.acknowledge([delivery])
 
     async def test_a_retry_in_the_process_counts_once(
         self, broker: Broker, name: str, capabilities: Capabilities
     ) -> None:
-        """A broker need not store an attempt of `Source.note_attempt`.
+        """The runtime calls `Source.note_attempt` when it retries a message in the process.
 
-        If it does, it must not add those that it had counted.
+        A broker need not store that attempt number. If it does, it must not add the number to the attempts that it had
+        counted already.
         """
         async with self.member(broker, name) as member:
             await member.send(name, b"x")
@@ -215,8 +224,8 @@ class SettlementConformance(ConformanceKit):
 
     async def test_a_dead_letter_tells_its_origin(self, broker: Broker, name: str, capabilities: Capabilities) -> None:
         if not capabilities.dead_letter:
-            # The runtime publishes them, which the tests with an app check. Their queue must exist when a source is
-            # open.
+            # The runtime publishes the dead letters for such a broker, which the tests with an app check. Here, check
+            # only that their queue exists as soon as a source is open.
             async with self.member(broker, name, dead_letter=f"{name}.dead") as member:
                 await member.send(f"{name}.dead", b"kept")
             async with self.member(broker, f"{name}.dead") as dead_letter_reader:
@@ -268,6 +277,10 @@ class SettlementConformance(ConformanceKit):
     async def test_dead_letters_are_listed_requeued_and_purged(
         self, broker: Broker, name: str, capabilities: Capabilities
     ) -> None:
+        """Four messages become dead letters in one of two groups.
+
+        Requeued ones return to that group only, without the error headers.
+        """
         dead_letter_name = f"{name}.dead"
         async with (
             self.member(broker, name, "failed", dead_letter=dead_letter_name) as failed,
@@ -278,7 +291,7 @@ class SettlementConformance(ConformanceKit):
             taken = await failed.take(4)
             if capabilities.dead_letter:
                 assert await failed.settle(taken, DeadLetter("broken")) == []
-            else:  # as the runtime does
+            else:  # the broker cannot move them, so publish and acknowledge as the runtime does
                 to_publish = [
                     dead_letter_of(delivery, DeadLetter("broken"), dead_letter_name, "failed") for delivery in taken
                 ]
@@ -297,10 +310,11 @@ class SettlementConformance(ConformanceKit):
             assert len(await dead_letters.list(2)) == 2
             try:
                 assert await dead_letters.requeue(sent_ids[:1]) == 1
-            except BrokerRefused:  # the other group would get it too
+            except BrokerRefused:  # A broker may refuse, because the other group would get the message too.
                 assert not capabilities.dead_letter, "who moves them knows the way back"
                 assert (await dead_letters.purge(), list(await dead_letters.list())) == (4, [])
                 return
+            # Of the three that are left, purge one and requeue the other two.
             assert await dead_letters.requeue(["no such message"]) == 0
             assert await dead_letters.purge(sent_ids[1:2]) == 1
             assert await dead_letters.requeue() == 2

@@ -1,6 +1,16 @@
-"""Conformance tests for the contracts of a store: marks, tracked messages, rates, schedules and relays.
+"""Conformance tests of the optional contracts of a store, which is a broker that keeps state for an app.
 
-They call the connection directly, without an app. A back end that lacks a contract must refuse it.
+The tests call the connection directly, without an app. A broker that lacks a contract must refuse it. The contracts:
+- `MarkStore`: a *mark* records that a consumer has handled a message id, so that the inbox skips duplicates. A *claim*
+  is a mark of unfinished work, with an owner and a lease in seconds.
+- `TrackedStore`: keeps a copy of each published message until it is acknowledged. A copy is *due* when it should be
+  published again.
+- `RateStore`: shares a rate limit between processes.
+- `ScheduleStore`: lets only one process fire a schedule.
+- `RelayStore`: lists the *relays*, which forward the rows of an outbox to their brokers.
+
+3600 seconds stand for a time that outlasts the test. A transaction commits only with ``finish(ACK)``, and is otherwise
+rolled back.
 """
 
 from __future__ import annotations
@@ -59,7 +69,7 @@ class ContractsConformance(StoreKit):
         marks = MarkStore.of(connected_store).marks()
         for commits in (False, True):
             async with Transactions.of(connected_store).transaction() as unit:
-                assert set(await marks.add(name, ["a"], unit)) == {"a"}
+                assert set(await marks.add(name, ["a"], unit)) == {"a"}  # returns the ids that were not marked before
                 if commits:
                     await unit.finish(ACK)
             assert bool(await marks.known(name, ["a"])) is commits
@@ -68,10 +78,12 @@ class ContractsConformance(StoreKit):
     async def test_a_claim_has_one_owner(self, broker: Broker, connected_store: Connection, name: str) -> None:
         await skip_without_contract(broker, connected_store, MarkStore, "marks")
         marks = MarkStore.of(connected_store).marks()
+        # `claim` returns the ids that the owner did not get: with 0 for a handled message, and otherwise with the
+        # seconds until the other claim expires.
         assert await marks.claim(name, ["a", "b", "c"], "first", 3600) == {}
         await marks.finish(name, ["a"], "first")
         await marks.release(name, ["b"], "first")
-        await marks.release(name, ["c"], "second")
+        await marks.release(name, ["c"], "second")  # has no effect, because "second" does not own the claim
         refused = await marks.claim(name, ["a", "b", "c"], "second", 3600)
         assert {key: seconds > 0 for key, seconds in refused.items()} == {"a": False, "c": True}
 
@@ -81,9 +93,12 @@ class ContractsConformance(StoreKit):
         await skip_without_contract(broker, connected_store, TrackedStore, "tracked")
         tracked = TrackedStore.of(connected_store).tracked()
         ended, due, later = (outgoing(name, body, key="k") for body in (b"1", b"2", b"3"))
+        # The last argument is the number of seconds until the messages are due. The second `add` leaves the stored
+        # `due` as it is.
         await tracked.add(name, [ended, due], 0)
         await tracked.add(name, [due, later], 3600)
         await tracked.end([ended.message_id, "unknown"])
+        # ``due(broker, again, limit)`` returns the due messages, and makes them due again in `again` seconds.
         assert not await tracked.due(f"{name}.other", 3600, 10)
         assert [(message.body, message.key) for message in await tracked.due(name, 3600, 10)] == [(b"2", "k")]
         assert not await tracked.due(name, 3600, 10), "one process gets it"
@@ -94,6 +109,8 @@ class ContractsConformance(StoreKit):
     async def test_members_share_a_rate(self, broker: Broker, connected_store: Connection, name: str) -> None:
         await skip_without_contract(broker, connected_store, RateStore, "rates")
         rates = await RateStore.of(connected_store).rates()
+        # Three members each want 3 of the 5 starts that the rate allows. `counts` and `seconds` would report earlier
+        # starts.
         claim = RateClaim(name=name, room=5, wanted=3, lasts=3600, counts=[], seconds=[])
         assert [(await rates.reserve(name, member, [claim]))[0].count for member in "abc"] == [3, 2, 0]
 
@@ -102,14 +119,18 @@ class ContractsConformance(StoreKit):
     ) -> None:
         await skip_without_contract(broker, connected_store, MarkStore, "marks")
         marks = MarkStore.of(connected_store).marks()
+        # An owner is "token/name". These two have the same name, like a process before and after a restart.
         old_owner = f"old/{name}"
         new_owner = f"new/{name}"
         await marks.own(old_owner)
         assert await marks.claim(name, ["a", "b"], old_owner, 3600) == {}
+        # A lease of 0 seconds lets the claim on "a" expire. The claim on "b" stays, because "other" does not own it.
         await marks.renew(old_owner, 0, [(name, "a")])
         await marks.renew("other", 0, [(name, "b")])
         await asyncio.sleep(self.quiet)
         assert set(await marks.claim(name, ["a", "b"], "other", 3600)) == {"b"}
+        # The new owner takes over "b" from its predecessor, but not "a" from "other". The predecessor can then claim
+        # nothing more.
         await marks.own(new_owner)
         assert set(await marks.claim(name, ["a", "b"], new_owner, 3600)) == {"a"}, "it takes over only from its name"
         with pytest.raises(BrokerRefused):
@@ -118,7 +139,7 @@ class ContractsConformance(StoreKit):
     async def test_a_tracked_message_counts_only_with_its_commit(
         self, broker: Broker, connected_store: Connection, name: str
     ) -> None:
-        # A store that offers them by a flag is older than `add_in`.
+        # A store that declares `TrackedStore` by a flag, and not by inheriting from it, is older than `add_in`.
         if not (isinstance(connected_store, TrackedStore) and broker.offers(Transactions)):
             pytest.skip("the broker has no TrackedStore with Transactions")
         tracked = connected_store.tracked()
@@ -139,10 +160,14 @@ class ContractsConformance(StoreKit):
     ) -> None:
         await skip_without_contract(broker, connected_store, ScheduleStore, "fired")
         store = ScheduleStore.of(connected_store)
-        has_full_contract = isinstance(connected_store, ScheduleStore)  # a store that offers it by a flag can only fire
+        # A store that declares the contract by a flag, and not by inheriting from it, can only fire.
+        has_full_contract = isinstance(connected_store, ScheduleStore)
         async with self.member(broker, name) as member:
+            # `define_schedule` returns the former rule if the rule has changed. `fired` returns the time of the last
+            # firing, and a new schedule counts as fired at the given time.
             assert await store.define_schedule(name, "hourly", 100.0) is None
             assert await store.fired(name, 100.0) == 100.0
+            # ``fire(name, last, at, messages)`` publishes only if the schedule has fired last at `last`.
             assert not await store.fire(name, 99.0, 200.0, [outgoing(name, b"late")])
             assert not has_full_contract or not await store.has_unfinished(name)
             assert await store.fire(name, 100.0, 200.0, [outgoing(name, b"due")])
@@ -151,14 +176,20 @@ class ContractsConformance(StoreKit):
             assert [delivery.body for delivery in await member.take(1)] == [b"due"]
             if has_full_contract:
                 assert await store.has_unfinished(name), "it is being handled"
+                # A new rule counts as a firing at the given time.
                 assert await store.define_schedule(name, "daily", 400.0) == "hourly"
                 assert await store.fired(name, 500.0) == 400.0
 
     async def test_relays_find_each_other_and_take_over_rows(
         self, broker: Broker, connected_store: Connection, name: str
     ) -> None:
+        """The relay of the app "gone" is dead, and has left two rows in its queue.
+
+        The relay of "shop" finds and moves them.
+        """
         await skip_without_contract(broker, connected_store, RelayStore, "relays")
         assert broker.offers(Administration), "a relay peeks at the queues of the others"
+        # A relay counts as alive for `seconds` after its announcement.
         for app, seconds in (("gone", 0), ("shop", 3600)):
             registry = RelayStore.of(connected_store).relays()
             await registry.announce(name, KnownRelay(app, f"memory://{app}"), seconds)
@@ -184,6 +215,7 @@ class ContractsConformance(StoreKit):
         orphaned_queue = f"{name}.to-gone"
         own_queue = f"{name}.to-shop"
         await registry.announce(name, KnownRelay("shop", "memory://shop"), 3600)
+        # Subscribe as a relay does. A plain name needs no source object.
         source = OutboxSources.of(broker).ordered_source(orphaned_queue)
         source = None if isinstance(source, str) else source
         async with self.member(broker, orphaned_queue, "relay", source=source, ordered_by="key") as member:
@@ -197,6 +229,12 @@ class ContractsConformance(StoreKit):
     async def test_one_relay_has_the_turn_at_held_rows(
         self, broker: Broker, connected_store: Connection, name: str
     ) -> None:
+        """Only one relay at a time works on the *held* rows, which relays have set aside because they cannot forward
+        them yet.
+
+        ``take_turn(name, token, seconds)`` takes a lock for the owner `token`, and releases it with 0 seconds. The
+        tokens 1 and 3 stand for two relays.
+        """
         await skip_without_contract(broker, connected_store, RelayStore, "relays")
         registry = RelayStore.of(connected_store).relays()
         await registry.announce(name, KnownRelay("shop", "memory://shop"), 3600)

@@ -1,4 +1,8 @@
-"""Chooses the decoder for the handler's parameter that takes the message's body."""
+"""Chooses the decoder for the handler's parameter that takes the message's body.
+
+It runs once per handler, when the app is built. Some sources decode their own bodies, such as rows of a table. For all
+others, the subscriber's codec makes a decoder for the parameter's annotation. A "hint" is an evaluated annotation.
+"""
 
 from __future__ import annotations
 
@@ -31,16 +35,17 @@ def choose_body_decoding(
     """Return the decoding for a handler's body. If its annotation cannot be decoded, report that to `reader`."""
     if reader.body is None:
         return BodyDecoding()
-    name, hint = reader.body
+    name, hint = reader.body  # the parameter's name and annotation
     if reader.is_batch:
-        if is_message_list(hint):
+        if is_message_list(hint):  # list[Message] takes the messages undecoded
             return BodyDecoding(body_type=Message)
         if get_origin(hint) not in (list, Sequence):
             advice = "; list[Message] has keys and headers" if mentions_message(hint) else ""
             not_a_list = f"parameter {name!r} takes a batch, so it is a list[...], not {hint!r}{advice}"
+            # `foreign_mistake` gives a more helpful error for an annotation such as another library's object.
             reader.add_error(reader.foreign_mistake(name, hint) or not_a_list)
             return BodyDecoding()
-        hint = get_args(hint)[0]
+        hint = get_args(hint)[0]  # the type of one message's body
     try:
         source_decoder = source_decoder_for(hint)
         # Like ``bytes``, ``bytes | None`` means the unchanged body.

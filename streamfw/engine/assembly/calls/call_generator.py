@@ -2,6 +2,15 @@
 
 The function decodes the body, finds the other arguments and returns the handler's own coroutine. It is a plain
 function, so it adds no coroutine. It is generated, because a loop over the parameters costs five times as much.
+
+For ``async def ship(order: Order, attempt: Attempt)``, the generated source is about this:
+
+    def call(message):
+        _body = _decode(message.body)
+        return _handler(_body, message.attempt)
+
+The `ParameterReader` has already collected the expression for each argument as text. This module adds the lines that
+compute the body and the headers, and compiles the result.
 """
 
 from __future__ import annotations
@@ -28,17 +37,20 @@ def generate_call(reader: ParameterReader, body: BodyDecoding, *, by_keyword: bo
     """
     lines = ["def call(message):"]
     arguments = reader.arguments
+    # The body. A batch has been decoded before the call.
     if reader.is_batch:
         values_code = "message.values"
         if body.decode is None and reader.place == "process":  # The values are the messages themselves.
+            # `_plain` makes a message that can be sent to a process.
             values_code = f"[_plain(one) for one in {values_code}]"
         arguments = {name: values_code if code == BODY_VARIABLE else code for name, code in arguments.items()}
-    elif body.in_child:
+    elif body.in_child:  # the child process decodes it
         lines.append(f"    {BODY_VARIABLE} = message.body")
     elif body.decode is not None:
         lines += _decoding_lines(reader, body.decode)
     if reader.headers:
         lines += _header_lines(reader)
+    # The call itself. If components fill parameters, `_inject` adds their values and calls the handler.
     if reader.injected:
         reader.define_global("_inject", reader.injected.compose())
         argument_list = [f"{name}={code}" for name, code in arguments.items()]
@@ -54,6 +66,7 @@ def generate_call(reader: ParameterReader, body: BodyDecoding, *, by_keyword: bo
     source_code = "\n".join(lines) + "\n"
     filename = f"<call of {reader.where}>"
     # Tracebacks then show the lines.
+    # (size, no modification time, lines, name).
     linecache.cache[filename] = (len(source_code), None, source_code.splitlines(True), filename)
     exec(compile(source_code, filename, "exec"), reader.names)
     call: Call = reader.names["call"]
@@ -84,7 +97,7 @@ def _header_lines(reader: ParameterReader) -> list[str]:
     return [
         "    try:",
         "        _headers = message.raw_headers",
-        "        if type(_headers) is not _Headers:",
+        "        if type(_headers) is not _Headers:",  # not parsed yet; the property does that
         "            _headers = message.headers",
         *(f"        {variable} = {getter}(_headers)" for variable, getter in reader.headers.items()),
         "    except Exception as error:",
@@ -93,4 +106,8 @@ def _header_lines(reader: ParameterReader) -> list[str]:
 
 
 def _argument_error(error: Exception) -> ArgumentError:
+    """Return the `ArgumentError` to raise for a header that cannot be read.
+
+    Its text is cut, because it may quote the value.
+    """
     return error if isinstance(error, ArgumentError) else ArgumentError(str(error)[:1024])

@@ -1,7 +1,8 @@
 """Compiles a handler's signature into one call, at build, so that no message pays for reading it.
 
-`parameter_reader` decides where each argument comes from, and `provider_arguments` does the same for the providers of
-``Depends``. `choose_body_decoding` chooses the decoder, and `call_generator` generates the function.
+The result is a generated function that takes a message, and calls the handler with its arguments. `parameter_reader`
+decides where each argument comes from. `provider_arguments` does the same for the providers, which are the functions in
+``Depends(..)``. `choose_body_decoding` chooses the decoder, and `call_generator` generates the function.
 """
 
 from __future__ import annotations
@@ -52,6 +53,9 @@ def compile_call(
     - `attempts`: the subscriber's limit of attempts. A `LastAttempt` parameter is True when a message has reached it.
     - `periodic`: the handler is periodic work, so a parameter with ``Depends`` is never taken for the body.
     - `answers`: messages may ask for a reply, so a handler that returns nothing replies with null.
+
+    `dependencies` are the providers whose values no parameter takes. `placeholders` are the names in the subscriber's
+    template, which parameters may take. `where` names the handler in errors.
     """
     new_reader = partial(
         ParameterReader,
@@ -64,11 +68,14 @@ def compile_call(
         components=components,
         placeholders=placeholders,
     )
-    reader = new_reader()
+    reader = new_reader()  # reads all parameters except those with `Depends`
     providers = CompiledProviders()
     if reader.depends_parameters or dependencies:
+        # If the only candidate for the body has `Depends`, an old program may mean it as the body; see
+        # `_depends_as_body`.
         may_be_body = not periodic and reader.body is None and len(reader.depends_parameters) == 1 and not dependencies
         providers = read_providers(reader, dependencies)
+        # Try that reading with a fresh reader. Use it if the body can be decoded into the parameter's type.
         if may_be_body and (plain_reader := _depends_as_body(new_reader(), reader)) is not None:
             choose_body_decoding(plain_reader, codec, decoder)
             if not plain_reader.errors:
@@ -115,6 +122,7 @@ def _depends_as_body(reader: ParameterReader, provider_reader: ParameterReader) 
     parameters.
     """
     parameter, hint = reader.depends_parameters[0]
+    # `Depends()` or `Depends(its own class)`.
     is_own_class = dependency_in(hint, parameter.default).dependency in (None, split_markers(hint)[0])
     reads_message = provider_reader.body is not None or provider_reader.takes_message
     provider_fits = reads_message and not provider_reader.errors and not is_own_class

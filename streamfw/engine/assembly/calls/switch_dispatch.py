@@ -2,7 +2,7 @@
 type.
 
 The choice is the innermost step of the subscriber's call, where other subscribers decode the body. So middleware, the
-inbox and the transaction surround all cases alike, and the pump and the broker know nothing of them.
+inbox and the transaction surround all cases alike, and neither the subscriber's loop nor the broker knows of them.
 """
 
 from __future__ import annotations
@@ -26,14 +26,15 @@ from streamfw.vocabulary.cases import OTHERWISE, By, Cases, is_outcome
 from streamfw.vocabulary.middleware import Call
 from streamfw.vocabulary.parameters import Header
 
-TypeReader: TypeAlias = Callable[[Message], object]
-_MAX_LOGGED_TYPES: Final = 20  # types without a case; publishers may send any number of them
+TypeReader: TypeAlias = Callable[[Message], object]  # returns a message's type, or None
+_MAX_LOGGED_TYPES: Final = 20  # the most types without a case that are logged; publishers may send any number
 
 
 class SwitchDispatcher:
     """Passes each message of one switch to the case for its type.
 
-    The keys of `calls` and `counts` are the names of the cases, not the types, so publishers cannot make them grow.
+    `calls` has the compiled call of each case, and `counts` its number of messages. Their keys are the names of the
+    cases, not the types, so publishers cannot make them grow.
     """
 
     def __init__(self, switch: Cases, calls: Sequence[Call], read_type: TypeReader, log: SubscriberLog) -> None:
@@ -50,9 +51,9 @@ class SwitchDispatcher:
         message_type = self._read_type(message)
         case_name = self._case_names.get(message_type, OTHERWISE)
         self.counts[case_name] += 1
-        if (slot := CURRENT_WORKER.get(None)) is not None:
-            slot.record_case(case_name)
-        if case_name in self.calls:
+        if (worker := CURRENT_WORKER.get(None)) is not None:
+            worker.record_case(case_name)
+        if case_name in self.calls:  # also `OTHERWISE`, if that is a handler and not an outcome
             return self.calls[case_name](message)
         return self._outcome_without_case(message, message_type)
 
@@ -85,6 +86,7 @@ def type_reader(by: By, codec: Codec) -> TypeReader:
 def _field_reader(field: str, codec: Codec) -> TypeReader:
     """Return a function that decodes only `field` of a message's body."""
     types: Any = str | int | bool | None
+    # A Struct whose only attribute, `value`, is read from `field`. The decoder skips the rest of the body.
     only_field = msgspec.defstruct("EventType", [("value", types, None)], rename={"value": field})
     decode = codec.decoder(only_field)
 

@@ -1,4 +1,8 @@
-"""Wrappers that the build puts around a handler's call, and the function that publishes a subscriber's dead letters."""
+"""Wrappers that the build puts around a handler's call, and the function that publishes a subscriber's dead letters.
+
+A `Call` is the generated function that takes a message and returns the handler's coroutine. `with_result_publishing`
+implements the option ``publishes=``, and `in_own_task` the option ``task_per_message=``.
+"""
 
 from __future__ import annotations
 
@@ -31,8 +35,10 @@ def with_result_publishing(call: Call, publisher: Publisher[Any]) -> Call:
 
     async def call_and_publish(message: Any) -> Any:
         result = await call(message)
-        if result is not None and is_value(result):
+        if result is not None and is_value(result):  # an outcome such as `Retry` is not a value
             try:
+                # The target may be a table of the user's, which decides for itself whether the result can have that
+                # key.
                 if message.key is not None and (path := publisher._bound_path()).routes.has_tables:
                     await publisher.publish(
                         result, key=path.preparer.inherited_key(publisher.name, result, message.key)
@@ -40,7 +46,7 @@ def with_result_publishing(call: Call, publisher: Publisher[Any]) -> Call:
                 else:
                     await publisher.publish(result, key=message.key)
             except Rejected as error:
-                error.was_returned = True
+                error.was_returned = True  # running the handler again cannot help, so its message becomes a dead letter
                 raise
         return result  # middleware gets the handler's result
 
@@ -54,8 +60,8 @@ def in_own_task(call: Call) -> Call:
         async def run() -> Any:
             return await call(message)
 
-        if (slot := CURRENT_WORKER.get(None)) is not None:
-            slot.share_call_number()
+        if (worker := CURRENT_WORKER.get(None)) is not None:
+            worker.share_call_number()  # lets the new task be recognised as working for this message
         return await asyncio.get_running_loop().create_task(run())
 
     return call_in_a_task
@@ -80,6 +86,8 @@ def dead_letter_publisher(
             try:
                 await send(connection(), letter)
             except TooLarge as error:
+                # `headers_over` is the excess in bytes. `lightened` drops the largest headers, or returns None if it
+                # cannot.
                 smaller_letter = lightened(letter, error.headers_over) if error.headers_over else None
                 if smaller_letter is None:
                     raise
@@ -96,6 +104,7 @@ def dead_letter_publisher(
 def dead_letter_of(delivery: Delivery, outcome: DeadLetter, target: str, group: str) -> Outgoing:
     """Return the dead letter of a delivery: its body and headers, the error, and the origin."""
     origin_headers = delivery.origin_headers()
+    # Such a message is identified by its id and its time. The handler in `on_dead_letter=` needs the time too.
     if delivery.timed_id and target.startswith(ON_DEAD_LETTER):
         origin_headers = {**origin_headers, ORIGIN_TIME: repr(delivery.timestamp)}
     headers = dead_letter_headers(

@@ -27,6 +27,7 @@ def bindings_of(source: object) -> Sequence[_Binding]:
     """Return the bindings of a queue or stream of RabbitMQ. Other sources have none."""
     if not (hasattr(source, "exchange") and hasattr(source, "bind")):
         return ()
+    # An object with a method `queue` has its bindings on that queue.
     queue = as_queue() if callable(as_queue := getattr(source, "queue", None)) else source
-    bindings: Sequence[_Binding] = getattr(queue, "bindings", tuple)()
+    bindings: Sequence[_Binding] = getattr(queue, "bindings", tuple)()  # `tuple()` stands in for a missing method
     return bindings

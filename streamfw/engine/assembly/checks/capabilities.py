@@ -1,6 +1,8 @@
 """Checks a broker's capabilities against a subscriber's options, and against each other.
 
-Contradictions among capabilities are only warnings, because a released broker may work in spite of them.
+`unsupported_options` returns mistakes, which keep the app from being built. `capability_warnings` finds contradictions
+in what a broker class declares about itself. Those are only warnings, because an existing third-party broker may work
+in spite of them.
 """
 
 from __future__ import annotations
@@ -26,7 +28,9 @@ _ALLOWED_VALUES: Final = {
 }
 _ALLOWED_SET_MEMBERS: Final = {"ordered_by": ("key", "partition"), "limits": ("group", "key")}
 _NOT_NEGATIVE: Final = ("retry_after", "longest_pause", "delay", "prefetch", "max_body")
+# A capability -> the one without which it has no effect.
 _PREREQUISITES: Final = {"release_keys": "release", "overtaking": "retry"}
+# Impossible if `at_most_once` is set.
 _NEEDS_STORAGE: Final = ("retry", "release", "dead_letter", "transactions", "seek")
 
 
@@ -43,6 +47,7 @@ def unsupported_options(
         mistakes.append(
             f"ordered_by={declaration.ordered_by!r}: the broker keeps {supported} over a group of processes"
         )
+    # If the broker has transactions and only this source cannot settle in one, the advice names the alternatives.
     if transaction.settles and not capabilities.transactions:
         mistakes.append(
             "transactional=True: no transaction can settle the messages of this source; "
@@ -58,6 +63,7 @@ def unsupported_options(
         and declaration.source.created is None
     ):
         mistakes.append(needs_column("max_age=", "created", "a timestamp"))
+    # A retry waits in the process if the broker cannot take it back, or if later messages of its key must not pass it.
     retries_in_process = not capabilities.retry or (declaration.ordered_by is not None and not capabilities.overtaking)
     if capabilities.longest_pause is not None and retries_in_process:
         mistakes += _long_delay_mistakes(declaration, capabilities.longest_pause)
@@ -74,14 +80,14 @@ def _long_delay_mistakes(declaration: Declaration, max_delay: float) -> list[str
         for rule in declaration.on_error.values()
         if isinstance(rule, Retry) and (rule.after or 0.0) > max_delay
     ]
-    delay = declaration.backoff.longest(declaration.attempts)
+    delay = declaration.backoff.longest(declaration.attempts)  # the longest single delay
     if delay > max_delay:
         mistakes.append(f"backoff: a pause may be {delay:g} s; {reason}: a Backoff(max={max_delay:g}) fits")
+    # The sum of all delays.
     elif declaration.attempts is not None and declaration.backoff.together(declaration.attempts, max_delay) > max_delay:
         mistakes.append(
             f"attempts={declaration.attempts}: their pauses are more than {max_delay:g} s together; {reason}, and "
-            "counted anew: have "
-            "fewer attempts, or shorter pauses"
+            "counted anew: have fewer attempts, or shorter pauses"
         )
     return mistakes
 
@@ -100,7 +106,7 @@ def _contradictions(capabilities: Capabilities) -> Iterator[str]:
         if not set(value := getattr(capabilities, name)) <= set(members):
             yield f"{name}={value!r}, which is no set of {' and '.join(members)}"
     for name in _NOT_NEGATIVE:
-        if (value := getattr(capabilities, name)) is not None and not value >= 0:
+        if (value := getattr(capabilities, name)) is not None and not value >= 0:  # written so that NaN fails too
             yield f"{name}={value!r}, which must be 0 or more"
     for name, needed in _PREREQUISITES.items():
         if getattr(capabilities, name) and not getattr(capabilities, needed):

@@ -2,6 +2,10 @@
 
 The private checks yield pairs of an option and its mistake. Values are annotated as `object`, because users can pass
 anything, and the type checker would otherwise take the checks for unreachable.
+
+A declaration is what ``@subscriber`` has recorded about a handler. A mistake is the text of an error, which the build
+reports together with all others. Many users come from Celery or FastStream, so the ``FOREIGN_`` tables turn the options
+of those into advice.
 """
 
 from __future__ import annotations
@@ -44,9 +48,13 @@ FOREIGN_OPTIONS = {
     "retry_on_error": "attempts", "retry_backoff": "backoff", "default_retry_delay": "backoff",
     "max_records": "batch", "batch_timeout_ms": "batch", "parser": "codec", "no_reply": "replies_to",
 }  # fmt: skip
-"""The names that other frameworks have for options, each with ours. A space separates two of ours."""
+"""The names that other frameworks have for options, each with streamfw's name.
+
+If two options of streamfw replace one, a space separates them.
+"""
 # Options by which other frameworks name the queue or topic.
 FOREIGN_NAME_OPTIONS = frozenset({"name", "queue", "topic", "subject", "channel", "exchange", "stream", "routing_key"})
+# Options by which other frameworks choose when a message is acknowledged.
 FOREIGN_ACK_OPTIONS = frozenset({"no_ack", "auto_ack", "auto_commit", "ack_policy", "acks_late"})
 FOREIGN_OPTION_REMEDIES = {
     "bind": "for the facts of a delivery, the handler takes a parameter `message: Message`",
@@ -101,6 +109,7 @@ def _name_mistakes(declaration: Declaration) -> Iterator[tuple[str, str]]:
 
 
 def _text_mistakes(declaration: Declaration) -> Iterator[tuple[str, str]]:
+    # `publishes` is a name or None, unless it is a `Publisher`.
     text_options = TEXT_OPTIONS if isinstance(declaration.publishes, Publisher) else TEXT_OPTIONS | {"publishes": True}
     for option, may_be_none in text_options.items():
         value: object = getattr(declaration, option)
@@ -158,6 +167,7 @@ def _type_mistakes(declaration: Declaration) -> Iterator[tuple[str, str]]:
     if commit is not None and not isinstance(commit, SharedCommit):
         yield "commit", f"{commit!r} is not a SharedCommit(count, within=seconds)"
     limits: object = declaration.limit
+    # Valid are None, one `Limit`, and a non-empty list of them.
     if not (limits is None or isinstance(limits, Limit)) and not (
         isinstance(limits, Sequence) and limits and all(isinstance(limit, Limit) for limit in limits)
     ):
@@ -186,6 +196,7 @@ def _type_mistakes(declaration: Declaration) -> Iterator[tuple[str, str]]:
 
 
 def _transaction_mistakes(declaration: Declaration, setting: bool | None) -> Iterator[tuple[str, str]]:
+    """Check ``transactional``, from the `setting` if there is one, and that ``commit=`` has a transaction to share."""
     value: object = declaration.transactional if setting is None else setting
     if not isinstance(value, bool | str) or value == "":
         yield "transactional", f"{value!r} is neither True nor False"
@@ -218,7 +229,7 @@ def _combination_mistakes(declaration: Declaration) -> Iterator[tuple[str, str]]
     if (
         declaration.on_dead_letter is not None
         and isinstance(declaration.source, QueueTable)
-        and not declaration.source.copies
+        and not declaration.source.copies  # dead letters are not copied out of the table
     ):
         yield "on_dead_letter", "dead rows stay in this table: remove its dead=, status_dead= and on_dead="
     if declaration.dead_letter is not None and declaration.dead_letter == declaration.name:
@@ -255,6 +266,7 @@ def middleware_mistakes(middleware: object, *, check_calls: bool = True) -> Iter
     for layer in middleware:
         if not callable(layer):
             yield f"{layer!r} is not a function"
+        # A class whose instances are awaitable works as middleware.
         elif isinstance(layer, type) and not hasattr(layer, "__await__"):
             yield f"{layer.__name__} is a class, and an instance is needed: write {layer.__name__}(..)"
         elif not _accepts_two_arguments(layer):

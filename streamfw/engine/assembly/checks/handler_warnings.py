@@ -1,4 +1,8 @@
-"""Finds handlers that can run, but probably do not do what their author meant."""
+"""Finds handlers that can run, but probably do not do what their author meant.
+
+Each check yields the texts of its warnings, and `handler_warnings` runs all of them when the app is built. A *rule* is
+an entry of ``on_error=``, which maps a type of exception to an outcome or to a function.
+"""
 
 from __future__ import annotations
 
@@ -47,6 +51,7 @@ def _skipped_decorator(handler: Callable[..., Any]) -> Iterator[str]:
     """
     if type(handler) is not FunctionType:
         return
+    # Find what the module has under the handler's name. If that wraps the handler, a decorator was applied afterwards.
     in_module = getattr(sys.modules.get(handler.__module__), "__dict__", {}).get(handler.__qualname__)
     if type(in_module) is not FunctionType or in_module is handler:
         return
@@ -83,13 +88,15 @@ def _rules_that_discard_batches(declaration: Declaration, transaction: Transacti
 
 
 def _catch_all_without_dead_letters(declaration: Declaration) -> Iterator[str]:
-    """Warn if, with ``dead_letter=None``, a catch-all rule would not keep an undecodable message from being discarded.
+    """Warn if the user seems to rely on a catch-all rule to keep undecodable messages, although they are discarded.
 
-    These need no warning: a rule that gives `Drop` asks for the discard, a broadcast cannot be kept anyway, and the
-    firing of a schedule is always decoded.
+    With ``dead_letter=None``, a message that cannot be decoded is discarded, unless a rule names its error or gives
+    `Reject`. These need no warning: a rule that gives `Drop` asks for the discard, a broadcast cannot be kept anyway,
+    and the firing of a schedule is always decoded.
     """
     if declaration.dead_letter is not None or is_broadcast(declaration.name) or declaration.schedule is not None:
         return
+    # The rules that match a `DecodeError`.
     error_types = [error_type for error_type in declaration.on_error if issubclass(DecodeError, error_type)]
     if not error_types or not all(map(is_catch_all, error_types)):
         return
@@ -105,7 +112,8 @@ def _catch_all_without_dead_letters(declaration: Declaration) -> Iterator[str]:
 def _argument_of_schedule(declaration: Declaration, compiled: Compiled) -> Iterator[str]:
     """Warn if periodic work takes a body that can never be decoded.
 
-    The body of a firing is its time as text, so a number, a collection or a Struct can never take it.
+    The body of a firing (one run of a schedule) is its time as text, so a number, a collection or a Struct can never
+    take it.
     """
     body_type = compiled.body
     if declaration.schedule is None or not isinstance(body_type, type):

@@ -1,7 +1,8 @@
 """Finds constraints that are written as a default value, as in ``amount: int = Field(gt=0)``.
 
-Only pydantic's own classes enforce those. They are not enforced here, because messages that a program handles today
-would become dead letters.
+Only pydantic's own classes enforce such a constraint. In a handler's parameter, a Struct or a dataclass, it is silently
+ignored. streamfw warns and does not enforce it, because messages that a program handles today would become dead
+letters.
 """
 
 from __future__ import annotations

@@ -1,7 +1,10 @@
 """Finds code that makes an outcome and then loses it, so that a message is acknowledged although it has failed.
 
 Inside a handler and its decorators, nothing shows that while the app runs. So the build reads the bytecode, which costs
-a message nothing. Its findings are warnings. Middleware is watched while it runs; see `vocabulary.dropped_outcomes`.
+a message nothing. Its findings are warnings. Middleware is checked while it runs; see `vocabulary.dropped_outcomes`.
+
+There are two ways to lose one: a statement such as ``Retry(5)`` without ``raise`` or ``return``, and a decorator that
+does not return the handler's result.
 """
 
 from __future__ import annotations
@@ -58,6 +61,7 @@ def lost_outcomes(handler: Callable[..., Any], publishes: bool) -> Iterator[str]
 def _wrapper_chain(handler: Callable[..., Any]) -> list[object]:
     """Return the wrappers around `handler` that `functools.wraps` shows, and last the handler's own function."""
     wrappers: list[object] = []
+    # `unwrap` calls `stop` for each wrapper, and `append` never stops it.
     innermost = inspect.unwrap(function_of(handler), stop=wrappers.append)
     return [getattr(function, "__func__", function) for function in (*wrappers, innermost)]
 
@@ -71,6 +75,7 @@ def _outcome_uses(function: FunctionType) -> Iterator[_OutcomeUse]:
     if not any(_is_non_ack_outcome(value) or _is_streamfw_module(value) for value in _globals_named_by(function)):
         return  # Most handlers name no outcome, and reading their instructions would slow the build down.
     instructions = list(dis.get_instructions(function))
+    # First pass: find the expressions that start with an outcome's class, as `Retry` or as `streamfw.Retry`.
     outcomes: dict[tuple[int, int], str] = {}  # by the line and column where the expression starts
     for instruction, following in pairwise(instructions):
         value = function.__globals__.get(instruction.argval) if instruction.opname == "LOAD_GLOBAL" else None
@@ -80,6 +85,7 @@ def _outcome_uses(function: FunctionType) -> Iterator[_OutcomeUse]:
             value = next((cls for cls in _NOT_ACK if cls.__name__ == following.argval), None)
         if isinstance(value, type) and _is_non_ack_outcome(value):
             outcomes[span_of(instruction)[0]] = value.__name__
+    # Second pass: the name and a call of it start at the same place. Report which instruction follows each of them.
     for instruction, following in pairwise(instructions):
         start = span_of(instruction)[0]
         if start in outcomes and instruction.opname.startswith(("CALL", "LOAD_GLOBAL")):

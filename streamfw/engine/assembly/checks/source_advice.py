@@ -1,6 +1,9 @@
 """Warns of sources that are not what they seem, and adds the remedy to a broker's refusal of one.
 
 There are two cases: a name with a wildcard that the broker takes literally, and a source object of another library.
+
+For example, ``@subscriber("orders.*")`` looks like a pattern, but most brokers read it as one name. And FastStream's
+``RabbitQueue`` has the same class name as streamfw's. A *mistake* is the text of an error that the build reports.
 """
 
 from __future__ import annotations
@@ -57,6 +60,8 @@ def _literal_rules(source: object) -> Iterator[tuple[str, str]]:
     """Yield each pattern, subject or binding key with a wildcard that its server does not know, and what to write."""
     if not isinstance(source, Routed):
         return
+    # The core must not import a back end, so it goes by attributes: Kafka's `pattern`, NATS's `subject`, RabbitMQ's
+    # bindings.
     pattern = getattr(source, "pattern", None)
     if isinstance(pattern, str) and _PLACEHOLDER.search(pattern):
         yield pattern, f"'{_PLACEHOLDER.sub('[^.]+', pattern)}'"
@@ -75,7 +80,7 @@ def _literal_rules(source: object) -> Iterator[tuple[str, str]]:
 
 def _with_server_wildcards(rule: str, multi_word: str) -> str:
     """Return a rule with its wildcards as the server spells them: ``*`` for one word, and `multi_word` for several."""
-    wildcards = {"+": "*", "#": multi_word, ">": multi_word}
+    wildcards = {"+": "*", "#": multi_word, ">": multi_word}  # the wildcards of MQTT, RabbitMQ and NATS
     return ".".join("*" if _PLACEHOLDER.search(word) else wildcards.get(word, word) for word in rule.split("."))
 
 
@@ -115,4 +120,5 @@ def with_source_advice(source: object, mistakes: Iterable[str]) -> list[str]:
         with suppress(KeyError):  # that broker is not installed
             remedy = f"use {_EQUIVALENTS[cls.__name__].format_map(packages)}"
     advice = f"; this {cls.__name__} is the class of {package}, not of streamfw: {remedy}"
+    # The wording of `Broker.mistakes`.
     return [mistake + advice if " is not a source of " in mistake else mistake for mistake in mistakes]

@@ -1,6 +1,9 @@
 """Checks the options of a `Switch`, a subscriber with one handler (*case*) per message type.
 
 Each case is also checked like any other handler, elsewhere.
+
+The switch finds the type of a message by its option ``by=``, and passes a type without a case to ``otherwise=``. A
+*mistake* is the text of an error that the build reports.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from .declaration_checks import option_mistakes
 def check_switch(declaration: Declaration, switch: Cases, is_transactional: bool, findings: Findings) -> None:
     """Report the mistakes of a switch at its own line, and those of each case at the line of its handler."""
     findings.add_for_subscriber(declaration, *_switch_mistakes(declaration, switch, is_transactional))
+    # A case inherits the switch's options. Their mistakes are reported for the switch, and not again for each case.
     inherited_mistakes = option_mistakes(declaration)
     for case, case_declaration in zip(switch.cases, declaration.per_handler(), strict=True):
         own_mistakes = [
@@ -76,6 +80,7 @@ def _is_valid_chooser(by: object) -> bool:
 
 def _case_mistakes(case: Case, switch: Cases) -> Iterator[str]:
     """Yield the mistakes in the type and the options of one case."""
+    # The first case of this type, which may be `case` itself.
     first = next(other for other in switch.cases if other.name == case.name or other.value == case.value)
     if case.name == OTHERWISE and case.handler is not switch.otherwise:
         yield "this name is reserved: for all other types, write Switch(.., otherwise=the handler)"

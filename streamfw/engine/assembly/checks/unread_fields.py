@@ -1,6 +1,8 @@
-"""Finds the fields that a pydantic model writes under a name that it does not read.
+"""Finds the fields that a pydantic model writes under a name that it does not read, so that their values are lost in
+transit.
 
-Their values are lost in transit.
+An example is ``user_id: int = Field(serialization_alias="userId")``. A publish writes ``userId``, but the subscriber's
+validation looks for ``user_id``.
 """
 
 from __future__ import annotations
@@ -25,9 +27,11 @@ def unread_fields(body: object) -> Iterator[str]:
         by_name = bool(config.get("populate_by_name") or config.get("validate_by_name") or not by_alias)
         for name, field in fields_of(model).items():
             written_name = field.serialization_alias or name
+            # The paths at which validation looks for the field. Without an alias, that is always its name.
             read_paths = _aliases_of(field) if by_alias else []
             if by_name or not read_paths:
                 read_paths.append([name])
+            # It is read, or never written, or no argument.
             if [written_name] in read_paths or field.exclude or field.init is False:
                 continue
             result = "the message becomes a dead letter" if field.is_required() else "the default arrives instead"

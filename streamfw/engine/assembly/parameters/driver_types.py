@@ -1,6 +1,9 @@
 """Recognises the connections and pools of database drivers in annotations, and names what a handler takes instead.
 
 Without a marker, such a parameter would be taken for the body. No driver is imported: the names of the classes decide.
+
+A marker is what stands beside the type in ``Annotated``. For ``conn: asyncpg.Connection``, the build would otherwise
+only say that a body cannot be decoded into that class. `driver_mistake` gives an error that says what to write instead.
 """
 
 from __future__ import annotations

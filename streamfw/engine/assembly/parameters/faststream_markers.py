@@ -1,4 +1,8 @@
-"""Recognises parameters that only FastStream can fill, without importing it, and names what replaces them."""
+"""Recognises parameters that only FastStream can fill, without importing it, and names what replaces them.
+
+It helps users who move their handlers from FastStream. Such a parameter has a marker such as ``Context(..)``, or a
+class of FastStream. The build reports it as a mistake, with advice. A provider is a function in ``Depends(..)``.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ _DEFAULT_ADVICE: Final = f"{_STATE_ADVICE}; Message has the facts of a delivery"
 def context_name_of(function: object) -> str | None:
     """Return the name that a provider looks up, if it is the ``Context(..)`` of FastStream's FastAPI integration."""
     if inspect.isfunction(function) and _is_from_faststream(function) and function.__name__ == "solve_context":
-        return str(inspect.getclosurevars(function).nonlocals.get("name", ""))
+        return str(inspect.getclosurevars(function).nonlocals.get("name", ""))  # the name is in the function's closure
     return None
 
 
@@ -46,11 +50,13 @@ def _advice(name: str, hint: object, default: object) -> str | None:
     none.
     """
     parts: list[Any] = [default, *_nested_hints(hint)]
+    # First the markers: a `Depends` around `Context`, or a `Context` itself, which has a `prefix` and a `name`.
     for part in parts:
         if (context_name := context_name_of(getattr(part, "dependency", None))) is not None:
             return _context_advice(context_name)
         if _is_from_faststream(type(part)) and hasattr(part, "prefix"):
             return _context_advice(f"{part.prefix}{part.name or name}")
+    # Then the classes: FastStream's messages, its brokers, and all others.
     for cls in filter(_is_faststream_class, parts):
         bases = {base.__name__ for base in cls.__mro__}
         if "StreamMessage" in bases:

@@ -1,4 +1,8 @@
-"""Reads the value of a parameter that is marked with `Header`, and converts it to the parameter's type."""
+"""Reads the value of a parameter that is marked with `Header`, and converts it to the parameter's type.
+
+For ``tenant: Annotated[int, Header("tenant")]``, the build calls `header_getter` once. The function that it returns
+then runs for each message.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,7 @@ def header_getter(
 
     An `optional` header that is missing has the value `default`. `if_binary` is the advice for one that is no text.
     """
-    convert: Callable[[Headers], Any] | None = None
+    convert: Callable[[Headers], Any] | None = None  # None for `str`, which needs only a decode
     allowed_types = {member for member in get_args(value_type) or (value_type,) if member is not type(None)}
     if allowed_types == {bytes}:
         convert = lambda headers: headers.raw(name)  # noqa: E731

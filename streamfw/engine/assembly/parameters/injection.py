@@ -1,6 +1,9 @@
-"""Parameters that the core does not know, filled by components (see `Component.claim`).
+"""Parameters of a handler that the core does not know, and that components fill (see `Component.claim`).
 
-A component wraps the call of those handlers that have such parameters. The others pay nothing.
+A component is an object that hooks into the app, such as the integration of a dependency-injection library. At build,
+`Injected.take` offers it each parameter, and it may *claim* it. For each message, its `Component.fill` then computes
+the values, and calls the handler with them. Only the handlers that have such parameters are wrapped, so the others pay
+nothing.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from streamfw.vocabulary.dropped_outcomes import fill_with_drop_check, is_builti
 __all__ = ["Injected"]
 
 Handler: TypeAlias = Callable[..., Awaitable[Any]]
-Call: TypeAlias = Callable[[Any, Handler, dict[str, Any]], Awaitable[Any]]
+Call: TypeAlias = Callable[[Any, Handler, dict[str, Any]], Awaitable[Any]]  # (message, handler, the arguments so far)
 
 
 class Injected:
@@ -58,6 +61,7 @@ def _call_handler(message: Any, handler: Handler, arguments: dict[str, Any]) -> 
 
 def _wrap_in_fill(component: Component, names: tuple[str, ...], claimed: tuple[object, ...], inner: Call) -> Call:
     """Wrap `inner` in the component's `fill`, which supplies the values of the parameters `names`."""
+    # A user's `fill` is checked for dropping the handler's outcome.
     fill = component.fill if is_builtin_layer(component.fill) else fill_with_drop_check(component.fill)
 
     def call(message: Any, handler: Handler, arguments: dict[str, Any]) -> Awaitable[Any]:

@@ -1,4 +1,8 @@
-"""Recognises annotations that ask for messages or their fields, and not for the body."""
+"""Recognises annotations that ask for messages or their fields, and not for the body.
+
+A handler's parameter usually takes the decoded body. One that is annotated as `Message`, `MessageBatch` or
+``list[Message]`` takes the messages themselves. A "hint" is an annotation, which may be wrapped in ``Annotated``.
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,15 @@ the message's body. A *provider* is a function in ``Depends(..)``.
 
 `compile_call` uses the reader once per handler, at build. The reader does not compute values. It collects Python
 expressions as text, from which `generate_call` makes the function that runs for each message.
+
+For example, ``order: Order`` gives the expression ``_body``, and ``attempt: Attempt`` gives ``message.attempt``. A
+value that is the same for all messages, such as a publisher or the lifespan's state, is the global variable
+``_bound_<parameter>``, which `Compiled.bind` sets later.
+
+`read_marked` offers each parameter to four methods in turn, `_fill_by_component`, `_fill_by_markers`, `_fill_by_type`
+and `_fill_by_placeholder`. The ``_pass_`` methods write the expressions. A *mistake* is an error in the signature,
+which is recorded and not raised. A handler's *place* is where it runs: the event loop, a thread or a process. A *unit*
+is its transaction. A "hint" is an evaluated annotation.
 """
 
 from __future__ import annotations
@@ -55,6 +64,7 @@ from .transaction_hints import class_of, session_base, session_in
 BODY_VARIABLE: Final = "_body"
 """The variable of the generated call that has the decoded body."""
 ALL_MESSAGES_ADVICE: Final = "take list[Message], whose elements have the headers, key and attempt of each message"
+# By the handler's place.
 _PUBLISH_ADVICE: Final = {
     "loop": 'take Annotated[Publisher[T], "a name"]',
     "thread": 'take Annotated[SyncPublisher[T], "a name"]',
@@ -99,7 +109,7 @@ class ParameterReader:
         # The global variables of the generated call.
         self.names: dict[str, Any] = {
             "_handler": handler,
-            "_plain": portable_message,
+            "_plain": portable_message,  # makes a message that can be sent to a process
             "_session": lambda message: message.unit.connection,
             "_attempts": attempts or math.inf,
         }
@@ -150,13 +160,14 @@ class ParameterReader:
         self.set_argument(name, f"[{element} for one in {'message.messages' if self.is_batch else '[message]'}]")
 
     def decode_body_as(self, name: str, hint: Any) -> None:
-        """Let the annotation of the parameter `name` decide how the body is decoded."""
+        """Record that the body is decoded into `hint`, the annotation of the parameter `name`. It sets no argument."""
         self.body = (name, hint)
 
     def give_body_to(self, name: str, hint: Any) -> None:
         """Pass the body to a parameter of the handler that was read earlier and has no argument yet."""
         self.decode_body_as(name, hint)
         self.set_argument(name, BODY_VARIABLE)
+        # Restore the order of the parameters, because arguments are passed by position.
         order = signature_of(self.handler).parameters
         self.arguments = {parameter: self.arguments[parameter] for parameter in order if parameter in self.arguments}
 
@@ -179,7 +190,9 @@ class ParameterReader:
         )
 
     def foreign_mistake(self, name: str, hint: Any, default: object = None) -> str | None:
-        """Return the error for a parameter that asks for an exception, the app or another library's object."""
+        """Return the error for a parameter that asks for something that streamfw cannot supply: an exception, the app,
+        or another library's object. Return None for any other parameter.
+        """
         cls = class_of(split_markers(hint)[0])
         if cls in (Exception, BaseException):
             advice = 'for the error of a dead letter, take Annotated[str, Header("streamfw-error")]'
@@ -237,7 +250,8 @@ class ParameterReader:
         undefined = undefined_name_in(hint, function)
         if undefined is None:
             return
-        # The type might be that of a session. The transaction supplies that, and not the provider in the default.
+        # In a transactional handler, the undefined type might be a session. The transaction would supply that, and not
+        # the provider in the default, so the default does not count.
         marker = dependency_in(hint, None if self.transactional else parameter.default)
         if marker is None or marker.dependency is None or undefined_name_in(marker.dependency, function):
             raise NameError(f"name {undefined!r} is not defined")
@@ -262,7 +276,7 @@ class ParameterReader:
         elif self.body is not None and is_message_list(hint) != is_message_list(self.body[1]):
             # A handler may take both the decoded bodies and the messages, in either order.
             messages_parameter = name
-            if not is_message_list(hint):
+            if not is_message_list(hint):  # the earlier parameter was the list of messages, and this one is the body
                 messages_parameter = self.body[0]
                 self.decode_body_as(name, hint)
                 self.set_argument(name, BODY_VARIABLE)
@@ -291,12 +305,15 @@ class ParameterReader:
         """Fill a parameter that takes a pool or a session, or has a marker that we know. Return False for any other."""
         name = parameter.name
         value_type, markers = split_markers(hint)
-        if borrowed := [marker for marker in markers if isinstance(marker, Borrowed)]:
+        if borrowed := [marker for marker in markers if isinstance(marker, Borrowed)]:  # it borrows a broker's pool
             self._check_place(name, value_type, "injected")
+            # The first marker is the pool type's own, and says whether it blocks. The last may name the broker.
             self.pools[name] = class_of(value_type), Borrowed(borrowed[-1].broker, blocking=borrowed[0].blocking)
             self.set_argument(name, f"_bound_{name}")
             return True
         has_depends = dependency_in(hint, parameter.default) is not None
+        # A session comes from the transaction, unless a provider can supply it: no transaction, `Depends`, and not
+        # optional.
         if session_in(hint) and (self.transactional or not has_depends or may_be_none(hint)):
             self._pass_transaction(name, value_type)
             return True
@@ -324,6 +341,7 @@ class ParameterReader:
             self._pass_delivery_field(parameter, marker.field)
         elif marker is UnitConnection or isinstance(marker, UnitConnection):
             self._pass_transaction(name, value_type)
+        # The marker says where it publishes.
         elif _is_publisher(value_type) and isinstance(marker, str | Publisher | QueueTable):
             self._check_place(name, get_origin(value_type) or value_type, "publisher")
             if issubclass(get_origin(value_type) or value_type, SyncPublisher):
@@ -347,6 +365,7 @@ class ParameterReader:
             self._pass_per_message(name, "_plain(message)" if self.place == "process" else "message")
         elif has_depends:
             self.depends_parameters.append((parameter, hint))
+        # As in list[Offset].
         elif fields := [marker for marker in split_markers(element_of(hint))[1] if isinstance(marker, DeliveryField)]:
             self._pass_field_of_each(parameter, fields[-1])
         elif _is_publisher(value_type):
@@ -365,7 +384,7 @@ class ParameterReader:
 
         Return False for any other.
         """
-        name = parameter.name
+        name = parameter.name  # for a provider's parameter, an `_ArgumentName`
         # For a provider's parameter, ``written`` is the name in the user's code.
         placeholder = getattr(name, "written", name)
         if placeholder not in self._placeholders:
@@ -424,7 +443,7 @@ class ParameterReader:
             )
             return
         try:
-            JsonCodec().decoder(value_type)
+            JsonCodec().decoder(value_type)  # only tests whether msgspec or pydantic supports the type
         except TypeError:
             self.add_error(f"parameter {name!r}: the text of a header cannot become {value_type!r}")
             return
@@ -481,7 +500,7 @@ def _unbound_method_advice(method: Callable[..., object]) -> str:
     """Return how to use a method that was given without its instance. Only `subscriber` can mark it in its class."""
     if method in IN_SWITCHES:
         return 'remove its decorator, and mark the method of an instance, as in orders.case("paid")(Shop().ship)'
-    if hasattr(method, ATTRIBUTE):
+    if hasattr(method, ATTRIBUTE):  # `@subscriber` has set this attribute
         return "give the app the method of an instance, as in App(Shop().ship)"
     return (
         'in its place, use the method of an instance, as in router.subscriber("orders")(Shop().ship), '

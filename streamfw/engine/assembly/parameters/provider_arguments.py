@@ -2,6 +2,15 @@
 
 Each such parameter becomes a further argument of the generated call, in the handler's `ParameterReader`. Providers may
 have been written for FastAPI or FastStream, so the markers of those two are translated.
+
+For each parameter of a provider, `_fill_parameter` tries these sources in order:
+
+- Anything that a handler could take: the message, a header, state and so on.
+- The body, or one of its fields, if the provider's own framework would pass that.
+- The parameter's default.
+
+A *marker* is an object in a parameter's annotation or default, such as ``Header()``. A *mistake* is an error that the
+build reports. A "hint" is an evaluated annotation.
 """
 
 from __future__ import annotations
@@ -54,6 +63,7 @@ class _ArgumentName(str):
 
     @classmethod
     def of(cls, provider: Provider, parameter: str, number: int) -> _ArgumentName:
+        # `number` makes the name unique, also if one provider is used twice.
         name = cls(re.sub(r"\W", "_", f"{provider.name.rpartition('.')[2]}_{parameter}_{number}"))
         name.written = parameter
         name._provider = provider.name
@@ -105,6 +115,7 @@ def _direct_providers(reader: ParameterReader, dependencies: Sequence[object]) -
     A provider in `dependencies` has no parameter, so its key is its index in that list, as text.
     """
     providers: dict[str, Provider] = {}
+    # (key, annotation, default) of each use. For an entry of `dependencies`, the marker stands for both.
     uses = [(str(index), dependency, dependency) for index, dependency in enumerate(dependencies)]
     for name, hint, default in uses + [
         (parameter.name, hint, parameter.default) for parameter, hint in reader.depends_parameters
@@ -127,11 +138,12 @@ def _context_mistakes(owner: str, providers: Mapping[str, Provider]) -> Iterator
 
 def _fill_provider(reader: ParameterReader, provider: Provider) -> None:
     """Add the arguments of one provider, and warn if it opens a session beside the message's transaction."""
-    units_before = len(reader.units)
+    units_before = len(reader.units)  # `units` has the parameters that take the transaction
     for parameter, hint in provider.parameters:
         _fill_parameter(reader, provider, parameter, hint)
     takes_transaction = len(reader.units) > units_before
     takes_session = any(session_base(class_of(dependency.value_type)) for dependency in provider.dependencies.values())
+    # A provider that returns a session without getting one, or the transaction, must have opened its own.
     opens_session = session_base(class_of(provider.value_type)) and not takes_transaction and not takes_session
     if reader.transactional and opens_session and not reader.joins_sessions:
         reader.warn(
@@ -150,15 +162,18 @@ def _fill_parameter(reader: ParameterReader, provider: Provider, parameter: Para
     hint = _with_header_marker(parameter.name, value_type, foreign_marker) or hint
 
     errors_before = len(reader.errors)
+    # First: what a handler could take. The reader gets a stand-in parameter with the unique name.
     _fill_as_for_handler(reader, Parameter(name, Parameter.KEYWORD_ONLY, default=default), value_type, hint)
     if name in reader.arguments or len(reader.errors) > errors_before:
         return
 
+    # Second: the body.
     if _may_come_from_body(value_type, foreign_marker):
         _fill_from_body(reader, provider, parameter.replace(default=default), value_type, name)
     if name in reader.arguments:
         return
 
+    # Third: the default. Without one, the parameter is a mistake.
     if default is not Parameter.empty:
         reader.set_argument(name, reader.define_global(f"_default_{name}", default))
         if (advice := _unfilled_advice(reader, parameter, hint)) is not None:
@@ -168,20 +183,23 @@ def _fill_parameter(reader: ParameterReader, provider: Provider, parameter: Para
     else:
         reader.add_error(
             f"provider {provider.name} takes {parameter.name}: {getattr(value_type, '__name__', value_type)}, which a "
-            "message "
-            "cannot give. A provider can take the body by its type, and what a handler can (Message, "
+            "message cannot give. A provider can take the body by its type, and what a handler can (Message, "
             "list[Message], Header, State, ..): give the parameter a default, or use another provider"
         )
 
 
 def _default_of(parameter: Parameter, marker: Any, handler: Callable[..., object]) -> object:
-    """Return the default of a parameter. `marker` is its marker of FastAPI or FastStream, or None."""
+    """Return the default of a parameter, or `Parameter.empty` if it is required.
+
+    `marker` is its marker of FastAPI or FastStream, or None.
+    """
     if marker is None:
         return parameter.default
     if getattr(marker, "prefix", None) == "" and (marker.name or parameter.name) == "logger":  # FastStream's Logger
         return logging.getLogger(handler.__module__)
 
     is_fastapi = hasattr(marker, "is_required")  # FastAPI gives each call its own copy of a default.
+    # As in `x: Annotated[int, Query()] = 5`.
     has_own_default = parameter.default is not marker and parameter.default is not Parameter.empty
     if has_own_default:
         return DefaultFactory(partial(deepcopy, parameter.default)) if is_fastapi else parameter.default
@@ -198,11 +216,11 @@ def _with_header_marker(parameter: str, value_type: Any, marker: Any) -> object:
     """Return an annotation with `Header` in place of FastAPI's or FastStream's marker of a header. Otherwise None."""
     if value_type is Parameter.empty:
         value_type = str
-    if type(marker).__name__ == "Header":
+    if type(marker).__name__ == "Header":  # FastAPI's
         header = parameter.replace("_", "-") if marker.convert_underscores else parameter
         alias = marker.validation_alias if isinstance(marker.validation_alias, str) else marker.alias
         return Annotated[(value_type, Header(alias or header), *marker.metadata)]
-    if getattr(marker, "prefix", None) == "message.headers.":
+    if getattr(marker, "prefix", None) == "message.headers.":  # FastStream's
         return Annotated[value_type, Header(marker.name or parameter)]
     return None
 
@@ -234,6 +252,7 @@ def _unfilled_advice(reader: ParameterReader, parameter: Parameter, hint: Any) -
     if mentions_message(value_type):
         return ALL_MESSAGES_ADVICE
     body = None if reader.body is None else without_none(split_markers(reader.body[1])[0])
+    # The handler takes a batch, and the provider one element of it.
     if (
         body is not None
         and reader.is_batch
@@ -256,6 +275,7 @@ def _fill_from_body(
     """
     is_query_type = class_of(value_type) in _QUERY_TYPES
     is_required = parameter.default is Parameter.empty
+    # If the handler takes no body, this parameter may decide the body's type.
     if (
         reader.body is None
         and is_required
@@ -266,9 +286,11 @@ def _fill_from_body(
     if reader.body is None:
         return
     body = split_markers(reader.body[1])[0]
+    # The parameter is named like a field of the body.
     if not provider.is_fastapi and parameter.name != reader.body[0] and _has_field(body, parameter.name, is_query_type):
         getter = reader.define_global(f"_field_{name}", lambda value: _read_field(value, parameter))
         reader.set_argument(name, f"{getter}({BODY_VARIABLE})")
+    # It has the body's type, or the name of the body's parameter.
     elif (without_none(value_type) == without_none(body) and not is_query_type) or (
         parameter.name == reader.body[0] and value_type in (body, Any, Parameter.empty)
     ):

@@ -6,6 +6,12 @@ function that calls `_ProviderRun.provide`.
 
 For a `def` handler, all of this runs in the handler's thread, which has its transaction. Each async step is sent from
 there to the event loop.
+
+`with_providers` builds the tree of proxies once, at build. For each message, a new `_ProviderRun` holds the arguments,
+the cached values and the cleanups. To *solve* is fast-depends's word for computing the values of providers.
+
+The thread of a `def` handler has no event loop, so `_drive_in_thread` runs the coroutine by hand. Whenever it needs the
+loop, it yields a *step* (an awaitable), which the thread sends to the loop and waits for.
 """
 
 from __future__ import annotations
@@ -50,12 +56,13 @@ def with_providers(handler: Callable[..., Any], providers: Mapping[str, Provider
         `call`.
         """
         # Unique names, because fast-depends passes a value on to all other parameters of the same name.
-        names = {f"value{next(numbers)}": name for name in inputs}
+        names = {f"value{next(numbers)}": name for name in inputs}  # the proxy's parameter -> the real one
         parameters = [inspect.Parameter("run", inspect.Parameter.KEYWORD_ONLY)]
         for name, provider in zip(names, inputs.values(), strict=True):
             function = make_proxy(provider.dependencies, partial(_ProviderRun.provide, provider=provider))
             use_cache = False
-            # FastAPI calls what a cached provider needs again.
+            # Only fast-depends's own providers use its cache. FastAPI solves the dependencies of a cached provider
+            # again, so `_ProviderRun.provide` caches those.
             if not provider.is_fastapi and provider.marker.use_cache:
                 function = cached_proxies.setdefault(_cache_key(provider), function)
                 use_cache = True
@@ -68,11 +75,17 @@ def with_providers(handler: Callable[..., Any], providers: Mapping[str, Provider
         async def solved(run: _ProviderRun, **values: object) -> Any:
             return await call(run, {names[name]: value for name, value in values.items()})
 
+        # fast-depends reads the providers from the signature.
         vars(solved)["__signature__"] = inspect.Signature(parameters)
         return solved
 
     async def call_handler(run: _ProviderRun, values: dict[str, Any]) -> Any:
+        """Call the handler with its own arguments and its providers' values.
+
+        This is the root of the tree of proxies.
+        """
         arguments = {name: value for name, value in (run.values | values).items() if name in handler_parameters}
+        # The providers may have taken long, so check first that this process still owns the message.
         if run.in_handler_thread:
             check_lease_from_thread()
             return handler(**arguments)
@@ -80,6 +93,7 @@ def with_providers(handler: Callable[..., Any], providers: Mapping[str, Provider
         return await handler(**arguments)
 
     async def solve_and_call(run: _ProviderRun) -> Any:
+        """Solve the providers and call the handler. Then clean up, `inner_stack` first."""
         scope = AsyncExitStack()
         await scope.enter_async_context(run.outer_stack)
         await scope.enter_async_context(run.inner_stack)
@@ -107,6 +121,7 @@ def _is_validated(provider: Provider) -> bool:
 
 
 def _cache_key(provider: Provider) -> Hashable:
+    """Return the key under which one message's value of a provider is cached: its function and its scope."""
     original = provider.original
     return original if isinstance(original, Hashable) else id(original), _has_function_scope(provider)
 
@@ -137,12 +152,14 @@ class _ProviderRun:
         key = _cache_key(provider)
         if provider.marker.use_cache and key in self._cache:
             return self._cache[key]
+        # `provider.values` maps its parameters to the names of their arguments in the generated call.
         arguments = {parameter: self.values[name] for parameter, name in provider.values.items()}
         arguments = {
             parameter: argument.make() if type(argument) is DefaultFactory else argument
             for parameter, argument in arguments.items()
         }
         value = await self._call_provider(provider, partial(provider.call, **arguments, **provided_values))
+        # FastAPI also stores the value of a use with `use_cache=False`.
         if provider.marker.use_cache or provider.is_fastapi:
             self._cache.setdefault(key, value)
         return value
@@ -150,7 +167,8 @@ class _ProviderRun:
     async def _call_provider(self, provider: Provider, call: Callable[[], Any]) -> object:
         """Call a provider of any kind: plain or async, function or generator. Register a generator's cleanup."""
         stack = self.inner_stack if _has_function_scope(provider) else self.outer_stack
-        context = copy_context()
+        context = copy_context()  # one context for a blocking generator's setup and its cleanup
+        # With and without its decorators.
         functions = function_of(provider.call), inspect.unwrap(function_of(provider.call))
         if any(map(inspect.isasyncgenfunction, functions)):
             generator = call()  # or already a context manager, if it has that decorator
@@ -194,7 +212,7 @@ def _yield_to_loop(step: Awaitable[Any]) -> Generator[Any, Any, Any]:
 def _drive_in_thread(coroutine: Any) -> Any:
     """Run a coroutine in this thread, and each step that it yields in the event loop. All share one context."""
     context = copy_context()
-    resume = coroutine.send
+    resume = coroutine.send  # `throw` instead, if the last step has failed
     value = None
 
     async def in_loop(step: Any) -> object:

@@ -1,8 +1,10 @@
 """Reads the providers, the functions in the ``Depends(..)`` of FastAPI or of fast-depends, without importing either
 library.
 
-For a `def` handler, the setup and the cleanup of an async provider run in separate tasks. So the provider cannot keep a
-task group open across its ``yield``.
+A `Provider` describes one use of such a function, with the providers that it depends on. A *marker* is an object in a
+parameter's default or annotation, such as the ``Depends(..)`` itself. A "hint" is an annotation. For a `def` handler,
+the setup and the cleanup of an async provider run in separate tasks. So the provider cannot keep a task group open
+across its ``yield``.
 """
 
 from __future__ import annotations
@@ -50,7 +52,10 @@ def dependency_in(hint: object, default: object = None) -> Any:
 
 
 def _without_alias(hint: object) -> object:
-    """Return the value of a ``type`` statement. Whoever needs the type reports an undefined name in it."""
+    """Return the value of an alias from a ``type`` statement, and any other hint as it is.
+
+    An alias with an undefined name is returned too, and the code that needs its type reports that.
+    """
     with suppress(NameError):
         return getattr(hint, "__value__", hint)
     return hint
@@ -70,7 +75,7 @@ class Provider:
     def __init__(self, marker: Any, hint: Any) -> None:
         self.marker = marker
         self.value_type = split_markers(_without_alias(hint))[0]
-        self.original = marker.dependency or self.value_type
+        self.original = marker.dependency or self.value_type  # `Depends()` calls the parameter's own class
         if not callable(self.original) or self.original is inspect.Parameter.empty:
             raise TypeError(f"Depends takes a function or a class, not {marker.dependency!r}")
         self.call = next(
@@ -78,7 +83,7 @@ class Provider:
             self.original,
         )
         self.name = name_of(self.call)
-        self.is_fastapi = not hasattr(marker, "cast")
+        self.is_fastapi = not hasattr(marker, "cast")  # only the marker of fast-depends has `cast`
         if getattr(marker, "scope", None) == "lifespan":
             raise TypeError(f"{self.name} has scope='lifespan': yield its value in the app's lifespan, and take State")
         if getattr(marker, "max_concurrency", None):
@@ -106,6 +111,7 @@ class Provider:
             if any(parameter.annotation is annotation for parameter in parameters):
                 namespace = namespace | init.__globals__
         with suppress(NameError):
+            # `get_type_hints` evaluates the annotations of an object, so make one with only this annotation.
             holder = SimpleNamespace(__annotations__={"it": annotation})
             return typing.get_type_hints(holder, getattr(function, "__globals__", namespace), include_extras=True)["it"]
         return annotation

@@ -1,6 +1,10 @@
 """Recognises the annotations that ask for a handler's transaction, also called its unit of work.
 
 They are sessions of SQLAlchemy, which is not imported for this, and types with the marker `UnitConnection`.
+
+The build needs to know that before it compiles a handler, to choose the kind of its transaction. A marker is what
+stands beside the type in ``Annotated``. A provider is a function in ``Depends(..)``. A switch is a subscriber with one
+handler, or case, per message type.
 """
 
 from __future__ import annotations
@@ -33,7 +37,9 @@ def _without_optional(hint: object) -> object:
 
 
 def session_base(cls: type | None) -> str | None:
-    """Return ``AsyncSession`` or ``Session`` for those classes and their subclasses."""
+    """Return the name ``"AsyncSession"`` or ``"Session"`` if `cls` is that class of SQLAlchemy or a subclass, and else
+    None.
+    """
     names = (base.__name__ for base in (cls or object).__mro__ if base.__module__.startswith("sqlalchemy."))
     return next((name for name in names if name in ("AsyncSession", "Session")), None)
 
@@ -79,11 +85,13 @@ def _is_unit_marker(marker: object) -> bool:
 
 def _parameter_hints(declaration: Declaration) -> list[object]:
     """Return the annotations of the parameters of a handler and of its providers."""
+    # The keywords that a `partial` fills.
     skipped = ("return", *(declaration.handler.keywords if isinstance(declaration.handler, partial) else ()))
     all_hints: list[object] = []
     with suppress(Exception):  # `ParameterReader` reports annotations that cannot be evaluated.
         hints = hints_of(function_of(declaration.handler))
         all_hints += [hint for name, hint in hints.items() if name not in skipped]
+        # (annotation, default) of each parameter. For an entry of `dependencies`, the marker stands for both.
         uses = [
             (hints.get(name), parameter.default)
             for name, parameter in signature_of(declaration.handler).parameters.items()

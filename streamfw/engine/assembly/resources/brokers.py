@@ -1,4 +1,9 @@
-"""Creates the brokers of an app, from its arguments and settings."""
+"""Creates the brokers of an app, from its arguments and settings.
+
+An app has brokers by name. The one called ``default`` always exists, and is in memory if nothing configures it. Its
+messages are then lost with the process, which is what `memory_warning` says. A *mistake* is an error in the
+configuration, which is collected and not raised.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +43,8 @@ def make_brokers(
             errors.append(error)
         except ExceptionGroup as group:
             errors.extend(error for error in group.exceptions if isinstance(error, StreamError))
-        # The app will not start, so the warnings of its start would never show.
+        # A value such as ${URL} may be the cause. The app warns of those at its start, but it will not start, so report
+        # them here.
         if name not in brokers and name not in from_arguments:
             errors.extend(
                 ConfigError(f"brokers.{name}", text) for text in placeholder_warnings(definition, "brokers", name)
@@ -77,7 +83,7 @@ def with_first_use_warning(connection: Callable[[str], Connection], text: str) -
     """Wrap `connection`, which returns a broker's connection by name, so that its first call logs `text` as
     a warning.
     """
-    warn = cache(lambda: logger.warning("%s", text))
+    warn = cache(lambda: logger.warning("%s", text))  # `cache` makes it run only once
 
     def warn_and_connect(name: str) -> Connection:
         warn()

@@ -46,7 +46,10 @@ def component_mistakes(
     publish_middleware: Sequence[object],
     brokers: Mapping[str, Broker],
 ) -> Iterator[tuple[str, str]]:
-    """Yield pairs of a component's name and a mistake. `users`: subscribers, each with everything that it uses."""
+    """Yield pairs of a component's name and a mistake.
+
+    `users` has each subscriber with its middleware and the components that fill its parameters.
+    """
     for component in components:
         use = ComponentUse(
             brokers=brokers,
@@ -70,7 +73,10 @@ def misplaced_components(components: Sequence[object], middleware: Sequence[Comp
 
 
 def without_repeated_inboxes(layers: Sequence[Middleware]) -> list[Middleware]:
-    """Return `layers` with a repeated inbox in its first place only. It would take its own marks for duplicates."""
+    """Return `layers` with a repeated inbox in its first place only.
+
+    In a second place, it would find the ids that it has just recorded, and skip every message as a duplicate.
+    """
     return [layer for index, layer in enumerate(layers) if not (isinstance(layer, Inbox) and layer in layers[:index])]
 
 
@@ -78,7 +84,7 @@ def handler_layers(middleware: Sequence[Middleware], subscriber: UsingSubscriber
     """Return the middleware of a subscriber. A component in it may replace itself with a layer for this subscriber."""
     layers: list[Middleware] = []
     for layer in middleware:
-        candidate: object = layer
+        candidate: object = layer  # a separate variable, so that `isinstance` does not narrow `layer`
         replacement = candidate.for_subscriber(subscriber) if isinstance(candidate, Component) else None
         layers.append(layer if replacement is None else replacement)
     return layers
@@ -90,7 +96,7 @@ def publish_layers(middleware: Sequence[PublishMiddleware], broker: str) -> list
     A component in it may replace itself with a layer for this broker.
     """
     layers: list[PublishMiddleware] = []
-    # A tracker stores the message instead of passing it on, so it comes last.
+    # `Tracked` stores the message instead of passing it on, so it comes last. The sort is stable.
     for layer in sorted(middleware, key=lambda layer: isinstance(layer, Tracked)):
         candidate: object = layer
         replacement = candidate.for_publishes(broker) if isinstance(candidate, Component) else None
@@ -107,7 +113,7 @@ def with_component_hooks(on_outcome: FailureCallback, layers: Sequence[object]) 
     hooks = [
         component.message_ended
         for component in components
-        if type(component).message_ended is not Component.message_ended
+        if type(component).message_ended is not Component.message_ended  # only the components that override the hook
     ]
     if not hooks:
         return on_outcome
@@ -115,7 +121,7 @@ def with_component_hooks(on_outcome: FailureCallback, layers: Sequence[object]) 
     def notify(message: Message, error: BaseException | None, outcome: Outcome, by_rule: bool) -> None:
         on_outcome(message, error, outcome, by_rule)
         if outcome is ACK:
-            outcome = Ack()  # `ACK` itself stands for a duplicate
+            outcome = Ack()  # the hooks take the singleton `ACK` for a duplicate, which this is not
         if isinstance(outcome, Ack | DeadLetter | Drop):
             for hook in hooks:
                 hook(message, outcome)

@@ -2,6 +2,10 @@
 
 A *job* is a message to one of the names in ``Jobs(..)``. Its *record* in the store shows its state and one outcome, so
 only one group may write it. The `JobMonitor` is the object through which subscribers write those records.
+
+The code calls that object the *keeper*. A subscriber gets it in three cases: its name is in ``Jobs(..)``, it takes
+`Finished` (the message that follows a *set*, or batch, of jobs), or it is a schedule, whose runs by `App.fire` have
+records. A *mistake* is the text of an error that the build reports.
 """
 
 from __future__ import annotations
@@ -41,6 +45,9 @@ class JobSetup:
     """Connects the `Jobs` component of an app with its subscribers and publishes.
 
     `keeper` is None if the app has no `Jobs`, or if that has mistakes, which its own check reports.
+
+    The build calls `mistakes` first, with all declarations. Then it calls `subscriber_mistakes` and `keeper_of` for
+    single subscribers.
     """
 
     def __init__(
@@ -54,7 +61,8 @@ class JobSetup:
         connection: Callable[[str], Connection],
         broker_of: Callable[[str, str], str],
     ) -> None:
-        # By broker: cancels the job of a discarded message of another app that shares the outbox. See `Forwarder`.
+        # By broker: a function that cancels the job of a message that the relay discards. It is for the messages of
+        # other apps that share the outbox, so it is needed even without `Jobs`. See `Forwarder`.
         self.foreign_jobs: dict[str, EndDiscarded] = {}
         for name in brokers:
             if (
@@ -73,11 +81,13 @@ class JobSetup:
             return
         jobs = self._jobs_components[0]
         self._jobs = jobs
+        # The brokers whose outbox is in the same database as the records.
         relayed = {
             name: broker_outbox
             for name in brokers
             if (broker_outbox := outbox.outbox_for(name)) and broker_outbox.store == jobs.store
         }
+        # A second name that the app has for the store's database.
         twin = store.twin if jobs.store == store.name else None
         # A message for these brokers can be stored in one transaction with its record: in the outbox, or directly.
         atomic_brokers = {**relayed, jobs.store: None}
@@ -110,6 +120,7 @@ class JobSetup:
 
     def _group_mistakes(self, name: str) -> Iterator[str]:
         """Yield a mistake if a name has several groups, and ``Jobs(group=)`` does not choose one."""
+        # Several groups, and not exactly one is chosen.
         if (groups := self._groups_by_name[name])[1:] and groups.count(self._jobs.group or "") != 1:
             yield (
                 f"{name!r} has subscribers in the groups {', '.join(map(repr, groups))}, and a record shows one "
@@ -117,8 +128,8 @@ class JobSetup:
             )
 
     def warnings(self, declared: Sequence[Declaration]) -> Iterator[str]:
-        """Warn of each name in `Jobs` that seems to mean a handler, or that only groups without records
-        subscribe to.
+        """Warn of each name in `Jobs` that is really a handler's name, and of each name whose subscribers are all
+        outside ``Jobs(group=)``.
         """
         if self.keeper is None:
             return
@@ -149,8 +160,8 @@ class JobSetup:
     ) -> JobMonitor | None:
         """Return the keeper if a subscriber's messages have records, and otherwise None.
 
-        Periodic work also gets it, for the records that `App.fire` makes. The keeper is informed of such names, and of
-        those without records.
+        Periodic work also gets it, for the records that `App.fire` makes. As a side effect, the keeper learns the names
+        of such schedules, and the names whose messages have no records.
         """
         if self.keeper is None or self._job_name(declaration) in self._jobs.names or is_finished_type(compiled.body):
             return self._keeper_if_recorded(declaration, compiled)
@@ -162,7 +173,11 @@ class JobSetup:
         return None
 
     def _settles_after_record(self, transaction: TransactionPlan) -> bool:
-        """Return whether the record can be stored no later than the message is settled."""
+        """Return whether the record can be stored no later than the message is settled.
+
+        That fails only if the handler's transaction settles the message in another database than the one with the
+        records.
+        """
         return not transaction.settles or transaction.database == self._jobs.store
 
     def _keeper_if_recorded(self, declaration: Declaration, compiled: Compiled) -> JobMonitor | None:
@@ -173,6 +188,8 @@ class JobSetup:
             self._job_name(declaration) in self._jobs.names or is_finished_type(compiled.body)
         ):
             return None
+        # ``Jobs(group=)`` always applies to the names in `Jobs`. To a subscriber of `Finished` it applies only if there
+        # are several.
         must_be_chosen = (
             self._job_name(declaration) in self._jobs.names
             or len(self._groups_by_name[self._job_name(declaration)]) > 1
@@ -194,6 +211,7 @@ class JobSetup:
         ):
             yield from self._group_mistakes(self._job_name(declaration))
         if self._keeper_if_recorded(declaration, compiled) is None:
+            # Not if `Jobs` has mistakes of its own.
             if compiled.takes_progress and (self.keeper is not None or not self._jobs_components):
                 yield (
                     "it takes Progress, which needs records of its group: write "
@@ -203,8 +221,8 @@ class JobSetup:
         if not self._settles_after_record(transaction):
             yield (
                 f"its transaction on broker {declaration.broker!r} would end a message before its record in "
-                f"{self._jobs.store!r} "
-                "is stored: set `store` and write transactional=True, or keep the records in this broker"
+                f"{self._jobs.store!r} is stored: set `store` and write transactional=True, or keep the records in "
+                "this broker"
             )
         if isinstance(declaration.source, QueueTable) and declaration.source.message_id is None:
             yield "a job needs its id in the table: add a text column, and name it with QueueTable(message_id=)"

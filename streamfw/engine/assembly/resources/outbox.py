@@ -1,8 +1,15 @@
 """Sets up an app's outbox: decides which publishes go through it, and declares its relays.
 
-The outbox stores a message for another broker in a database's transaction. A *relay* is an internal subscriber that
-forwards the stored messages to their broker. If the default broker is the same database as the store, it takes the
-store's place, and the configured store is its *twin*.
+A database transaction cannot include a publish to Kafka or RabbitMQ. So the *outbox* stores such a message as a row in
+that transaction, and a *relay*, an internal subscriber, forwards it to its broker after the commit. The outbox is in
+the app's *store*, the database that supplies the features that the other brokers lack. Delayed and unique messages wait
+there too (`WaitingMessages`).
+
+- If the default broker is the same database as the store, it takes the store's place, and the configured store is its
+  *twin*.
+- An `Origin` is stored with each row. It names the app, and the address of the broker, the *target*.
+- A *stamp* identifies a publish, so that a consumer's database can skip the copies that a relay resends.
+- With ``emit=True``, the messages go into the write-ahead log, and the relay reads them through a replication slot.
 """
 
 from __future__ import annotations
@@ -48,7 +55,11 @@ __all__ = ["OutboxSetup"]
 
 
 class OutboxSetup:
-    """The outbox of an app, if it has one. An app with a store always has one."""
+    """The outbox of an app, if it has one. An app with a store always has one.
+
+    `make_services` first calls `destinations`, which fills `_origins` and `_waiting`. The other methods that return
+    parts rely on those.
+    """
 
     def __init__(self, app: AppDeclaration, brokers: Mapping[str, Broker], store: StoreSetup) -> None:
         outbox = app.outbox
@@ -56,6 +67,7 @@ class OutboxSetup:
         self.brokers = brokers
         self._store = store
         self._connection = app.connection
+        # As in Outbox("db"); the default, `APP_STORE`, means the app's store.
         self._names_its_store = outbox is not None and outbox.store is not APP_STORE
         if outbox is None and store.name is not None:
             outbox = Outbox()
@@ -64,8 +76,9 @@ class OutboxSetup:
             if not any(alias_mistakes(outbox.aliases)):
                 outbox = msgspec.structs.replace(outbox, aliases=(*outbox.aliases, *app.settings.outbox_aliases))
         self._outbox = outbox
-        # `_relays_former_default`: the default broker is the store now, and only messages for its former addresses are
-        # in the outbox. `was_apart`: earlier releases took a twin with another list of servers for another database.
+        # The default broker may be the store itself, and then needs no outbox. It still gets a relay if rows may wait
+        # for a broker that it replaces: there are `outbox_aliases`, or earlier releases took the twin for another
+        # database, because its URL has another list of servers (`was_apart`).
         was_apart = store.twin is not None and brokers[store.twin].address() != brokers["default"].address()
         self._relays_former_default = store.name == "default" and (bool(app.settings.outbox_aliases) or was_apart)
         self._origins: dict[str, Origin] = {}  # by broker
@@ -75,7 +88,7 @@ class OutboxSetup:
         """Return how messages are published on each broker. Also tell each `Tracked` which app it works for."""
         outbox = self._outbox or Outbox()
         app_name = app.settings.name
-        stores = set() if self._outbox is None else {outbox.store}
+        stores = set() if self._outbox is None else {outbox.store}  # the name of the outbox's database, if there is one
         trackers = [
             component for component in components_among(app.publish_middleware) if isinstance(component, Tracked)
         ]
@@ -85,6 +98,8 @@ class OutboxSetup:
         for name, broker in self.brokers.items():
             is_configured = name in app.brokers or name in app.settings.brokers
             is_used = (is_configured and outbox.relay) or any(declaration.broker == name for declaration in declared)
+            # No target for an in-memory broker that the app neither configures nor reads. The relay of another process
+            # decides where those messages go.
             target = target_of(broker, app_name) if is_used or broker.url != "memory://" else ""
             self._origins[name] = Origin(app_name, target, outbox.group, outbox.relay)
             waiting = self._choose_waiting(name, outbox)
@@ -99,6 +114,7 @@ class OutboxSetup:
                 origin=self._origins[name],
                 waiting=waiting,
                 stamps=self._needs_stamps(name),
+                # A `Tracked` keeps its copies in another broker than this one.
                 tracked=bool(trackers) and name not in {*stores, *(tracker.store for tracker in trackers)},
                 trackers=trackers,
             )
@@ -108,8 +124,8 @@ class OutboxSetup:
         """Return whether messages for a broker get stamps, by which a database can skip the copies that a relay
         resends.
 
-        They do if the broker may be a database. Of a broker that this app does not configure, only the relay knows
-        that.
+        They do if the broker may be a database. If this app does not configure the broker, only the relay knows its
+        kind, so any SQL store then stamps them.
         """
         outbox = self.outbox_for(name)
         if outbox is None:
@@ -126,6 +142,7 @@ class OutboxSetup:
         components = self._slot_health()
         store = self.brokers["default"] if self._store.name == "default" and not self._relays_former_default else None
         if store is not None and store.offers(RelayStore) and store.offers(SqlStore):
+            # Reports outbox rows that no running relay takes.
             components.append(LeftoverMonitor(self._origins["default"].app))
         return components
 
@@ -153,11 +170,12 @@ class OutboxSetup:
         if self._store.name is not None and self.outbox_for(name) is not None:
             waiting = self._waiting_for(name, outbox)
             self._waiting[name] = waiting
-        if name == "default" and self._relays_former_default:
+        if name == "default" and self._relays_former_default:  # only for the rows that already wait there
             return msgspec.structs.replace(self._waiting_for(name, outbox), takes_new=False)
         return waiting
 
     def _waiting_for(self, name: str, outbox: Outbox) -> WaitingMessages:
+        """Return the object that keeps the delayed and unique messages for the broker `name` in the outbox's store."""
         origin = self._origins[name]
         queue = queue_of(name)
         routes = routes_of(self.brokers[name])
@@ -177,12 +195,15 @@ class OutboxSetup:
         return outbox
 
     def caller_transaction_finder(self, name: str) -> Callable[[object], UnitOfWork | None]:
-        """Return the function that turns the value of ``using=`` into a unit of work, for publishes to the broker
+        """Return the function that turns the value of ``using=`` into a `UnitOfWork`, for publishes to the broker
         `name`.
 
         The value is a connection or session with the caller's open transaction. If that is in another database than the
-        broker, the unit of work writes to the outbox.
+        broker, the unit of work writes to the outbox. The function returns None for a handler's own transaction, which
+        a publish joins anyway.
         """
+        # The caller's connection is expected in the outbox's database, unless `name` is a database with the caller's
+        # own tables.
         outbox = (
             self.outbox_for(name)
             if self._names_its_store or self._store.name is None or self._store.has_data_of(name)
@@ -191,12 +212,13 @@ class OutboxSetup:
         store_name = name if outbox is None else outbox.store
         store = self.brokers[store_name]
         is_simulated = isinstance(store, SimulatedDatabase)
+        # A caller's connection might belong to another of them.
         has_several = sum(isinstance(broker, type(store)) for broker in self.brokers.values()) > 1
         caller_store = store if isinstance(store, CallerTransactions) else None
         stamps = self._needs_stamps(name)
 
         def find_transaction(connection: object) -> UnitOfWork | None:
-            if isinstance(connection, HandlerTransaction):
+            if isinstance(connection, HandlerTransaction):  # the value of `current_transaction()`
                 connection = connection.for_app(self.brokers, self._connection, name)
                 if connection is None:
                     return None

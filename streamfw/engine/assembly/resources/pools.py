@@ -1,4 +1,9 @@
-"""Lends the connection pool of a database broker to the handlers that take a `Pool` or `SyncPool`."""
+"""Lends the connection pool of a database broker to the handlers that take a `Pool` or `SyncPool`.
+
+It works in two steps. When the app is built, `lend` chooses the broker for each such parameter. When the app starts and
+the brokers are connected, `begin` passes the pools to the handlers. A *mistake* is the text of an error that the build
+reports. The *store* is the database that keeps the app's state.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +21,7 @@ from .store import StoreSetup
 
 
 def _has_pool(broker: Broker) -> bool:
-    return SqlStore.of(broker.new_connection()).has_pool
+    return SqlStore.of(broker.new_connection()).has_pool  # constructing a connection does no I/O
 
 
 class PoolLender(Component):
@@ -33,11 +38,12 @@ class PoolLender(Component):
     def lend(self, d: Declaration, database: str | None, compiled: Compiled) -> Iterator[str]:
         """Choose the broker for each parameter that takes a pool, and yield the mistakes.
 
-        `database` is that of the handler's transaction. A broker in memory has no pool, so the parameter then takes a
-        value of the lifespan.
+        `d` is the subscriber's declaration, and `database` names the broker of its transaction. A broker in memory has
+        no pool, so the parameter then takes a value of the lifespan.
         """
         blocking = run_location_of(d.handler, d.run_in) == "thread"
         for parameter, (cls, marker) in compiled.pools.items():
+            # All brokers, unless the marker names one.
             candidates = {name: broker for name, broker in self._brokers.items() if marker.broker in (None, name)}
             with_pool = [name for name, broker in candidates.items() if broker.offers(SqlStore) and _has_pool(broker)]
             data_store = self._store.name if self._store.has_data_of(d.broker) else None

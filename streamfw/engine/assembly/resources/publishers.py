@@ -1,4 +1,10 @@
-"""Makes and checks the publishers of an app: those that it was given, and those that its handlers take."""
+"""Makes and checks the publishers of an app: those that it was given, and those that its handlers take.
+
+A `Publisher` knows only a name and a broker's name. The builder checks it, and at the end *binds* it to the
+`PublishPath` of that broker, which does the sending. A *mistake* is an error that the build reports. A publisher may
+write into a table of the user's (`QueueTable`), which may be in the app's *store*, a database beside the default
+broker.
+"""
 
 from __future__ import annotations
 
@@ -53,6 +59,7 @@ class PublisherBuilder:
         table = target if isinstance(target, QueueTable) else getattr(target, "table", None)
         allow_unroutable = isinstance(target, Publisher) and target.allow_unroutable
         publisher: Publisher[Any] = Publisher(table or name, broker=broker, allow_unroutable=allow_unroutable)
+        # Such as an exchange that the app must declare.
         publisher._declared = target._declared if isinstance(target, Publisher) else None
         self._add(publisher, f"{declaration.where}, {option}")
         return publisher
@@ -81,18 +88,18 @@ class PublisherBuilder:
             return
         if publisher.table is not None:
             tables.add(publisher.broker, publisher.table)
-        name = tables.broker_of(publisher.broker, publisher.name)
+        name = tables.broker_of(publisher.broker, publisher.name)  # the store, if the name's table is there
         broker = brokers[name]
         if publisher.requests and not broker.capabilities.replies:
             self._findings.add_mistake(
                 where, f"requests=True: broker {name!r} ({broker.describe()}) has no replies; use another for it"
             )
-        keeper = self._services.jobs.keeper
+        keeper = self._services.jobs.keeper  # None unless the app has `Jobs`
         if publisher.allow_unroutable and keeper is not None and publisher.name in keeper.sender.names:
             self._findings.add_mistake(
                 where, "allow_unroutable=True: the name is one of Jobs, and a discarded job never ends"
             )
-        declared = with_plain_fields(publisher._declared)
+        declared = with_plain_fields(publisher._declared)  # replaces the members of enums by their values
         if declared and isinstance(broker, DeclaresTargets) and (target_mistake := broker._add_target(declared)):
             self._findings.add_mistake(where, target_mistake)
         if publisher.table:
@@ -126,7 +133,7 @@ def unread_message_warnings(
         destinations += [
             (declaration.where, *destination)
             for destination in map(subscriber.destination_of, targets)
-            if destination[1] != declaration.name
+            if destination[1] != declaration.name  # (broker, name)
         ]
         for name in dict.fromkeys(target for target in targets if tables.has_left_store(declaration, target)):
             if not any(other.name == name for other in declared):
@@ -134,8 +141,7 @@ def unread_message_warnings(
                     f"{declaration.where} publishes to {name!r} on the default broker, and no longer on "
                     f"{declaration.broker!r}. If another "
                     f"app reads it in that database, write Publisher({name!r}, broker={declaration.broker!r}); "
-                    "otherwise "
-                    f"Publisher({name!r}) ends this warning"
+                    f"otherwise Publisher({name!r}) ends this warning"
                 )
     for where, broker, name in dict.fromkeys(destinations):
         if (

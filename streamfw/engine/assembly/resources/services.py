@@ -1,5 +1,12 @@
-"""Makes what all subscribers and publishers of an app share: brokers, store, outbox, jobs and publish paths, which
-carry a message from a publisher to its broker.
+"""Makes what all subscribers and publishers of an app share, when the app is built. `make_services` has the steps.
+
+- The *store* is the database among the app's brokers that supplies the features that the others lack.
+- The *outbox* holds messages in the store, until *relays* (internal subscribers) forward them to their brokers.
+- *Jobs* are messages whose state is recorded in the store.
+- A *publish path* carries a message from a publisher to one broker.
+
+A *mistake* is an error in the code or the configuration. It is reported to `Findings`, and the build goes on with a
+default, to find further ones.
 """
 
 from __future__ import annotations
@@ -72,10 +79,11 @@ def make_services(
     if not isinstance(app_name, str):
         findings.warn(
             f"the name of the app is a {type(app_name).__name__}, but a default group needs "
-            f"text{text_remedy(app_name)}. "
-            "The marks of an inbox change with the name"
+            f"text{text_remedy(app_name)}. The marks of an inbox change with the name"
         )
+    # The brokers, then the store, and then the tables and the outbox, which depend on the store.
     brokers = make_brokers(settings, original_app.brokers, findings.errors)
+    # Replaces the members of enums in names by their values.
     declared = list(with_plain_names(declared, brokers, settings.name, findings))
     in_middleware = components_among(
         original_app.middleware, original_app.publish_middleware, *(declaration.middleware for declaration in declared)
@@ -92,6 +100,7 @@ def make_services(
     for mistake in outbox.mistakes():
         findings.add_mistake("outbox", mistake)
 
+    # The subscribers: move schedules and tables to the store, add the relays, and choose those that run here.
     relays = outbox.relays()
     relay_handlers = [relay.handler for relay in relays]
     placed = [
@@ -132,6 +141,7 @@ def make_services(
         pools=PoolLender(brokers, store),
         jobs=jobs,
         offload=Offload(settings.threads, settings.processes),
+        # The random part tells apart processes with the same pid.
         member=f"{socket.gethostname()}-{os.getpid()}-{os.urandom(3).hex()}",
     )
 

@@ -2,6 +2,9 @@
 
 The *store* is the one database among an app's brokers that keeps state for subscribers on any broker, such as inbox
 marks, schedules and limits.
+
+It is an ordinary entry of the app's brokers, which the setting names. A *mark* is the inbox's record that a message was
+handled. A *mistake* is the text of an error that the build reports.
 """
 
 from __future__ import annotations
@@ -39,6 +42,7 @@ def store_mistakes(name: object, brokers: Mapping[str, Broker]) -> Iterator[str]
     """
     suitable = [broker_name for broker_name, broker in brokers.items() if all(map(broker.offers, _REQUIRED_CONTRACTS))]
     example = 'write store = "db", and the URL of the database below [brokers.db]'
+    # One of these signs suggests a URL.
     if not isinstance(name, str) or not name or any(sign in name for sign in ":/@="):
         description = (
             "an empty name" if name == "" else "a URL or a path" if isinstance(name, str) else type(name).__name__
@@ -66,16 +70,21 @@ class StoreSetup:
         declared: Sequence[Declaration],
         store_users: Sequence[object],
     ) -> None:
-        """Give the store to those `store_users` that name none: the outbox and the components."""
+        """Decide the store's name, and give it to the components among `store_users` that name no store of their own.
+
+        `store_users` are the app's outbox and components.
+        """
         self._brokers = brokers
         self.name = name
         self.twin: str | None = None
         components = [user for user in store_users if isinstance(user, Inbox | Tracked | Jobs)]
         for component in components:
             component.use_store(None)  # an earlier build may have given it another
+        # The databases that the code names itself.
         named_stores = [getattr(user, "store", None) for user in store_users] + [
             requested_database(declaration, None) for declaration in declared
         ]
+        # If the default broker is the store's database, use that one name for both.
         if name is not None and name != "default" and name not in named_stores and "default" in brokers:
             store = brokers[name]
             default = brokers["default"]
@@ -88,13 +97,16 @@ class StoreSetup:
         self._shared_inbox: Inbox | None = None
 
     def has_data_of(self, broker: str) -> bool:
-        """Return whether the handlers and publishers of `broker` have their own tables in the store."""
+        """Return whether the handlers and publishers of `broker` keep their application tables in the store, so that
+        their transactions belong there.
+        """
         return self.name is not None and not has_own_data(broker, self._brokers)
 
     def move_schedule_to_store(self, declaration: Declaration) -> Declaration:
         """Return the declaration, moved to the store if it is periodic work that belongs there.
 
-        Its publishers stay on the broker that it had.
+        It belongs there unless the code names another broker that can store schedules. Its publishers stay on the
+        broker that it had (`publishes_on`). If the code names the store itself, they publish on the default broker.
         """
         broker = self._brokers.get(declaration.broker) if isinstance(declaration.broker, str) else None
         if self.name is None or broker is None or not isinstance(declaration.source, Schedule):
@@ -118,7 +130,8 @@ class StoreSetup:
 
     def add_inbox(self, inbox: Inbox) -> Inbox:
         """Make an inbox that the code does not mention a component of the app, and return it."""
-        if isinstance(self._brokers[inbox.store], SimulatedDatabase):  # a test's clock would stop for each removal
+        # Prune rarely in a test, because a test's simulated clock would stop for each removal of old marks.
+        if isinstance(self._brokers[inbox.store], SimulatedDatabase):
             inbox.prunes_every = 3600.0
         self.added.append(inbox)
         return inbox

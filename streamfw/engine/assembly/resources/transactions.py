@@ -1,4 +1,10 @@
-"""Carries out a `TransactionPlan`: finds its ORM, checks the handler against it, and wraps the handler's call."""
+"""Carries out a `TransactionPlan`: finds its ORM, checks the handler against it, and wraps the handler's call.
+
+The plan says in which database a handler's transaction runs, and whether its commit also *settles* (acknowledges) the
+message. In this module, "store" is that database. If the handler uses an ORM, the transaction runs on a connection that
+the ORM lends. A `SimulatedDatabase` is the in-memory broker of a test. A *mistake* is the text of an error that the
+build reports, and `NeedsTestApp` is one that a test can remedy.
+"""
 
 from __future__ import annotations
 
@@ -60,13 +66,16 @@ class TransactionSetup:
         If a handler needs an ORM and none of `orms` fits, one is made and added to them.
         """
         store = self._brokers.get(name)
-        session_class = next(iter(sessions_of(declaration)), None)
+        session_class = next(iter(sessions_of(declaration)), None)  # None if the handler takes no session
+        # A handler without a session parameter may open its own sessions, which `Sessions(join=True)` joins to the
+        # transaction.
         if (
             store is not None
             and session_class is None
             and (joining := self._joining_orm(declaration, name)) is not None
         ):
             return joining
+        # No ORM is needed if a test supplies the session. Without a session, only a handler in a thread needs one.
         if store is None or (
             has_test_transaction(store)
             if session_class
@@ -78,7 +87,7 @@ class TransactionSetup:
             fits = orm in self._app_orms or session_class is None or issubclass(orm.session or object, session_class)
             if fits and orm.store in (None, name) and session_base(orm.session) == session_base(session_class):
                 return orm
-        if session_class is None and Orm.implicit is not None:
+        if session_class is None and Orm.implicit is not None:  # set by the Django integration
             self.orms.append(Orm.implicit())
         elif session_class is not None and store.offers(SqlStore):
             from streamfw.orm.sqlalchemy import BrokerSessions
@@ -94,12 +103,13 @@ class TransactionSetup:
         orms = [orm for orm in self._app_orms if orm._joins_sessions and orm.store in (None, name)]
         if not orms or not _is_database(store) or has_test_transaction(store):
             return None
-        bases = ["AsyncSession", "Session"]  # async code may use blocking sessions in threads
+        # The kinds of sessions that may join, the preferred one first. Async code may use blocking sessions in threads.
+        bases = ["AsyncSession", "Session"]
         if run_location_of(declaration.handler, declaration.run_in) != "loop":
             bases = ["Session"]
         elif needs_transaction(declaration):
             bases = ["AsyncSession"]
-        orms.sort(key=lambda orm: orm.store is None)
+        orms.sort(key=lambda orm: orm.store is None)  # those that name their store first
         return next((orm for base in bases for orm in orms if session_base(orm.session) == base), None)
 
     def store_mistakes(self, declaration: Declaration, plan: TransactionPlan) -> Iterator[str]:
@@ -139,6 +149,7 @@ class TransactionSetup:
             return
         orm = self.orm_of(declaration, plan.database)  # `declaration` may be one case of a switch
         lacks_connection = isinstance(store, SimulatedDatabase) and not store.has_test_transaction()
+        # A required parameter takes the transaction, and some parameter takes it as no session.
         takes_connection = compiled.uses_unit and not all(map(session_base, compiled.units.values()))
         if lacks_connection and takes_connection and not plan.settles:
             option = f"transactional={plan.database!r}"
@@ -148,6 +159,7 @@ class TransactionSetup:
                 yield from _type_mistakes(name, cls, store, orm)
         if orm is not None:
             compiled.components.append(orm)
+            # A placeholder, which the ORM replaces by its session at the call.
             compiled.names["_session"] = lambda message: SESSION
 
     def wrap_in_transaction(
@@ -168,11 +180,16 @@ class TransactionSetup:
         is_simulated = isinstance(self._brokers[name], SimulatedDatabase)
 
         def begin(deliveries: Sequence[Delivery]) -> AbstractAsyncContextManager[UnitOfWork]:
+            """Return the transaction for these deliveries: that of their source if it settles them, and else one of the
+            store.
+            """
             if plan.settles:
                 return source().transaction(deliveries)
             unit = Transactions.of(self._connection(name)).transaction()
             return with_orm_transaction(orm, unit) if is_simulated and orm else unit
 
+        # Deduplication. An inbox may write its marks as the transaction begins. Stamps skip the copies that a relay
+        # resends.
         marks = None
         if plan.deduplication == "inbox":
             marks = transactional_inboxes(using)[0].early_marks(using)
@@ -180,6 +197,7 @@ class TransactionSetup:
             call = once_per_publish(call, using, lambda: MarkStore.of(self._connection(name)).marks())
         if orm is not None and orm._joins_sessions:
             call = orm._with_joined_sessions(call)
+        # `SETTLED`: the commit has acknowledged it; `ACK`: that is still to do.
         outcome_after_commit = SETTLED if plan.settles else ACK
         in_transaction = partial(
             TransactionLayer,

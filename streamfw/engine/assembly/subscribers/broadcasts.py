@@ -1,6 +1,9 @@
 """Checks and adjusts the options of a subscriber to a broadcast.
 
 A broadcast reaches each process at most once. So it has no groups, retries, dead letters or transactions.
+
+`SubscriberBuilder` passes every subscriber through `adjust_for_broadcast`. An option that needs a queue is reported as
+a mistake, so that it is not silently ignored.
 """
 
 from __future__ import annotations
@@ -47,7 +50,7 @@ def adjust_for_broadcast(
             declaration, "otherwise=: a broadcast has neither retries nor dead letters: write Drop"
         )
     declaration = msgspec.structs.replace(declaration, attempts=1, dead_letter=None, commit=None)
-    return declaration, effective_broker(declaration.name, broker)
+    return declaration, effective_broker(declaration.name, broker)  # a stand-in that has the capabilities of broadcasts
 
 
 def applicable_middleware(declaration: Declaration, middleware: Sequence[Middleware]) -> Sequence[Middleware]:

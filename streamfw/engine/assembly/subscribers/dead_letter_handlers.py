@@ -3,9 +3,10 @@
     orders --(group billing fails)--> on-dead-letter.billing.orders --(dead-letter handler)--> orders.dead
 
 The *main* subscriber is the one that has the option. The first step is its ordinary dead letter, to a queue that only
-this group reads. The dead-letter handler runs under an inbox. However it ends, also as a duplicate, the settler then
-makes a dead letter again, which keeps the first error and origin; see `dead_letter_headers`. So the handler's
-transaction must not settle the message.
+this group reads. The dead-letter handler runs under an inbox, which records the ids of handled messages ("marks"), so
+that it is called once per dead letter. However the handler ends, also if the inbox skips it, the runtime then makes a
+dead letter again, at the usual name. That letter keeps the first error and origin; see `dead_letter_headers`. So the
+handler's transaction must not settle (acknowledge) the message.
 """
 
 from __future__ import annotations
@@ -38,7 +39,8 @@ from streamfw.util.functions import function_of
 from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.middleware import Middleware
 
-# A crash uses up an attempt. That must not lose the call, such as a refund, for a subscriber with ``attempts=1``.
+# The fewest attempts of a dead-letter handler. A crash uses up an attempt, and that must not lose the call, such as a
+# refund, even if the main subscriber has ``attempts=1``.
 _MIN_ATTEMPTS: Final = 5
 # The options of `QueueTable` that name the columns which may differ between two dead letters of the same row.
 _VOLATILE_COLUMN_OPTIONS: Final = ("attempts", "due", "leased_until", "error", "status", "done", "headers", "created")
@@ -52,7 +54,7 @@ def dead_letter_handler_queue(declaration: Declaration, group: str) -> str | Non
     if declaration.on_dead_letter is None or declaration.dead_letter is None:
         return None
     safe_group = re.sub(r"[^A-Za-z0-9_-]", "-", group)
-    if safe_group != group:
+    if safe_group != group:  # so that two groups cannot get the same name
         safe_group += f"-{_digest(ascii(group).encode())}"
     return f"{ON_DEAD_LETTER}{safe_group}.{declaration.name}"
 
@@ -77,6 +79,7 @@ def declare_dead_letter_handler(
         on_error=_uncounted_retries(declaration.on_error),
         dead_letter=declaration.listed_at,
         timeout=declaration.timeout,
+        # The dead letter of a row is its JSON.
         codec=ROW_CODEC if _delivers_whole_rows(declaration.source) else declaration.codec,
         dependencies=declaration.dependencies if declaration.batch is None else (),
         transactional=database or False,
@@ -90,8 +93,8 @@ def declare_dead_letter_handler(
 def _uncounted_retries(rules: Mapping[type[BaseException], ErrorRule]) -> dict[type[BaseException], ErrorRule]:
     """Return the ``on_error=`` rules by which a dead-letter handler outlasts the same outages as its main subscriber.
 
-    Only uncounted retries for particular errors are inherited. A catch-all or a function could retry a bug in the
-    dead-letter handler for ever, and its dead letter would never be listed.
+    Only uncounted retries, which use up no attempt, are inherited, and only for particular errors. A catch-all or a
+    function could retry a bug in the dead-letter handler for ever, and its dead letter would never be listed.
     """
     options = Options(rules=tuple(rules.items()))
     inherited = {
@@ -102,7 +105,7 @@ def _uncounted_retries(rules: Mapping[type[BaseException], ErrorRule]) -> dict[t
 
     def if_first_match(error: BaseException) -> Retry:
         """Return the inherited rule only if it is also the first of the main subscriber's rules that matches."""
-        first_match, _ = rule_for(options, error)
+        first_match, _ = rule_for(options, error)  # (error type, rule), or None
         if first_match is not None and first_match[0] in inherited:
             return inherited[first_match[0]]
         return Retry(counted=not is_broker_trouble(error))  # as without a rule
@@ -123,6 +126,7 @@ def with_inherited_middleware(
     """
     database = main.transaction.database
     middleware = cast("Sequence[Middleware]", main.using.middleware)
+    # Inherit what applies, and add an inbox unless one is inherited that fits the transaction.
     layers = [layer for layer in middleware if _is_inheritable(layer, main.declaration)]
     has_inbox = any(isinstance(layer, Inbox) and database in (None, layer.store) for layer in layers)
     if not has_inbox:
@@ -148,9 +152,13 @@ def with_commit_checks(
     """Return the layers of a dead-letter handler, with checks that skip a message which the main subscriber has
     committed.
 
-    There is one check for each mark that the main subscriber's transaction writes. A check stands just outside of its
-    inbox, because middleware further out may prepare the message for the `key`. An inbox that `_is_inheritable` leaves
-    out is checked too: it has marked only keys, and never the id of a row.
+    A message can become a dead letter although its transaction has committed, if its timeout falls into that commit, or
+    if a copy of it expires. The dead-letter handler must not undo such work.
+
+    There is one check for each mark that the main subscriber's transaction writes: that of an inbox, or that of a
+    stamp, which identifies a publish of an outbox. A check stands just outside of its inbox, because middleware further
+    out may prepare the message for the inbox's `key`. An inbox that `_is_inheritable` leaves out is checked too: it has
+    marked only keys, and never the id of a row.
     """
     with_checks = list(layers)
     if main.transaction.deduplication == "stamps":
@@ -164,16 +172,19 @@ def with_commit_checks(
 
 def _is_inheritable(layer: Middleware, main: Declaration) -> bool:
     """Return whether a layer of the main subscriber also works for its dead-letter handler."""
-    if isinstance(layer, Inbox):  # It would trust the id of a row, which a later row may get too.
+    # Not for a table without a column for message ids. The inbox would trust the id of a row, which a later row may get
+    # too.
+    if isinstance(layer, Inbox):
         return not isinstance(main.source, QueueTable) or main.source.message_id is not None
-    takes_batches = main.batch is not None and layer in main.middleware
+    takes_batches = main.batch is not None and layer in main.middleware  # the dead-letter handler gets single messages
     return not takes_batches and not isinstance(layer, Tracked)
 
 
 def _inbox_key(source: object, letter: Message) -> str:
     """Return the key by which the added inbox recognizes a dead letter: its id, and a digest of its body.
 
-    For a subscriber without an inbox, two bodies with one id are two messages, and each needs its call.
+    This inbox is added only if none is inherited. For a subscriber without an inbox, two bodies with one id are two
+    messages, and each needs its call.
     """
     if not letter.message_id:
         return ""
@@ -186,6 +197,9 @@ def _inbox_key(source: object, letter: Message) -> str:
 
 
 def _delivers_whole_rows(source: object) -> bool:
+    """Return whether the source is a table of the user's whose whole rows are the bodies, and not one
+    payload column.
+    """
     return isinstance(source, QueueTable) and source.payload is None
 
 
@@ -212,6 +226,7 @@ def dead_letter_handler_warnings(declaration: Declaration) -> Iterator[str]:
     has_deadline = declaration.max_age is not None and declaration.expired is DeadLetter
     if declaration.dead_letter is None:
         yield f"{never_called} dead_letter=None discards the message: remove that option"
+    # A rule or the handler itself may make dead letters.
     elif any(map(_may_dead_letter, declaration.on_error.values())) or _code_mentions_dead_letter(declaration):
         return
     elif _never_dead_letters(declaration.on_error.get(Exception, declaration.on_error.get(BaseException))):

@@ -1,7 +1,7 @@
 """Warns of mistakes that only a subscriber's messages show: missing keys, and the dead letters of other groups.
 
-A *watch* is a function that the pump calls with fetched deliveries. It returns False as soon as it knows the answer,
-and is then not called again.
+A *watch* is a function that the pump (the subscriber's loop) calls with each fetch's deliveries. It returns True to go
+on. It returns False once it has warned, or knows that it will not, and is then not called again.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from streamfw.message import ORIGIN_GROUP
 from streamfw.vocabulary.declaration import Declaration
 
 logger = logging.getLogger("streamfw")
-_MAX_KEYLESS_MESSAGES: Final = 10
+_MAX_KEYLESS_MESSAGES: Final = 10  # warn after this many first messages without a key
 _NO_KEYS_WARNING: Final = (
     '%s has ordered_by="key", but its first %d messages came without a key, so they have no order: let their publisher '
     "give one, as in publish(.., key=order.id). For the changes of a table, give that table a primary key"
@@ -47,8 +47,10 @@ def watches_of(
         if (other.broker, other.listed_at) == (declaration.broker, declaration.name)
     }
     reads_dead_letters = declaration.letters_of is None and (bool(source_groups) or declaration.name.endswith(".dead"))
+    # It has a group of its own.
     collects_on_purpose = declaration.group is not None and declaration.group not in source_groups
     if reads_dead_letters and not collects_on_purpose:
+        # The group whose letters are expected: the only one that sends letters here, or else this subscriber's own.
         own_groups = source_groups if len(source_groups) == 1 else {selection.group_of(declaration)}
         watches.append(partial(_watch_dead_letters, declaration.where, own_groups))
     return watches
@@ -64,7 +66,7 @@ class _KeyWatch:
     def __call__(self, deliveries: Sequence[Delivery]) -> bool:
         if any(delivery.key is not None for delivery in deliveries):
             return False
-        self._keyless_count += sum(delivery.attempt == 1 for delivery in deliveries)
+        self._keyless_count += sum(delivery.attempt == 1 for delivery in deliveries)  # a retry is no new message
         if self._keyless_count < _MAX_KEYLESS_MESSAGES:
             return True
         logger.warning(_NO_KEYS_WARNING, self._where, self._keyless_count)

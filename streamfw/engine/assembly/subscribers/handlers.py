@@ -1,4 +1,10 @@
-"""Compiles the handlers of an app, and checks that the app can supply what their parameters ask for."""
+"""Compiles the handlers of an app, and checks that the app can supply what their parameters ask for.
+
+`SubscriberBuilder` calls `compile` for each handler, which generates the function that passes its arguments, and
+creates the publishers that it takes. If the subscriber has no *mistakes* (errors that the build reports), `make_call`
+then adds the thread or process, the publishing of the result, and replies. A *switch* is a subscriber with one handler,
+or case, per message type.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +38,8 @@ class HandlerCompiler:
     """Makes the innermost call of each subscriber: the handler with its arguments, and the use of its result.
 
     In all methods, `database` names the broker of the handler's transaction. It is None without a transaction.
+
+    `decoder` returns the source's own decoder for an annotation, or None if the codec decodes the bodies.
     """
 
     def __init__(self, services: Services, publishers: PublisherBuilder, findings: Findings) -> None:
@@ -46,7 +54,7 @@ class HandlerCompiler:
             return None
         for text in compiled.warnings:
             self._findings.warn(f"{declaration.where} ({location_of(declaration.handler)}): {text}")
-        if compiled.uses_unit and is_broadcast(declaration.name):
+        if compiled.uses_unit and is_broadcast(declaration.name):  # a required parameter takes the transaction
             text = "it takes the delivery's transaction, but a broadcast has none: open a session in the handler"
             self._findings.add_for_subscriber(declaration, text)
         elif compiled.uses_unit and database is None:
@@ -64,13 +72,15 @@ class HandlerCompiler:
     def check_signature(self, declaration: Declaration, database: str | None) -> None:
         """Only report the mistakes in a handler's parameters. This is for a subscriber that cannot be built anyway."""
         for handler in declaration.per_handler():
+            # A decoder that accepts every annotation.
             self.compile(handler, database, lambda annotation: lambda body: body)
 
     def type_reader_of(self, declaration: Declaration, decoder: SourceDecoderLookup) -> TypeReader | None:
         """Return the function that reads a message's type, or None if this is no switch or a mistake was reported."""
         if declaration.switch is None:
             return None
-        # A source of rows chooses its columns and operations for one type, so the other cases would miss theirs.
+        # A source of rows is a table without a payload column, or any source with its own decoder. It chooses its
+        # columns and operations for one type, so the other cases would miss theirs.
         if (isinstance(declaration.source, QueueTable) and declaration.source.payload is None) or decoder(
             dict
         ) is not None:
@@ -106,6 +116,7 @@ class HandlerCompiler:
             )
         # A dead-letter handler never replies, although the dead letter of a request still has the reply address.
         if declaration.letters_of is not None:
+            # The generated call's hook for replies does nothing.
             compiled.names["_answer"] = lambda message, running: running
         elif declaration.batch is None:
             patterns = (
@@ -184,6 +195,7 @@ def _state_mistakes(compiled: Compiled, state_type: Any) -> Iterator[str]:
         return
     for parameter, value_type in compiled.states.items():
         type_name = getattr(value_type, "__name__", repr(value_type))
+        # In memory, a pool is taken from the lifespan instead.
         if parameter in compiled.pools and (state_type is None or not may_yield(state_type, value_type)):
             yield NeedsTestApp(f"parameter {parameter!r}: memory has no pool: use TestApp(app, state={{Pool: a fake}})")
         elif state_type is None:

@@ -1,4 +1,9 @@
-"""Turns periodic work into an ordinary subscriber of the queue into which its schedule fires."""
+"""Turns periodic work into an ordinary subscriber of the queue into which its schedule fires.
+
+A handler with ``@cron`` or ``@every`` has a `Schedule` as its source. At each due time, the scheduler publishes a
+message (a "firing") to the queue ``schedule.<group>.<name>``. The handler subscribes to that queue, so retries and dead
+letters work as for any message.
+"""
 
 from __future__ import annotations
 

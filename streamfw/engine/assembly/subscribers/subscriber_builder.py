@@ -4,6 +4,14 @@
 the function in ``on_dead_letter=`` becomes a subscriber of its own, the *dead-letter handler*. A subscriber to a
 `Template` is built once, as a *model* that is never opened. Its subscriptions are made from the model while the app
 runs.
+
+`_build_one` has the steps: apply the configuration, decide the transaction and the limits (`_resolve`), check the
+result against the broker, compile the handlers, and wrap their calls (`_assemble`). A *mistake* is an error in the code
+or the configuration. It is reported to `Findings`, and the steps go on as far as they can, so that the user sees all
+mistakes at once.
+
+A *declaration* is what ``@subscriber`` has recorded, and its `where` names it in messages. A *switch* is a subscriber
+with one handler, or case, per message type. The *store* is the database that supplies the features that a broker lacks.
 """
 
 from __future__ import annotations
@@ -83,7 +91,11 @@ class _HandlerCalls(NamedTuple):
 
 
 class SubscriberBuilder:
-    """Builds the subscribers of one app. `schedules` collects the schedule of each periodic handler that it builds."""
+    """Builds the subscribers of one app. `schedules` collects the schedule of each periodic handler that it builds.
+
+    It uses `services` (what the whole app shares), `selection` (the configuration), `handlers` (the compiler of
+    handlers) and `findings` (the mistakes so far).
+    """
 
     def __init__(
         self, services: Services, selection: SubscriberSelection, handlers: HandlerCompiler, findings: Findings
@@ -107,7 +119,10 @@ class SubscriberBuilder:
         self._shared_by_model: dict[int, tuple[_HandlerCalls, WorkerQuota]] = {}
 
     def build(self, main_declaration: Declaration) -> Iterator[BuiltSubscriber]:
-        """Yield the subscriber, and then the one for its ``on_dead_letter=``. One with mistakes is left out."""
+        """Yield the subscriber, and then the one for its ``on_dead_letter=``.
+
+        A subscriber with mistakes is left out.
+        """
         built = self._build_one(main_declaration)
         if built is None:
             return
@@ -134,6 +149,7 @@ class SubscriberBuilder:
         services = self._services
         findings = self._findings
         errors_before = len(findings.errors)
+        # Step 1: apply the configuration, and check the options that do not depend on the broker.
         declaration = self._selection.configure_and_check(original)
         database = requested_database(declaration, self._selection.transactional_setting(declaration))
         if declaration.switch is not None:
@@ -146,9 +162,10 @@ class SubscriberBuilder:
             self.schedules.append(self.schedule_of(declaration, declaration.source))
             declaration = as_subscriber(declaration, declaration.source, self.schedules[-1].name)
         broker = self._broker_of(declaration)
-        if broker is None or len(findings.errors) > errors_before:
+        if broker is None or len(findings.errors) > errors_before:  # it cannot be built, but report its parameters too
             self._handlers.check_signature(declaration, database)
             return None
+        # Step 2: decide the transaction and the limits, and check them against the broker.
         declaration, broker = adjust_for_broadcast(declaration, database is not None, broker, findings)
         resolved = self._resolve(declaration, broker)
         declaration = resolved.declaration
@@ -165,11 +182,13 @@ class SubscriberBuilder:
                 declaration, broker, with_source_advice(declaration.source, broker.mistakes(subscription_to_check))
             ),
         )
+        # Step 3: compile the handlers.
         decoder = partial(_decoder_of_source, broker, resolved.subscription)
         read_type = self._handlers.type_reader_of(declaration, decoder)
         handlers = list(self._compile_handlers(declaration, transaction, decoder))
         if len(findings.errors) > errors_before:
             return None
+        # Step 4: warn of likely mistakes, and put the subscriber together.
         findings.warn(*_option_warnings(declaration, transaction), *dead_letter_handler_warnings(declaration))
         findings.warn(*(text for handler in handlers for text in handler_warnings(*handler, transaction)))
         for warning in capability_warnings(broker, resolved.capabilities):
@@ -204,6 +223,7 @@ class SubscriberBuilder:
         """
         declaration = with_values(models[0].declaration, values)
         main = self._copy_model(models[0], declaration, values)
+        # The names of the dead-letter handler depend on the values too. Take only those from a new declaration.
         if (with_names := declare_dead_letter_handler(declaration, main.subscription.group)) is None:
             return [main]
         handler_declaration = msgspec.structs.replace(
@@ -226,6 +246,7 @@ class SubscriberBuilder:
         services = self._services
         calls, quota = self._shared_by_model[id(model)]
         limits = LimitSetup(declaration, model.capabilities, services.brokers, services.store.name)
+        # Each subscription needs a limiter, even without limits, because all share the template's quota of workers.
         limiter = limits.make_limiter(services.app.connection, self._shared_limits) or Limiter(())
         limiter.join_quota(quota)
         draft = SubscriptionDraft(declaration, services, model.transaction)
@@ -242,12 +263,12 @@ class SubscriberBuilder:
         built.values = values
         built.paused_here = model.paused_here
         if built.switching is not None and model.switching is not None:
-            built.switching.counts = model.switching.counts
+            built.switching.counts = model.switching.counts  # all subscriptions count together
         return built
 
     def describe_omitted(self, original: Declaration) -> Iterator[OmittedSubscriber]:
-        """Describe a subscriber that does not run in this process, and its dead-letter handler, unless options are
-        wrong.
+        """Describe a subscriber that does not run in this process, and its dead-letter handler, so that their groups
+        can be created. Yield nothing if its options are wrong.
 
         Nothing is reported, because the mistakes of such a subscriber must not keep the others from running.
         """
@@ -290,7 +311,7 @@ class SubscriberBuilder:
         setting = self._selection.transactional_setting(declaration)
         draft = SubscriptionDraft(declaration, services)
         subscription = draft.subscription
-        # Capabilities may depend on that.
+        # Set provisionally, because the broker's capabilities may depend on it. `set_transaction` sets the final value.
         subscription.transactional = requested_database(declaration, setting) == declaration.broker
         transaction = plan_transaction(
             declaration,
@@ -304,6 +325,7 @@ class SubscriberBuilder:
         draft.set_transaction(declaration, transaction)
 
         limits = LimitSetup(declaration, broker.capabilities_of(subscription), services.brokers, services.store.name)
+        # No more workers than its limits let run at once.
         declaration = msgspec.structs.replace(declaration, workers=limits.useful_workers(declaration.workers))
         limiter = limits.make_limiter(services.app.connection, self._shared_limits)
         draft.set_limits(declaration, limiter)
@@ -397,6 +419,7 @@ class SubscriberBuilder:
             services.transactions,
             services.paths[declaration.broker],
             system_of(services.brokers[declaration.broker]),
+            # The writer of job records. Dead-letter handlers and templates have no jobs.
             None
             if declaration.letters_of or declaration.template
             else services.jobs.keeper_of(declaration, transaction, compiled),
@@ -434,12 +457,15 @@ def _compiled_switch(dispatcher: SwitchDispatcher, cases: Sequence[Handler]) -> 
 
 def _stores_attempts(broker: Broker, subscription: Subscription) -> bool:
     """Return whether the broker promises to keep the count of a message's attempts for this subscription."""
-    standing = standing_of(broker, subscription)
+    standing = standing_of(broker, subscription)  # the broker's exceptions to the promises
     return standing.unknown is None and "count lasts" not in standing.exceptions
 
 
 def _decoder_of_source(broker: Broker, subscription: Subscription, annotation: object) -> Callable[[Any], Any] | None:
-    """Return the decoder that replaces the codec's, or None. The message that ends a set of jobs is always JSON."""
+    """Return the decoder that replaces the codec's, or None.
+
+    The message that follows a set of jobs (`Finished`) is always JSON, whatever codec the app has.
+    """
     source_decoder = broker.decoder(subscription, annotation)
     if source_decoder is None and is_finished_type(annotation):
         return JsonCodec().decoder(annotation)
@@ -465,8 +491,10 @@ def _supplied_by_store(store: str | None, resolved: _ResolvedSubscriber) -> Iter
     source = resolved.subscription.source
     if resolved.transaction.requires_inbox and resolved.transaction.database == store:
         yield "transaction"
+    # The build has moved the schedule to the store.
     if declaration.schedule is not None and declaration.publishes_on not in (None, declaration.broker):
         yield "schedule"
+    # The build has moved its table to the store.
     if declaration.schedule is None and declaration.publishes_on is not None:
         yield "table"
     if isinstance(source, StoreBackedSource) and source.store == store:

@@ -1,4 +1,8 @@
-"""Makes the `Subscription` of a subscriber, which is all that its broker learns about it."""
+"""Makes the `Subscription` of a subscriber, which is all that its broker learns about it.
+
+A *declaration* is what ``@subscriber`` has recorded, with the configuration applied. A *template* is a subscriber with
+placeholders in its name, which stands for many subscriptions.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ class SubscriptionDraft:
     ) -> None:
         app = services.app
         source = declaration.source
-        if isinstance(source, StoreBackedSource):
+        if isinstance(source, StoreBackedSource):  # it needs a store, so give it the app's brokers
             source = source.for_app(services.brokers, app.connection, declaration.broker, services.store.name)
         group = declaration.group if declaration.group is not None else app.settings.name
         if (
@@ -41,6 +45,7 @@ class SubscriptionDraft:
             source=None if isinstance(source, str) else source,
             ordered_by=declaration.ordered_by,
             attempts=declaration.attempts,
+            # With `on_dead_letter=`, letters go to that handler's queue first.
             dead_letter=dead_letter_handler_queue(declaration, group) or declaration.listed_at,
             listed_at=declaration.listed_at,
             letters_of=None
@@ -57,7 +62,8 @@ class SubscriptionDraft:
     def set_transaction(self, declaration: Declaration, transaction: TransactionPlan) -> None:
         """Amend the subscription for a transaction.
 
-        A source with a `batch` claims its messages outside of that transaction.
+        A source usually claims a message and begins its transaction in one step. If `Subscription.batch` is set, it
+        claims its messages outside of the transaction instead.
         """
         # The transaction settles the messages, but does not begin with their claim.
         begins_apart = transaction.settles and bool(
@@ -72,9 +78,11 @@ class SubscriptionDraft:
         keep.
         """
         self.subscription.workers = declaration.workers
+        # By default, enough for two rounds of all workers, and at least 1000.
         self.subscription.prefetch = declaration.prefetch or max(
             1000, 2 * declaration.workers * _messages_per_worker(declaration)
         )
+        # A limit over all processes, in total or per key.
         needs_permits = limiter is not None and (limiter.total is not None or limiter.by_key)
         self.subscription.permits = limiter if needs_permits else None
         self.subscription.running_per_key = None if limiter is None else limiter.running_per_key

@@ -2,6 +2,9 @@
 
 A template is built once, under its own text as the name. That subscriber is its *model*, and is never opened. Each
 subscription shares the model's compiled handler and publishers, and gets its own layers and limiter.
+
+For example, a subscriber to ``Template("orders.{tenant}")`` gets the subscription ``orders.acme`` when the app adds
+that value. A *mistake* is the text of an error that the build reports.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ from streamfw.vocabulary.template import Template, fill_placeholders, placeholde
 def mark_templates(declared: Sequence[Declaration], findings: Findings) -> Iterator[Declaration]:
     """Yield the declarations, with `template` set where the source is one. Report and leave out wrong templates."""
     for declaration in declared:
+        # A `Template` inside a source object, such as Topic(Template(..)).
         if any(isinstance(getattr(declaration.source, field, None), Template) for field in ("name", "table", "log")):
             text = f"{type(declaration.source).__name__} cannot have a Template: subscribe to the Template itself"
             findings.add_for_subscriber(declaration, text)
@@ -45,7 +49,7 @@ def models_for(built: Built, name: str) -> Iterator[BuiltSubscriber]:
     """
     for template in built.templates:
         if template.models and (values := values_in(name, template.template)):
-            main, *_ = template.describe(values)
+            main, *_ = template.describe(values)  # the second, if any, is its dead-letter handler
             yield replace(template.models[0], subscription=main.subscription)
 
 
@@ -61,7 +65,7 @@ def sample_subscription(model: Subscription) -> Subscription:
 def model_mistakes(model: BuiltSubscriber, template: Template, services: Services) -> Iterator[str]:
     """Yield a mistake for each option, publisher or job that does not work with a template."""
     declaration = model.declaration
-    for name in (model.destination_of(target)[1] for target in model.targets()):
+    for name in (model.destination_of(target)[1] for target in model.targets()):  # a destination is (broker, name)
         if placeholders_in(name):
             yield f"the placeholders of {name!r} would stay unfilled: call app.publish(f{name!r}, ..) in the handler"
     if declaration.letters_of is not None:

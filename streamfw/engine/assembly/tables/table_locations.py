@@ -5,6 +5,10 @@ messages that are published to its name. Its handler's other messages go to the 
 
 A default broker that is another database may have the table itself. Only the servers know, so such a table is *in
 doubt*. It stays on the default broker until the app has queried them.
+
+An *own table* is a table of the user's that a subscriber reads as a queue, described by a `QueueTable`. For example, an
+app has Kafka as its default broker and Postgres as its store. A subscriber to ``QueueTable("emails")`` names no broker,
+and Kafka has no tables. So the build *moves* the subscriber and the name to the store.
 """
 
 from __future__ import annotations
@@ -23,9 +27,9 @@ from .table_routes import routes_of
 
 
 class TableLocations:
-    """Knows on which broker each own table of an app is. `found_in_store`: tables that were in doubt, and that only the
-    store has.
+    """Knows on which broker each own table of an app is.
 
+    - `found_in_store`: the tables that were in doubt at an earlier build, and that only the store has.
     - `moved`: the names on the default broker whose messages go to the store instead, each with the store's name.
     - `in_doubt`: the tables that may be in the default broker's database or in the store.
     """
@@ -44,8 +48,10 @@ class TableLocations:
         if self._store is None or broker != "default":
             return
         default = self._brokers["default"]
+        # The default broker cannot have tables, or lacks this one.
         if routes_of(default) is None or table.table in self._found_in_store:
             self.moved[table.name] = self._store
+        # Both servers can be asked later.
         elif default.offers(FindsTables) and self._brokers[self._store].offers(FindsTables):
             self.in_doubt.append(table)
 
@@ -77,6 +83,8 @@ class TableLocations:
                 and declaration.name in dead_letter_queues
             )
             is_table_of_store = isinstance(declaration.source, QueueTable) and declaration.broker == self._store
+            # Three kinds of subscribers read in the store and publish on the default broker: those of a moved name,
+            # those of a moved table's dead letters, and those of a table that the code puts into the store itself.
             if self._moves_to_store(declaration) or reads_dead_letters or (is_table_of_store and has_default):
                 declaration = msgspec.structs.replace(declaration, broker=self._store, publishes_on="default")
             assigned.append(declaration)
@@ -92,10 +100,12 @@ class TableLocations:
 
     def destination_of(self, declaration: Declaration, target: str | QueueTable | PublishTarget) -> tuple[str, str]:
         """Return the broker and the queue or topic to which a subscriber publishes for a target."""
+        # A dead-letter handler publishes where its main subscriber does.
         declaration = declaration.letters_of or declaration
         name = target if isinstance(target, str) else target.name
-        if not isinstance(target, str | QueueTable):
+        if not isinstance(target, str | QueueTable):  # a `Publisher` names its broker itself
             broker = target.broker
+        # The handler of a table in the store publishes there if the target is read there too.
         elif (
             isinstance(declaration.source, QueueTable)
             and declaration.broker == self._store

@@ -1,4 +1,5 @@
-"""Registers the own tables of an app's subscribers and publishers with their brokers.
+"""Registers the own tables of an app's subscribers and publishers with their brokers. An own table is a table of the
+user's that serves as a queue, described by a `QueueTable`.
 
 A *route* makes a broker store the messages for a name as rows of a user's table, and not in its standard queue table.
 """
@@ -21,7 +22,7 @@ def route_subscriber(broker: Broker | None, source: object) -> Iterator[str]:
     """Add the route for a subscriber's source, and yield mistakes. The broker reports those of the table itself."""
     routes = routes_of(broker)
     if routes is not None and isinstance(source, QueueTable) and not source.mistakes():
-        yield from filter(None, [routes.add(source)])
+        yield from filter(None, [routes.add(source)])  # `add` returns a mistake or None
 
 
 def route_publisher(broker: Broker, table: QueueTable) -> Iterator[str]:

@@ -1,4 +1,7 @@
-"""The context manager around each call of a blocking handler, in a thread and in a child process alike."""
+"""The context manager around each call of a blocking (`def`) handler, in a thread and in a child process alike.
+
+By default it does nothing. The Django integration sets one, to look after the database connections of each thread.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +14,11 @@ _wrapper: CallWrapper = nullcontext
 
 
 def wrap_calls(around: CallWrapper) -> None:
-    """Run every blocking handler of this process inside ``around()``. For libraries that keep something per thread,
-    such as database connections. A child process gets it by setting the library up again."""
+    """Run every blocking handler of this process inside `around()`.
+
+    This is for libraries that keep something per thread, such as database connections. The setting is not sent to a
+    child process. The child sets the library up again, which calls this function there.
+    """
     global _wrapper
     _wrapper = around
 

@@ -1,9 +1,15 @@
-"""The main program of a child process that runs handlers (``run_in="process"``). `ProcessPool` is the parent's side.
+"""The main program of a child process that runs handlers (`run_in="process"`). `ProcessPool` is the parent's side.
 
-A child imports its handlers and reports that it is ready. Then it takes one job after another: (number of the target,
-arguments, keyword arguments, `handler_process.CURRENT_CALL`) -> (True, result) or (False, exception). Before that
-result, it may send calls for the parent: (None, (function, arguments)), which are answered in the same way. Everything
-is pickled, and sent as a *frame*: with its length first.
+Parent and child talk over a socket. Each message is pickled, and sent as a *frame*: with its length first. The protocol
+is:
+
+- The parent sends a `Setup`. The child imports its handlers, which are called *targets*. It answers None if it is
+  ready, or `(where, text)` of an error.
+- The parent sends one job at a time: `(index of the target, args, kwargs, call)`. `call` names the subscriber and the
+  messages for log records, and becomes `handler_process.CURRENT_CALL`.
+- The child answers `(True, result)` or `(False, exception)`.
+- Before that answer, the handler may call functions in the parent, for example to publish. The child then sends `(None,
+  (function, arguments))`, and the parent answers with a result or an exception in the same form.
 
 SIGINT and SIGTERM are ignored, because a service manager or a terminal may signal all processes of a service, and the
 parent lets running jobs finish.
@@ -81,12 +87,13 @@ class Setup(msgspec.Struct, kw_only=True):
             # Pickled separately, because they can be imported only after the main module.
             targets=[pickle.dumps(target) for target in targets],
         )
+        # The child imports the main module only if a handler or a codec is defined there.
         if any("__main__" in (target.module, type(target.codec).__module__) for target in targets):
             main = sys.modules["__main__"]
             setup.main_name = getattr(main.__spec__, "name", None)
             if setup.main_name is None and (path := getattr(main, "__file__", None)):
                 setup.main_path = os.path.abspath(path)
-        if under_django_tests():
+        if under_django_tests():  # The child must be prepared for Django's test run too.
             setup.prepare = resolve_name("streamfw.integrations.django.child_under_tests:preparation")()
         return setup
 
@@ -103,7 +110,7 @@ def main(fd: int) -> None:
     for signal_number in (signal.SIGINT, signal.SIGTERM):
         # Not SIG_IGN, because programs that a handler starts would inherit it.
         signal.signal(signal_number, _ignore_signal)
-    reset_in_forks((signal.SIGINT, signal.SIGTERM))
+    reset_in_forks((signal.SIGINT, signal.SIGTERM))  # A process that a handler forks must not ignore them.
     connection = socket.socket(fileno=fd)
     read = connection.makefile("rb").read
     setup: Setup = pickle.loads(_read_frame(read))
@@ -121,7 +128,7 @@ def main(fd: int) -> None:
         with parent.lock:
             parent.is_in_job = False
             connection.sendall(make_frame(response))
-        del job, response
+        del job, response  # An idle child keeps no body in memory.
 
 
 class _ParentProxy:
@@ -167,18 +174,20 @@ def _exit_with_parent(parent_pid: int, fd: int) -> None:
     """Make this process exit when its parent ends, for whatever reason."""
     threading.Thread(target=_exit_on_hangup, args=(fd,), name="streamfw-parent", daemon=True).start()
     if sys.platform == "linux":
-        # The thread needs the interpreter, which C code in a handler may keep.
+        # The thread above needs the GIL, which C code in a handler may keep. So also ask the kernel to kill this
+        # process when its parent ends.
         try:
             ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
         except (OSError, AttributeError):  # without it, the thread alone does this
             pass
-    if os.getppid() != parent_pid:
+    if os.getppid() != parent_pid:  # The parent has ended before these precautions took effect.
         _exit_now()
 
 
 def _exit_on_hangup(fd: int) -> None:
     """Wait until the parent's end of the socket is closed, and exit. Runs in a thread."""
     poll = select.poll()
+    # With no events requested, `poll` reports only a hang-up or an error. A half-closed socket is no hang-up.
     poll.register(fd, 0)  # a hang-up is always reported; half-closed sockets are none
     poll.poll()
     _exit_now()
@@ -186,7 +195,7 @@ def _exit_on_hangup(fd: int) -> None:
 
 def _exit_now() -> None:
     """Exit at once, with all processes that handlers have started."""
-    if os.getpgrp() == os.getpid():
+    if os.getpgrp() == os.getpid():  # This process leads its own group, so kill the whole group.
         os.killpg(0, signal.SIGKILL)
     os._exit(1)
 
@@ -198,7 +207,7 @@ def _set_up(setup: Setup, functions: list[Callable[..., Any]]) -> tuple[str, str
         sys.argv[:] = setup.argv
         if setup.prepare is not None:
             setup.prepare()
-        set_up_django()
+        set_up_django()  # does nothing in a project without Django
         if setup.main_name is not None:
             multiprocessing.spawn.prepare({"init_main_from_name": setup.main_name})
         elif setup.main_path is not None:
@@ -212,7 +221,7 @@ def _set_up(setup: Setup, functions: list[Callable[..., Any]]) -> tuple[str, str
         text = f"{type(error).__name__}: {error}"
         return where, f"a process that runs it cannot be set up (its error output says where): {text}"
     configure_logging(setup.log_json, setup.log_level, process=True)
-    label_records()
+    label_records()  # Log records get fields that name the handler's message.
     return None
 
 
@@ -249,6 +258,8 @@ def _run_job(functions: list[Callable[..., Any]], job: bytes) -> bytes:
     """Run one job. Return its pickled result or error."""
     try:
         number, args, kwargs, *work = pickle.loads(job)
+        # A parent of release 0.4.0 sends no fourth element. Such a parent starts newer children if the package is
+        # upgraded while it runs.
         if work:  # a parent of release 0.4.0, which was upgraded while it runs, does not name the message
             handler_process.CURRENT_CALL.set(work[0])
         with around_call():
@@ -266,7 +277,7 @@ def pickle_result(result: object) -> bytes:
         return pickle.dumps((True, result), pickle.HIGHEST_PROTOCOL)
     except Exception as error:  # pickling may raise anything
         try:
-            refuse_coroutines(result)
+            refuse_coroutines(result)  # A missing `await` is the more helpful error.
         except TypeError as unawaited:
             return pickle_error(unawaited)
         return pickle_error(TypeError(f"the result, a {type(result).__name__}, cannot be pickled: {error}"))
@@ -277,6 +288,7 @@ def pickle_error(error: BaseException) -> bytes:
 
     An error that cannot be pickled and restored is replaced by a `RuntimeError` with its text.
     """
+    # Add the hint about calls like `handler.delay()` now, because pickling drops the object that the hint depends on.
     explain_task_method(error)  # Pickling drops the object that lacks the attribute.
     if not isinstance(error, Outcome):
         error.add_note("in its process:\n" + "".join(traceback.format_exception(error)))

@@ -1,8 +1,11 @@
 """Runs blocking handlers outside the event loop: in threads, and in child processes.
 
-The worker awaits such a handler like any other. Here that means to await a thread (`ThreadRunner`) or a child process
-(`ProcessPool`). A message may wait until one is free. Its timeout counts from then on. The modules of both are imported
-only where they are needed.
+When an app is built, `Offload.in_thread` or `Offload.in_process` wraps each blocking handler in an async function. A
+worker awaits that function like any other handler. The function waits for a thread (`ThreadRunner`) or a child process
+(`ProcessPool`) to run the call.
+
+A message may have to wait until a thread or a child is free. Its timeout counts only from then on. The modules for
+threads and for processes are imported only if a handler needs them.
 """
 
 from __future__ import annotations
@@ -30,14 +33,17 @@ logger = logging.getLogger("streamfw")
 
 Runner: TypeAlias = Callable[..., Awaitable[Any]]
 exit_with: Callable[[int], NoReturn] = os._exit
-"""The last step of `end_the_process`. A process that is to be replaced sets another."""
+"""The function that `end_the_process` calls last.
+
+A process that is to be replaced by a new one sets another function.
+"""
 
 
 class Offload:
     """Everything that one app runs outside of its event loop. Created at build, and used while the app runs.
 
-    `threads`: the largest number of threads. `processes`: the largest number of child processes. None: one per worker
-    of the subscribers that need one.
+    `threads`: the largest number of threads. `processes`: the largest number of child processes. If `processes` is
+    None, there is one child for each worker of the subscribers that run in processes.
     """
 
     def __init__(self, threads: int, processes: int | None) -> None:
@@ -48,6 +54,8 @@ class Offload:
         self._process_workers = 0  # the workers whose child processes start with the app
         self._workers_on_demand = 0  # the workers whose child processes start at their first use
         self.processes: ProcessPool | None = None  # set while the app runs, if a handler needs a child process
+        # The app's event loop while the app runs. Blocking code uses it to call into the app, but only in the process
+        # `pid`.
         self.loop: asyncio.AbstractEventLoop | None = None  # for blocking callers, in the process `pid`
         self.pid = 0  # the process in which `loop` runs
         # The calls in threads that go on although their worker was cancelled.
@@ -66,8 +74,11 @@ class Offload:
         return run
 
     def in_process(self, target: Target, workers: int, on_demand: bool = False) -> Runner:
-        """Return a coroutine function that runs a handler in a child process. With `on_demand`, the children for
-        these workers start only when a call finds no free one."""
+        """Return a coroutine function that runs a handler in a child process.
+
+        `workers` is the number of the subscriber's workers, each of which may need a child. With `on_demand`, these
+        children start only when a call finds no free child.
+        """
         target_index = len(self._targets)
         self._targets.append(target)
         if on_demand:
@@ -83,7 +94,10 @@ class Offload:
 
     @asynccontextmanager
     async def running(self, app: object, owner: Supervisor) -> AsyncIterator[None]:
-        """Run the processes for the life of the app. Raises `BuildError` if a process cannot import a handler."""
+        """Keep the threads and child processes available while the app runs.
+
+        Raises `BuildError` if a process cannot import a handler.
+        """
         if self._threads is not None:
             self._threads.open()
         self.pid = os.getpid()

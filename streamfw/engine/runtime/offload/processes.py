@@ -1,4 +1,5 @@
-"""The child processes of an app, from the parent's side.
+"""The child processes that run an app's handlers with `run_in="process"`, from the parent's side. The module `child` is
+the other side, and describes the protocol. A *target* is such a handler, and a *job* is one call of it.
 
 Theory of operation
     A fixed number of children starts with the app. They are new interpreters, not forks, because a fork copies threads,
@@ -50,7 +51,9 @@ from .target import Target
 logger = logging.getLogger("streamfw")
 EXIT_TIMEOUT = 2.0  # seconds that a child may take to end by itself
 _CHECK_INTERVAL = 1.0  # seconds between two checks of the children, in addition to their sockets
-# Runs in the child before our modules can be imported. The parent's sys.path comes first.
+# Runs in the child before our modules can be imported. Its argument is the socket's file descriptor. It reads the
+# parent's `sys.path` from the socket: 12 ASCII characters with the length, and then the JSON. With that path, it
+# imports and calls `child.main`.
 _BOOT_SCRIPT = """\
 import json, os, sys
 fd = int(sys.argv[1])
@@ -146,9 +149,10 @@ class ProcessPool:
             raise TypeError(
                 f"the arguments of {self._targets[target_index].where} cannot be pickled: {error}"
             ) from error
-        if worker is not None:
+        if worker is not None:  # The wait for a free child does not count towards the timeout.
             worker.stop_clock()
         child = await self._take_free_child()
+        # During that wait, the message may have expired, or its lease may have ended. Then give the child back unused.
         if worker is not None:
             try:
                 if worker.deadline and worker.is_past_deadline():
@@ -157,10 +161,11 @@ class ProcessPool:
             except BaseException:
                 self._free.put_nowait(child)
                 raise
-            worker.start_clock(worker.in_thread)  # a task of Django waits in its thread
+            worker.start_clock(worker.in_thread)  # A Django task has a thread that waits for this call.
             if "timeout" in worker.options:
                 worker.pool.reschedule_timeouts()
         try:
+            # `ok` is True with a result, False with an error, or None with a call of a function in the parent.
             ok, value = pickle.loads(await child.request(job))
             while ok is None:  # the child calls a function in the parent, and waits for the result
                 ok, value = pickle.loads(await child.request(make_frame(await self._serve_child_call(*value))))
@@ -170,10 +175,13 @@ class ProcessPool:
             raise WorkerDied(
                 f"the process {child.process.pid} of {self._targets[target_index].where} {exit_text}"
             ) from None
+        # The call was cancelled, or the child's message cannot be unpickled. The child may still be working or waiting
+        # for an answer, so it cannot be reused.
         except BaseException:  # cancelled, or what the child has sent cannot be unpickled: it may wait for an answer
             child.kill()
             await _await_despite_cancel(child.wait_for_exit())
             raise
+        # Replace the child if it has run its maximum of jobs. Otherwise it is free again.
         child.job_counts[target_index] += 1
         if child.job_counts[target_index] == self._targets[target_index].jobs_per_process:
             child.retire()
@@ -217,7 +225,7 @@ class ProcessPool:
     def _on_child_exit(self, child: _ChildProcess) -> None:
         """Replace a child that has ended."""
         self._children.discard(child)
-        if self._is_closing or not child.is_ready:
+        if self._is_closing or not child.is_ready:  # A failed start is handled by the code that started the child.
             return
         if not child.was_stopped:
             self.deaths += 1
@@ -243,7 +251,11 @@ class ProcessPool:
 
 
 class _ChildProcess(asyncio.Protocol):
-    """One child process and the socket to it. `on_exit` is called once, when it has ended."""
+    """One child process and the socket to it. `on_exit` is called once, when it has ended.
+
+    A child goes through these states: started (`_has_started`), ready for jobs (`is_ready`), socket closed (`is_gone`),
+    and exit code collected (`_reaped`).
+    """
 
     process: subprocess.Popen[bytes]
 
@@ -267,8 +279,8 @@ class _ChildProcess(asyncio.Protocol):
             # The interpreter options -X, -W, -O and similar, as in `multiprocessing`.
             flags = cast("list[str]", getattr(subprocess, "_args_from_interpreter_flags")())  # noqa: B009
             try:
-                # In this thread, because the kernel ends a child with the thread that started it
-                # (`child._exit_with_parent`).
+                # Start it in this thread, although that blocks briefly. The kernel kills a child when the thread that
+                # started it ends (see `child._exit_with_parent`).
                 self.process = subprocess.Popen(  # noqa: ASYNC220
                     [sys.executable, *flags, "-c", _BOOT_SCRIPT, str(child_socket.fileno())],
                     pass_fds=[child_socket.fileno()],
@@ -286,6 +298,8 @@ class _ChildProcess(asyncio.Protocol):
         self._transport, _ = await self._loop.create_unix_connection(lambda: self, sock=parent_socket)
         path = json.dumps(list(map(str, sys.path))).encode()
         try:
+            # `_BOOT_SCRIPT` reads the length in 12 characters and the path. The answer is None, or the location and
+            # text of an error.
             failure = pickle.loads(await self.request(b"%12d" % len(path) + path + setup))
         except WorkerDied:
             await self.wait_for_exit()
@@ -308,6 +322,7 @@ class _ChildProcess(asyncio.Protocol):
             self._reply = None
 
     def data_received(self, data: bytes) -> None:
+        """Collect the bytes of a frame, which begins with its length, and pass the complete frame to `request`."""
         buffer = self._buffer
         buffer += data
         if len(buffer) < HEADER_BYTES or len(buffer) < HEADER_BYTES + (
@@ -342,7 +357,7 @@ class _ChildProcess(asyncio.Protocol):
             self._transport.abort()
 
     def _is_dead(self) -> bool:
-        # Without reaping it, because its number must not be reused until its group was killed.
+        # `WNOWAIT` leaves the process unreaped. Its pid must not be reused until its process group was killed.
         if not hasattr(os, "waitid"):  # macOS before Python 3.13: only the socket tells
             return False
         try:
@@ -368,11 +383,11 @@ class _ChildProcess(asyncio.Protocol):
         if self._has_started and not self.is_gone:
             self.was_stopped = True
             self._kill_group()
-            if self._transport is None:
+            if self._transport is None:  # Without a socket, no hang-up will report the end.
                 self.connection_lost(None)
 
     def _kill_group(self) -> None:
-        if self.process.returncode is None:  # not reaped yet, so the number is still its own
+        if self.process.returncode is None:  # It is not reaped yet, so no other process has its pid.
             try:
                 os.killpg(self.process.pid, signal.SIGKILL)
             except (ProcessLookupError, PermissionError):

@@ -1,12 +1,13 @@
 """Reuses a thread of anyio for the next call, because asking anyio for a thread costs more than a short handler.
 
-Theory of operation
-    One `run_sync` of anyio serves calls until none has come for `_LINGER_SECONDS`. It has a token of the limiter all
-    that time. So a thread is only kept while the limiter has a free token, which shows that no call waits for one.
+A `ReusedThread` borrows a thread with one `anyio.to_thread.run_sync`. An asyncio task, its *driver*, awaits that call.
+The thread runs call after call from a queue. When no call has come for `_LINGER_SECONDS`, it *gives up*: it returns,
+and anyio has the thread back. The thread holds a token of anyio's limiter all that time. So it is kept for reuse only
+while the limiter has a free token, which shows that no call waits for one.
 
-    A call may come just as the thread gives up. Both sides try to take the thread's `_idle_lock`, and the first one
-    decides. If the thread has won, the call waits until anyio has that thread back. So one worker needs only one
-    thread, and only one of the connections that libraries keep per thread.
+A call may come just as the thread gives up. Both sides then try to take the thread's `_idle_lock`, and the first one
+decides. If the thread has won, the call gets a new `ReusedThread`, which waits until anyio has the old thread back. So
+one worker needs only one thread, and only one of the connections that libraries keep per thread.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ class ReusedThreads:
         idle_thread = self.idle.pop() if self.idle else None
         if idle_thread is not None and idle_thread.try_call(in_context):
             return idle_thread
-        return ReusedThread(self, in_context, idle_thread)
+        return ReusedThread(self, in_context, idle_thread)  # If a thread has just given up, the new one waits for it.
 
     async def close(self) -> None:
         """Give the threads without a call back to anyio."""
@@ -60,8 +61,8 @@ class ReusedThreads:
 class ReusedThread:
     """One thread that runs call after call, starting with `work`. It starts when its `predecessor` has ended.
 
-    `call_done` is the future of its latest call. It fails if no thread can be started, and is cancelled with the task
-    `driver`, although the call may go on.
+    `call_done` is the future of its latest call. That future fails if no thread can be started. It is cancelled if the
+    task `driver` is cancelled, although the call may go on in the thread.
     """
 
     def __init__(self, threads: ReusedThreads, work: _Work, predecessor: ReusedThread | None) -> None:
@@ -104,7 +105,10 @@ class ReusedThread:
             self._calls.put(None)
 
     def cancel(self) -> None:
-        """Stop waiting for a thread. The latest call must be one that does nothing any more."""
+        """Stop waiting for anyio to provide a thread.
+
+        The thread may still run the latest call. So the caller must already have turned that call into a no-op.
+        """
         if not self.call_done.done():
             self._is_abandoned = True
             self.driver.cancel()
@@ -130,6 +134,8 @@ class ReusedThread:
         try:
             return self._calls.get(timeout=_LINGER_SECONDS)
         except Empty:
+            # Give up if this thread gets the lock. Otherwise `try_call` or `dismiss` has it, and is about to put an
+            # item.
             return None if self._idle_lock.acquire(blocking=False) else self._calls.get()
 
     def _on_call_done(self, call_done: asyncio.Future[None]) -> None:
@@ -137,6 +143,7 @@ class ReusedThread:
         if not call_done.done():
             call_done.set_result(None)
             self._wake_waiter()
+        # Without a free token, another call may be waiting for this thread's token.
         if self._is_abandoned or self.driver.done() or not self._threads.limiter.available_tokens:
             self.dismiss()
         else:

@@ -1,16 +1,16 @@
 """The running calls of Django's tasks, and a way to raise `TimeoutError` inside one.
 
-Theory of operation
-    CPython can give another thread an exception, which that thread raises when it next runs Python code. It would
-    break code whose locks and state other tasks share. So `interrupt` reads the thread's stack, and acts only if the
-    thread is inside the task's function and outside of such code.
+A task runs in a thread, and a thread cannot be cancelled. To enforce a task's timeout anyway, `TaskCall.interrupt` uses
+CPython's `PyThreadState_SetAsyncExc`. That gives another thread a *pending* exception, which the thread raises when it
+next runs Python code. Three problems come with it:
 
-    A thread that blocks in C gets the exception when that call ends, which may also be the end of the task. So `call`
-    receives a pending exception before it returns.
-
-    Python 3.11 has one flag for the pending exceptions of all threads. While it is set, a thread under a profiler or
-    tracer spins at the start of its next function. Any thread that receives an exception clears the flag, and the
-    task's thread sets it again whenever it takes the GIL. So a further thread keeps clearing it until the task ends.
+- The exception would break code whose locks and state other tasks share. So `interrupt` reads the thread's stack, and
+  acts only if the thread is inside the task's function and outside of such code.
+- A thread that blocks in C gets the exception when that call ends, which may also be the end of the task. So `call`
+  receives a pending exception before it returns. Otherwise the exception would hit the code after it.
+- Python 3.11 has one flag for the pending exceptions of all threads. While it is set, a thread under a profiler or
+  tracer spins at the start of its next function. Any thread that receives an exception clears the flag, and the task's
+  thread sets it again whenever it takes the GIL. So a further thread keeps clearing the flag until the task ends.
 """
 
 from __future__ import annotations
@@ -36,6 +36,8 @@ _SHARED_PACKAGES: Final = ("streamfw", "logging", "loguru", "importlib", "asgire
 _LOCK_MODULES: Final = ("threading", "queue")
 _WAIT_FUNCTIONS: Final = ("wait", "join", "_wait_for_tstate_lock")  # of `threading`; these may be interrupted
 _FINALIZER_MODULES: Final = ("weakref", "_weakrefset")
+# A function of `orm.django_escapes`. It is in streamfw, but may be interrupted: it has no state, and every query passes
+# through it.
 _QUERY_WRAPPER: Final = "_warn_if_outside"  # of `orm.django_escapes`; it has no state, and every query passes it
 _CLEAR_INTERVAL: Final = 0.01  # seconds
 _frames_by_thread: Final[Callable[[], dict[int, FrameType]]] = vars(sys)["_current_frames"]
@@ -43,14 +45,17 @@ _own_frame: Final[Callable[[], FrameType]] = vars(sys)["_getframe"]
 
 
 class TaskCall:
-    """One attempt of the task `path`. With `in_child`, its thread only waits for a child process."""
+    """One attempt of the task with the dotted name `path`.
+
+    With `in_child`, its thread only waits for a child process.
+    """
 
     def __init__(self, path: str, in_child: bool = False) -> None:
         self.path = path
         self.in_child = in_child
         self.interrupted = False
         self._thread_id = 0
-        self._needs_clearing = sys.version_info < (3, 12)  # no thread clears the flag of Python 3.11 yet
+        self._needs_clearing = sys.version_info < (3, 12)  # Python 3.11 only: `_keep_flag_clear` is not started yet.
         self._entry_frame: FrameType | None = None  # the frame of `call` or `acall`, while the task runs
 
     def call(self, function: Callable[[], object]) -> object:
@@ -91,8 +96,9 @@ class TaskCall:
                 _receive_pending()
 
     def _is_in_task(self, frame: FrameType) -> bool:
-        """Return whether a stack leads from `frame` up to the task's function, through no code that is unsafe
-        to break.
+        """Return whether the thread whose innermost frame is `frame` may be interrupted.
+
+        That is so if its stack leads up to `call` or `acall`, and passes through no code that is unsafe to break.
         """
         if _is_using_lock(frame):
             return False
@@ -138,11 +144,15 @@ def _exception_setter(thread: int) -> Callable[[object], int]:
 def _raise_if_still_in(frame: FrameType, thread: int) -> bool:
     """Raise `TimeoutError` in a thread if `frame` is still its innermost one. Return whether that was done.
 
-    The iterators are lazy and written in C, so no other thread runs between the comparison and the raise.
+    In plain Python, this is `if _frames_by_thread().get(thread) is frame: set_exception(TimeoutError)`. But the GIL
+    could pass to the other thread between these two steps. So they are built from lazy iterators that are written in C,
+    and no other thread runs while `any` consumes them.
     """
     set_exception = _exception_setter(thread)
+    # Yields the thread's innermost frame.
     innermost = map(operator.methodcaller("get", thread), map(operator.call, [_frames_by_thread]))
-    is_same = map(operator.is_, innermost, [frame])
+    is_same = map(operator.is_, innermost, [frame])  # Yields whether that is still `frame`.
+    # `compress` yields the exception only if so. `set_exception` returns the number of threads that it has changed.
     return any(map(set_exception, compress([ctypes.py_object(TimeoutError)], is_same)))
 
 

@@ -1,13 +1,17 @@
-"""Runs handlers in threads.
+"""Runs blocking (`def`) handlers in threads.
 
-Theory of operation
-    The threads come from anyio. There is a limit for the whole app. A thread cannot be cancelled. If its worker is
-    cancelled, it waits for the thread, and the lease of the delivery is renewed until then. Afterwards the message has
-    the outcome of the cancellation. So after a timeout the message has failed, even if the handler returned later.
-    After a drain or a handover, a handler that returns has succeeded, because repeating its work helps nobody.
+The threads come from anyio, through `ReusedThreads`. There is one limit on their number for the whole app.
 
-    A cancellation may come before the thread has started the call. Both sides try to take the job's lock, and the first
-    one decides. The lock is never released.
+A thread cannot be cancelled. If its worker is cancelled, the worker waits for the thread, and the lease of the delivery
+is renewed until then. The reason for the cancellation decides the outcome:
+
+- After a drain or a handover (the message's key moves to another process), the handler's own result counts. A handler
+  that returns has succeeded, because repeating its work helps nobody.
+- After any other cancellation, the `CancelledError` is raised. So after a timeout the message has failed, even if the
+  handler returned later.
+
+A cancellation may come before the thread has started the call. Both sides then try to take the `_start_lock` of the
+call's `_ThreadJob`, and the first one decides. The lock is never released.
 """
 
 from __future__ import annotations
@@ -79,10 +83,12 @@ class ThreadRunner:
         """
         worker = CURRENT_WORKER.get(None)
         if worker is not None:
-            worker.stop_clock()
-            worker.share_call_number()
+            worker.stop_clock()  # The wait for a thread does not count towards the timeout. The job restarts it.
+            worker.share_call_number()  # The thread inherits the call's number, and so belongs to this message.
+        # Start the job. `runner` can cancel the wait for a thread. `driver` is done when the call has ended, and is not
+        # cancelled with this task. `completion` waits for `driver`, and may be cancelled.
         runner: ReusedThread | asyncio.Task[None]
-        driver: asyncio.Future[None]  # apart from this task, because the thread continues when this task is cancelled
+        driver: asyncio.Future[None]  # separate from this task, because the thread outlives a cancellation
         completion: Awaitable[object]
         if self._host is None:
             job = _ThreadJob(function, args, kwargs, worker, around_call)
@@ -100,6 +106,7 @@ class ThreadRunner:
             if job.cancel_if_unstarted():
                 runner.cancel()
                 raise
+            # The handler is running, so wait for its thread. The cancellation's message tells its reason.
             has_failed = CANCELLED_BY_DRAIN not in cancellation.args and CANCELLED_BY_HANDOVER not in cancellation.args
             if has_failed:
                 self._warn_of_running_thread(where, worker, cancellation)
@@ -108,7 +115,7 @@ class ThreadRunner:
             await _wait_for_thread(driver, job)
             if worker is not None:
                 self._outliving.pop(worker, None)
-            if has_failed or job.left:
+            if has_failed or job.left:  # `left`: the app has given up waiting for the thread.
                 raise
         if driver.cancelled() and not job.cancel_if_unstarted():  # cancelled with all tasks of the loop
             await _wait_for_thread(driver, job)
@@ -137,7 +144,7 @@ class ThreadRunner:
 
 
 async def _wait_for_thread(driver: asyncio.Future[None], job: _ThreadJob) -> None:
-    """Wait until the thread has ended, even if cancelled several times."""
+    """Wait until the call has ended or is given up (`left`), even if this task is cancelled several times."""
     with CancelScope(shield=True):  # protects from anyio's scopes, which cancel again at every iteration of the loop
         while not (job.ended or job.left):
             try:
@@ -177,7 +184,7 @@ class _ThreadJob:
         self._function = function
         self._args = args
         self._kwargs = kwargs
-        self._slot = worker
+        self._slot = worker  # the state of the worker that waits for this call
         self._around = around
         self._start_lock = threading.Lock()  # taken by the thread when it starts the call, or by the cancellation
         self._result: Any = None
@@ -200,7 +207,7 @@ class _ThreadJob:
             worker.start_clock(in_thread=True)
         try:
             if worker is not None and worker.deadline:
-                worker.check_deadline_once()
+                worker.check_deadline_once()  # Raises `NotYet` if the message expired while it waited.
             with self._around():
                 self._result = self._function(*self._args, **self._kwargs)
         except BaseException as error:  # raised again in the loop
@@ -224,4 +231,4 @@ class _ThreadJob:
                 raise TypeError(f"{where} is a `def` function that returned a coroutine: make it `async def`")
             return result
         finally:
-            error = None  # its traceback refers to this frame
+            error = None  # Avoid a reference cycle: the error's traceback refers to this frame.

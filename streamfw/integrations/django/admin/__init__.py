@@ -28,6 +28,7 @@ def register(site: AdminSite) -> None:
         site.register(Task, TaskAdmin)
 
 
+# Django's admin imports this module when it discovers the `admin` modules of all applications.
 if has_admin_of_tasks():
     from django.contrib.admin import site as default_site
 

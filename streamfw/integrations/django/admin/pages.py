@@ -1,4 +1,9 @@
-"""Builds the context of the admin's two templates for tasks: the list, and the page of one task."""
+"""Builds the context of the admin's two templates for tasks: the list, and the page of one task.
+
+Each task of Django is stored as a *job*, a message with a record of its state. `views.py` calls these functions. A
+task's *round* counts how often it was requeued from its dead letters. The pages send it back with each action, so that
+a repeated form does nothing.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +44,7 @@ _TIME_INPUT: Final = forms.DateTimeInput({"type": "datetime-local"})
 
 
 class TaskFilters(forms.Form):  # type: ignore[misc]  # Django has no types
-    """The query of the list. Times are in the current time zone."""
+    """The query string of the list, as a form. Times are in the current time zone."""
 
     name = forms.CharField(required=False, max_length=1000)
     state = forms.ChoiceField(required=False, choices=list(STATE_LABELS.items()))
@@ -48,12 +53,12 @@ class TaskFilters(forms.Form):  # type: ignore[misc]  # Django has no types
     before = forms.CharField(required=False)  # the cursor of a page
 
     def link(self, **changes: str) -> str:
-        """Return the query of the first page with these changes."""
+        """Return the query string for the list's first page, with the current filters and these changes."""
         values = {name: self.data.get(name) for name in ("name", "state", "since", "until")} | changes
         return "?" + urlencode({name: value for name, value in values.items() if value})
 
     def choices(self, field: str, labels: Mapping[str, str]) -> list[dict[str, object]]:
-        """Return the links of a filter, from the label of each value."""
+        """Return the links of the filter `field`: one for "All", and one for each value in `labels`."""
         chosen = self.data.get(field, "")
         return [
             {"label": label, "link": self.link(**{field: value}), "selected": value == chosen}
@@ -98,13 +103,14 @@ async def list_context(connection: Connection, filters: TaskFilters, queues: tup
         for job in page.jobs
     ]
     states = dict(STATE_LABELS)
-    if not (since or until):  # the counts are those of all times
+    if not (since or until):  # The counts cover all times, so a filter by time hides them.
         counts = await count_jobs(connection, name, queues)
         states = {state: f"{STATE_LABELS[state]} ({count})" for state, count in counts.items()}
     names = await task_names(records, _MAX_FILTER_NAMES)
     return {
         "headings": ("Task", "State", "Error", "Enqueued", "Attempt"),
         "rows": rows,
+        # The links to the next page and back to the first, if there are such pages.
         "older": page.older and filters.link(before=page.older),
         "newest": query["before"] and filters.link(),
         "states": filters.choices("state", states),
@@ -126,7 +132,7 @@ def _task_row(job: Job, task: str | None, now: float) -> dict[str, object]:
         "started": to_datetime(job.started),
         "ended": to_datetime(job.ended),
         "duration": "" if seconds is None else age(seconds),
-        "news": one_line(progress_or_error(job)[:1000]),
+        "news": one_line(progress_or_error(job)[:1000]),  # its progress, or its last error
     }
 
 
@@ -139,7 +145,9 @@ def task_context(found: JobView) -> dict[str, object]:
         try:
             call = Call.of(found.input)
             arguments = body_text(
-                encode_json({"args": call.args, "kwargs": call.kwargs}), max_chars=MAX_SHOWN_CHARS + 1
+                # One character more than is shown, so that a cut can be detected below.
+                encode_json({"args": call.args, "kwargs": call.kwargs}),
+                max_chars=MAX_SHOWN_CHARS + 1,
             )
         except (DecodeError, ValueError, RecursionError):
             pass  # another program has written it, so it is shown as it is

@@ -2,6 +2,10 @@
 
 Each request opens its own connections to the database, and closes them again. A retry can be slow in a long queue,
 because no index finds a message by its id.
+
+Each task of Django is stored as a *job*: a message, and a record of its state. A task that has failed for good is a
+dead letter (`is_letter`). To retry it means to requeue that dead letter. To retry a task that still waits for its next
+attempt means to end its delay.
 """
 
 from __future__ import annotations
@@ -47,6 +51,7 @@ class ChangeResult(NamedTuple):
 
 def task_queues() -> tuple[str, ...]:
     """Return the message names of the project's tasks. Raises `ConfigError`."""
+    # `client()` returns the app that enqueues tasks, and its `Jobs`.
     return tuple(filter(is_task_queue, client()[1].names))
 
 
@@ -58,6 +63,7 @@ def run_on_store(work: Callable[[Connection], Coroutine[Any, Any, T]]) -> T:
     """
     app = client()[0].app
     sandbox = current_sandbox()
+    # Under tests, a running copy of the app has the tasks.
     if sandbox is not None and (test_copy := sandbox.copy_for(app, publishes_only=False)) is not None:
         return SyncApp(test_copy).call(work, test_copy.connection())
 
@@ -78,6 +84,7 @@ async def retry_or_cancel(connection: Connection, rounds: Mapping[str, str], *, 
     `rounds` has, for each id, the task's round as the page has shown it. A requeue of its dead letter starts a new
     round. So a form that is sent twice does not rerun a task that has failed again.
     """
+    # Start with all tasks as unknown, and remove each one that can be changed.
     unchanged = dict.fromkeys(rounds, "there is no such task")
     chosen = list[JobRecord]()
     for record, job in await read_jobs(connection, list(rounds)):
@@ -92,6 +99,7 @@ async def retry_or_cancel(connection: Connection, rounds: Mapping[str, str], *, 
             unchanged[record.key] = f"it is {STATE_LABELS[job.state].lower()}"
     names = await tasks_of(JobStore.of(connection).jobs(), chosen)
     if retry:
+        # Handle the waiting tasks and the dead letters of each queue separately.
         for queue in {(record.name, record.is_letter) for record in chosen}:
             unchanged |= await _retry(
                 connection, [record for record in chosen if (record.name, record.is_letter) == queue]

@@ -1,4 +1,8 @@
-"""The admin's views of tasks. They keep the names and URLs of a model's views, so that the admin's own links work."""
+"""The admin's views of tasks. They keep the names and URLs of a model's views, so that the admin's own links work.
+
+Tasks are no rows of a model. The registered model is only a placeholder for permissions and for the log of actions. So
+these views read and change the tasks through `store.py`, and `pages.py` builds their context.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +67,8 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django has no types
                 return self._render(request, "admin/base_site.html", {"title": "Tasks"}, status=503)
 
         wrapped: Callable[..., HttpResponse] = self.admin_site.admin_view(guarded)
-        for alias in connections:  # on SQLite, a transaction of the request would keep our connection from writing
+        # Opt out of `ATOMIC_REQUESTS`. On SQLite, the request's transaction would keep our own connection from writing.
+        for alias in connections:
             wrapped = transaction.non_atomic_requests(alias)(wrapped)
         return wrapped
 
@@ -73,7 +78,8 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django has no types
         request.current_app = self.admin_site.name
         context = {**self.admin_site.each_context(request), "opts": self.opts, **values}
         context["may_change"] = self.has_change_permission(request)
-        context["django_version"] = 100 * django.VERSION[0] + django.VERSION[1]  # the markup of the admin differs
+        # Such as 502; the admin's markup depends on it.
+        context["django_version"] = 100 * django.VERSION[0] + django.VERSION[1]
         return TemplateResponse(request, template, context, status=status)
 
     def _list_view(self, request: HttpRequest) -> HttpResponse:
@@ -112,7 +118,8 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django has no types
         if not self.has_change_permission(request):
             raise PermissionDenied
         action = request.POST.get("action", "").lower()
-        selection = request.POST.getlist("_selected_action")  # each is a task's round and its id
+        # Each item is "ROUND ID". The round tells whether the task was retried since the page was shown.
+        selection = request.POST.getlist("_selected_action")
         if len(selection) > ROWS_PER_PAGE:
             raise BadRequest(f"at most {ROWS_PER_PAGE} tasks can be selected")
         if action not in _PAST_TENSES or not selection:

@@ -1,7 +1,10 @@
-"""The aliases of ``settings.TASKS`` that use this backend: their queues, their options, and the checks of both.
+"""The aliases of `settings.TASKS` that use this backend: their queues, their options, and the checks of both.
 
-A *mistake* is an error in the settings. The private checks yield pairs of a subscript such as ``['OPTIONS']['keep']``
-and a text.
+An *alias* is one entry of `settings.TASKS`, such as "default". Each of its queues becomes a subscriber. The tasks of
+the queue "mail" in that alias are published to the name "tasks.default.mail", and its handler is called "tasks_mail".
+
+A *mistake* is an error in the settings. The private checks yield pairs of a subscript such as `['OPTIONS']['keep']`,
+which locates the mistake, and a text.
 """
 
 from __future__ import annotations
@@ -43,7 +46,8 @@ class TaskAlias:
         self._params = params
         self._queues = params.get("QUEUES", [_DEFAULT])
         self._options = params.get("OPTIONS", {})
-        # Of the names that its tasks are published to.
+        # The start of the names that its tasks are published to. A dot in the alias is escaped, so that the alias ends
+        # at the next dot.
         self.prefix = f"tasks.{_escape_name_part(name).replace('.', '%2E')}."
         self._names_by_queue: dict[str, str] = {}
 
@@ -92,7 +96,7 @@ class TaskAlias:
 
     def message_name(self, queue: str) -> str:
         """Return the name that the tasks of a queue are published to."""
-        if not self._queues:
+        if not self._queues:  # Django then allows any queue name. All such tasks share one queue.
             queue = _DEFAULT
         if queue not in self._names_by_queue:
             self._names_by_queue[queue] = self.prefix + _escape_name_part(queue)
@@ -142,9 +146,10 @@ class TaskAlias:
                 yield f"['OPTIONS'][{option!r}]", f"it belongs to one task: write 'tasks': {{PATH: {{{option!r}: ..}}}}"
             elif option not in _OPTIONS:
                 yield f"['OPTIONS'][{option!r}]", unknown_option_text(option, _OPTIONS, self._options[option])
-        # `print` stands in for a handler.
+        # Reuse the checks of a subscriber's options. `print` stands in for a handler.
         for option, text in option_mistakes(declare(print, "tasks", self.subscriber_options)):
             yield f"['OPTIONS'][{option!r}]", text
+        # Reuse the check that `Jobs` has for `keep`, with a broker in memory as a stand-in.
         use = ComponentUse(brokers={_DEFAULT: MemoryBroker()}, subscribers=(), publishes=False)
         for text in Jobs(keep=self.keep, store=_DEFAULT).check(use):
             yield "['OPTIONS']['keep']", text
@@ -158,7 +163,7 @@ class TaskAlias:
     def _database_mistakes(self) -> Iterator[tuple[str, str]]:
         if self.names_database and self.database not in settings.DATABASES:
             yield "", f"settings.DATABASES has no {self.database!r}{near(self.database, settings.DATABASES)}"
-        for name in task_aliases()[:1]:
+        for name in task_aliases()[:1]:  # only the first alias, if there is one
             first = TaskAlias(name, settings.TASKS[name])
             if isinstance(first._options, Mapping) and first.database != self.database:
                 yield "", f"the alias {name!r} has its tasks in {first.database!r}: give all aliases the same database"
@@ -208,8 +213,9 @@ def database_of_tasks() -> str:
 
 
 def _escape_name_part(part: str) -> str:
-    """Percent-encode the characters that have a meaning in a name, and an ending ``.dead``, which names
-    dead letters.
+    """Percent-encode the characters that have a meaning in a message name.
+
+    A last part "dead" is escaped too, by encoding its "d", because a name that ends in ".dead" holds dead letters.
     """
     return re.sub(r"[^\w.-]|(?<![^.])d(?=ead\Z)", _percent_encode, part)
 

@@ -30,7 +30,7 @@ import_module(f"{_PACKAGE}.checks")  # the backport registers them only if it is
 BaseTaskBackend: Final = import_module(f"{_PACKAGE}.backends.base").BaseTaskBackend
 InvalidTask: Final[type[Exception]] = getattr(exceptions, "InvalidTask", None) or exceptions.InvalidTaskError
 RESULTS: Final = task_result_parts(_PACKAGE)  # the private parts of Django's task results that we use
-RESULTS.warn()
+RESULTS.warn()  # if this version of Django lacks them
 Task: TypeAlias = Any  # Django has no types
 TaskResult: TypeAlias = Any
 
@@ -38,4 +38,4 @@ TaskResult: TypeAlias = Any
 def is_task(value: object) -> bool:
     """Return whether a value is a task of either API. A lazy object is not evaluated."""
     backport = sys.modules.get("django_tasks.base", base)
-    return issubclass(type(value), base.Task | backport.Task)
+    return issubclass(type(value), base.Task | backport.Task)  # `isinstance` would evaluate a lazy object.

@@ -1,4 +1,11 @@
-"""The backend that Django calls: it enqueues tasks and reads their results, on Django's own connection."""
+"""The backend that Django's task API calls: it enqueues tasks and reads their results.
+
+A call of a task is stored as a *job* in one of the project's databases: a message in a queue, and a *record* with its
+state and result. Both are written on Django's own connection, so an `enqueue` inside `atomic()` commits or rolls back
+with the caller's other writes. `worker.py` builds the app that runs the tasks.
+
+`client()` returns the blocking app through which this process publishes, and its `Jobs`, which reads the records.
+"""
 
 from __future__ import annotations
 
@@ -59,18 +66,22 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # Django has no types
 
     def __init__(self, alias: str, params: Mapping[str, Any]) -> None:
         self._alias = TaskAlias(alias, params)
-        # With wrong queues, every task can be defined, so that the system checks get to report them.
+        # If `QUEUES` is invalid, tell Django to allow any queue. Tasks can then still be defined, and the system checks
+        # get to report the mistake.
         super().__init__(alias, {**params, "QUEUES": []} if any(self._alias.queue_mistakes()) else params)
 
     def validate_task(self, task: Task) -> None:
-        """Raise Django's ``InvalidTask`` unless the task can be enqueued, and let this process run it."""
+        """Raise Django's `InvalidTask` unless the task can be enqueued.
+
+        Also register it, so that this process can run it.
+        """
         super().validate_task(task)
         if task.name == "<lambda>":
             raise InvalidTask(f"{task.module_path} has no name by which a worker could find it: define it with `def`.")
         if options := declared_options(task):
             for option, text in field_mistakes(task, options):
                 raise InvalidTask(f"@task({option}={options[option]!r}): {text}")
-        if not hasattr(task.func, REMOVED_MARKER):
+        if not hasattr(task.func, REMOVED_MARKER):  # not the placeholder of a task that the code no longer has
             register_task(task)
 
     def enqueue(self, task: Task, args: Sequence[object], kwargs: Mapping[str, object]) -> TaskResult:
@@ -88,7 +99,9 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # Django has no types
         result, body = self._build_call(task, args, kwargs, id)
         task_options = self._alias.options_of(task)
         name = self._alias.message_name(task.queue_name)
+        # Django runs higher priorities first, and streamfw lower ones.
         options = PublishOptions(message_id=id, priority=-int(task.priority))
+        # A lock is a limit of one running task for each message key.
         if lock := task_options and task_options.get("lock"):
             options["key"] = lock_key(task, lock, result.args, result.kwargs)
         if task.run_after is not None:
@@ -112,14 +125,16 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # Django has no types
         """Store a unique call and return None, or return the result of the call that already waits with this key."""
         sync_app, _ = client()
         placed = sync_app.publish_unique(name, body, key, **options)
-        if placed.message_id == result.id:
+        if placed.message_id == result.id:  # Our call was stored.
             return None
         with suppress(exceptions.TaskResultDoesNotExist):
             return self.get_result(placed.message_id)
+        # Another call waits, but its record cannot be read.
         if connections[self._alias.database].vendor != "postgresql":
             return replace(result, id=placed.message_id)  # its record is newer than the snapshot of this transaction
-        # Postgres delivers a discarded call after all, if the one that it met was taken before the commit. Such a call
-        # has no record, and no caller has its id.
+        # On Postgres, the waiting call is one that had been discarded as a duplicate. Postgres delivers such a call
+        # after all, if the call that it met was taken before the commit. It has no record, and no caller has its id. So
+        # replace it with ours.
         sync_app.publish_unique(name, body, key, if_waiting="replace", **options)
         return None
 
@@ -171,6 +186,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # Django has no types
         """
         sync_app, jobs = client()
         details = sync_app.call(jobs.details, str(result_id), using=_django_connection(self._alias, "get_result"))
+        # A job of another alias, or one that is no task, counts as missing.
         if details is None or details.input is None or not details.job.name.startswith(self._alias.prefix):
             raise exceptions.TaskResultDoesNotExist(result_id)
         try:
@@ -194,7 +210,8 @@ def _delay_of(task: Task, result: TaskResult) -> float:
     if timezone.is_aware(task.run_after) and not settings.USE_TZ:
         now = now.astimezone()
     seconds: float = (task.run_after - now).total_seconds()
-    # A difference of local times is wrong by an hour across a change of the clocks.
+    # A difference of local times is wrong by an hour across a change of the clocks, so use timestamps. An extreme date
+    # might have none.
     if abs(seconds) < _MAX_DELAY_SECONDS:
         seconds = task.run_after.timestamp() - now.timestamp()
     if seconds >= _MAX_DELAY_SECONDS:
@@ -206,7 +223,7 @@ def _django_connection(alias: TaskAlias, method: str) -> BaseDatabaseWrapper:
     """Return this thread's connection to the tasks' database. In an event loop, raise with advice about `method`."""
     if asyncio._get_running_loop() is not None:
         raise SynchronousOnlyOperation(f"{method}() would block the event loop: write `await a{method}(..)`.")
-    CALLERS.require()
+    CALLERS.require()  # Raises if Django lacks internals that we use.
     return connections[alias.database]
 
 
@@ -221,17 +238,17 @@ def _is_memory(app: App) -> bool:
 def _enqueue_transaction(
     connection: BaseDatabaseWrapper, app: App, one_statement: bool = True
 ) -> AbstractContextManager[None]:
-    """Return the context in which a task's message and record are stored together.
+    """Return the context manager in which a task's message and record are stored together.
 
-    `one_statement`: on Postgres a single statement stores both, so it needs no transaction.
+    `one_statement` is true if Postgres can store both with a single statement, which needs no transaction.
     """
-    if connection.in_atomic_block:
+    if connection.in_atomic_block:  # The caller's transaction covers both.
         connection.validate_no_broken_transaction()
         return nullcontext()
     if _is_memory(app):  # a test may forbid queries, or count them
         return nullcontext()
     if one_statement and connection.vendor == "postgresql":  # for the message and its record
-        return transaction_optional(connection)
-    # Without autocommit, a savepoint would be SQLite's whole transaction, and commit at its end.
+        return transaction_optional(connection)  # Allow a publish on a connection in autocommit mode.
+    # No savepoint: without autocommit, it would be SQLite's whole transaction, and would commit at its end.
     atomic: AbstractContextManager[None] = transaction.atomic(using=connection.alias, savepoint=False)
     return atomic

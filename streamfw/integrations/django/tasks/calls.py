@@ -1,7 +1,7 @@
 """The body of a task's message, and the JSON of its arguments and result.
 
-The standard library encodes them, because it keeps every text and integer that Django accepts, such as a file's name
-with a lone surrogate.
+`Backend.enqueue` writes a `Call`, and the worker reads it. The standard library does the encoding, and not msgspec,
+because it keeps every text and integer that Django accepts. An example is a file's name with a lone surrogate.
 """
 
 from __future__ import annotations
@@ -39,7 +39,8 @@ class Call(msgspec.Struct, kw_only=True):
         """Return the call in a body. Raises `DecodeError`."""
         try:
             return _decode(body)
-        except (msgspec.DecodeError, UnicodeError, RecursionError):  # perhaps only for a lone surrogate
+        # msgspec is faster, but refuses a lone surrogate. So try again below.
+        except (msgspec.DecodeError, UnicodeError, RecursionError):
             pass
         try:
             return msgspec.convert(json.loads(body), Call)
@@ -52,7 +53,7 @@ _decode: Final = msgspec.json.Decoder(Call).decode
 
 def encode_json(value: object) -> bytes:
     """Return the JSON of a value that Django has normalised. Raises `ValueError` if JSON cannot hold it."""
-    if value is None:  # the encoder is built again for each value, which costs more than such a result
+    if value is None:  # Two common results skip the encoder, which is set up again for each value.
         return b"null"
     if type(value) is int:
         return b"%d" % value

@@ -1,4 +1,8 @@
-"""Django's system checks for an alias of ``settings.TASKS``."""
+"""Django's system checks for an alias of ``settings.TASKS``.
+
+An *alias* is one entry of that setting. Django calls `Backend.check` for each alias, which calls `check_alias`. A
+*mistake* is an error in the settings.
+"""
 
 from __future__ import annotations
 
@@ -27,13 +31,14 @@ from .references import reference_mistakes
 def check_alias(alias: TaskAlias) -> Iterator[checks.CheckMessage]:
     """Yield the mistakes of an alias. Those that concern the whole project are yielded for the first alias."""
     mistakes = alias.mistakes()
+    # The named tasks are checked only if the entry itself is valid.
     for mistake in mistakes or reference_mistakes(alias):
         yield checks.Error(str(mistake), id="streamfw.E101")
     for periodic in () if mistakes else alias.schedules:
         for text in periodic.schedule.warnings():
             yield checks.Warning(f"The schedule {periodic.name!r} of settings.TASKS: {text}.", id="streamfw.W105")
     names = task_aliases()
-    if names[:1] != [alias.name]:
+    if names[:1] != [alias.name]:  # The remaining checks concern the whole project.
         return
     if not apps.is_installed("streamfw.integrations.django"):
         yield checks.Error(
@@ -78,7 +83,7 @@ def _check_database(alias: TaskAlias) -> Iterator[checks.CheckMessage]:
 def _check_cron_handlers() -> Iterator[checks.CheckMessage]:
     """Yield the warnings about each ``@cron`` that is imported. ``streamfw check`` reports those of a whole app."""
     import_tasks()  # another check reports its failures
-    for handler in sorted(MARKED, key=location_of):
+    for handler in sorted(MARKED, key=location_of):  # all functions that are marked as handlers
         for declaration in declarations(handler):
             for text in declaration.source.warnings() if isinstance(declaration.source, Cron) else ():
                 yield checks.Warning(f"{name_of(handler)} ({location_of(handler)}): {text}.", id="streamfw.W105")

@@ -1,7 +1,10 @@
-"""Runs the function of a task with ``run_in="process"`` in one of the app's child processes.
+"""Runs the function of a Django task with `run_in="process"` in one of the app's child processes.
 
-The task keeps its thread, which waits for the child. So signals, counts and outcomes are those of any other task, also
+Unlike a thread, a child process can be killed at a timeout. The task still gets a thread in the worker process, which
+sends Django's signals and waits for the child. So signals, counts and outcomes are the same as for any other task, also
 when the child is killed.
+
+`ChildProcesses` runs in the worker process. `_prepare` and `_call` run in the child.
 
 A running parent of an earlier release names this module, `_prepare` and `_call` in what it sends to a new child. So
 these names must stay.
@@ -37,15 +40,15 @@ class ChildProcesses:
     """Sends the tasks of one app to its child processes. `built` is None in tests, which get no child."""
 
     def __init__(self) -> None:
-        self.built: Built | None = None
-        self._run: Runner
+        self.built: Built | None = None  # the built app, after `open`
+        self._run: Runner  # calls `_call` in a child; set by `open`
 
     def open(self, built: Built) -> None:
         """Allow one child for each worker of a queue. Call it before the app's processes start."""
         if built is self.built:
             return
         self.built = built
-        handlers = list(TASK_HANDLERS)  # another handler may be unhashable
+        handlers = list(TASK_HANDLERS)  # a list, because another handler may be unhashable
         workers = sum(
             subscriber.declaration.workers
             for subscriber in built.subscribers
@@ -72,7 +75,10 @@ class ChildProcesses:
 
 
 def _prepare(databases_of_brokers: set[str]) -> None:
-    """Import the project when a child starts, so that no time limit pays for it."""
+    """Import the project when a child starts, so that the import does not count towards a task's timeout.
+
+    `databases_of_brokers` has the aliases of Django's databases that are brokers in the parent.
+    """
     BROKER_ALIASES.update(databases_of_brokers)
     if apps.ready:
         load_project()
@@ -81,7 +87,8 @@ def _prepare(databases_of_brokers: set[str]) -> None:
 def _call(path: str, details: Details, call: Call, alias: str) -> object:
     """Call a task in the child, and return its storable value.
 
-    The parent has found a task at `path`, so its module may be imported.
+    The path comes from the queue and is not trusted. But the parent has already found a task at `path`, so importing
+    its module is safe.
     """
     result = result_of(details, call, _cached_task(path), alias, "RUNNING")
     value, _ = encode_result(result.task.call(*positional_arguments(result), **result.kwargs), call)

@@ -1,4 +1,9 @@
-"""Finds the broker that stores Django's tasks in one of its databases, and builds the app that enqueues them."""
+"""Finds the broker that stores Django's tasks in one of its databases, and builds the app that enqueues them.
+
+The tasks live in a broker with the URL `django://` or `django://alias`. Each task is a *job*: a message, plus a record
+of its state that the component `Jobs` keeps. The worker and the web processes must agree on that broker, so both use
+`broker_of_tasks`.
+"""
 
 from __future__ import annotations
 
@@ -28,10 +33,11 @@ from .database_advice import is_empty_database
 class TaskJobs(Jobs):
     """Keeps the records of all tasks and of their schedules' firings.
 
-    An app can have only one `Jobs`, so this one also serves `others`, those that the project has declared.
+    An app can have only one `Jobs`, so this one also does the work of `others`, the `Jobs` that the project has
+    declared.
     """
 
-    detailed = True
+    detailed = True  # The records also keep details, such as each attempt.
     name = "Jobs"
 
     def __init__(self, aliases: Sequence[TaskAlias], store: str, others: Sequence[Jobs] = ()) -> None:
@@ -68,9 +74,11 @@ def broker_of_tasks(settings: Settings, code_brokers: Mapping[str, object]) -> t
             "{'database': NAME}",
         )
     urls = {name: table["url"] for name, table in settings.brokers.items() if table.get("url")} | dict(code_brokers)
+    # Prefer a broker that is the tasks' database already.
     for name in ("default", *urls):
         if is_database_of_tasks(urls.get(name)):
             return name, str(urls[name])
+    # Otherwise add one, under the first of these names that is free.
     for name in ("default", "tasks"):
         if name not in urls:
             return name, "django://" + ("" if database == DEFAULT_DB_ALIAS else quote(database, safe=""))
@@ -88,7 +96,7 @@ def client() -> tuple[SyncApp, TaskJobs]:
     settings = app.settings
     name, url = broker_of_tasks(settings, {})
     app.use(url)
-    # The other settings are about the project's own handlers and brokers.
+    # Keep only the options of the tasks' broker. The other settings are about the project's own handlers and brokers.
     settings.brokers = {"default": settings.brokers.get(name, {})}
     settings.subscribers = {}
     settings.only = None

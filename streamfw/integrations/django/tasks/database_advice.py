@@ -1,6 +1,8 @@
-"""Warnings about the option ``database`` of ``settings.TASKS``, which chooses where tasks are stored.
+"""Warnings about the option `database` of `settings.TASKS`, which chooses where tasks are stored.
 
-Tasks never follow a database router by themselves, because that would strand those that wait in the old database.
+Without that option, tasks are stored in the database "default". They never follow a database router by themselves. A
+change of the database would *strand* the tasks that wait in the old one: no worker would run them. So there is one
+warning for a project that should choose, and one for tasks that are stranded already.
 """
 
 from __future__ import annotations
@@ -25,10 +27,8 @@ def is_empty_database(database: str) -> bool:
 
 
 def unchosen_database_warning() -> checks.Warning | None:
-    """Return a warning for a project without the option ``database``, if its other settings suggest
-    another database.
-    """
-    for database, evidence in _signs_of_another_database():
+    """Return a warning if a project lacks the option `database`, and its other settings suggest another database."""
+    for database, evidence in _signs_of_another_database():  # only the first
         return checks.Warning(
             f"Tasks are stored in the database 'default', although {evidence} names {database!r} for streamfw.",
             hint=f"Choose in settings.TASKS: 'OPTIONS': {{'database': 'default'}} keeps them there. Before you write "
@@ -73,11 +73,13 @@ def _count_left_in_default(database: str) -> int:
     with suppress(ValueError, DatabaseError):
         if same_database(*(address_of_database(connections.settings[alias]) for alias in (database, DEFAULT_DB_ALIAS))):
             return 0
+        # The table of the jobs' records. On Postgres, it is in the broker's own schema.
         table = "streamfw_job"
         if connection.vendor == "postgresql":
             schema = parse_qs(url_of("django://").partition("?")[2]).get("schema", ["streamfw"])[-1]
             table = f"{connection.ops.quote_name(schema)}.job"
         with connection.cursor() as cursor:
+            # The records of tasks store their `input`.
             cursor.execute(f"select count(*) from {table} where state in ('waiting', 'retrying') and input is not null")
             return int(cursor.fetchone()[0])
     return 0

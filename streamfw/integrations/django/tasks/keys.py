@@ -1,6 +1,10 @@
-"""The keys of the options ``lock`` and ``unique``. A key is text whose fields name arguments, as in ``"user-{pk}"``.
+"""Computes the keys for the task options `lock` and `unique`.
 
-``enqueue`` computes the keys, so a change of these options does not affect the tasks that already wait.
+Calls with the same lock key run one at a time. Of the calls with the same unique key, only one waits in the queue. Each
+option is True, or a format string whose fields name arguments of the task. For example, "user-{pk}" gives "user-7" for
+a call with `pk=7`.
+
+`enqueue` computes the keys, so a change of these options does not affect the tasks that already wait.
 """
 
 from __future__ import annotations
@@ -22,7 +26,7 @@ _MAX_PLAIN_KEY_LENGTH: Final = 100  # characters of a key that is stored as it i
 
 
 def key_mistake(value: object) -> str | None:
-    """Return why a value is no key, or None."""
+    """Return why `value` is invalid for the option `lock` or `unique`, or None if it is valid."""
     if value is None or isinstance(value, bool):
         return None
     if not isinstance(value, str) or not value:
@@ -36,12 +40,14 @@ def key_mistake(value: object) -> str | None:
 
 
 def _argument_names_in(key: str) -> list[str]:
+    """Return the argument that each field of a format string names, such as "user" for "{user.pk}" or "{user[0]}"."""
     return [re.split(r"[.\[]", name)[0] for _, name, _, _ in Formatter().parse(key) if name is not None]
 
 
 def field_mistakes(task: Task, options: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     """Yield each option whose key names an argument that the task lacks, with a text."""
     parameters = _signature(task).parameters
+    # With `**kwargs`, any name is possible.
     if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
         return
     for option in ("lock", "unique"):
@@ -70,12 +76,16 @@ def arguments_of(task: Task, args: Sequence[object], kwargs: Mapping[str, object
 
 
 def lock_key(task: Task, key: str | bool, args: Sequence[object], kwargs: Mapping[str, object]) -> str:
-    """Return the key of a call's lock. True stands for the task, with any arguments."""
+    """Return the key of a call's lock. If `key` is True, all calls of the task share one lock."""
     return _storable_key(_format_key(task, key, args, kwargs) if isinstance(key, str) else task.module_path)
 
 
 def unique_key(task: Task, key: str | bool, args: Sequence[object], kwargs: Mapping[str, object]) -> str:
-    """Return the unique key of a call. True stands for the task with these arguments, by position or by name."""
+    """Return the unique key of a call.
+
+    If `key` is True, the result is made from the task and its arguments. It is the same whether an argument is passed
+    by position or by name, and whether a default is passed or left out.
+    """
     if isinstance(key, str):
         return _storable_key(_format_key(task, key, args, kwargs))
     parameters = _signature(task).parameters
@@ -84,7 +94,8 @@ def unique_key(task: Task, key: str | bool, args: Sequence[object], kwargs: Mapp
         for name, value in arguments_of(task, args, kwargs).items()
         if name not in parameters or not _is_default(value, parameters[name].default)
     }
-    text = json.dumps(json.loads(json.dumps(non_defaults)), sort_keys=True)  # keys of several types cannot be sorted
+    # The round trip turns all dict keys into text, so that they can be sorted.
+    text = json.dumps(json.loads(json.dumps(non_defaults)), sort_keys=True)
     return _storable_key(f"{task.module_path} {text}")
 
 
@@ -113,4 +124,4 @@ def _storable_key(key: str) -> str:
     if 0 < len(key) <= _MAX_PLAIN_KEY_LENGTH and key.isprintable():
         return key
     digest = hashlib.sha256(key.encode(errors="surrogatepass")).hexdigest()
-    return f"{ascii(key[:50])[:50]:<50} {digest}"
+    return f"{ascii(key[:50])[:50]:<50} {digest}"  # 50 + 1 + 64 characters

@@ -1,7 +1,11 @@
-"""Imports the modules with tasks, in the same way for a worker and for the checks.
+"""Imports the project's modules with tasks, in the same way for a worker and for the system checks.
 
-A module `tasks` is often Celery's, or an optional part of a package. Its failure is only a warning. If the project's
-own tasks are broken, a worker must not start, because it would let all their waiting calls fail.
+These are the modules `tasks` of the installed applications. If the project's own tasks are broken, a worker must not
+start, because it would let all their waiting calls fail. But such a module is often Celery's, or an optional part of a
+package. So a failed import is only a warning in two cases:
+
+- The application is an installed package.
+- The error is an `ImportError`, and none of the failing modules uses Django's `task`.
 """
 
 from __future__ import annotations
@@ -35,6 +39,7 @@ class ImportFailure(NamedTuple):
     @property
     def text(self) -> str:
         """A sentence that says what has happened, and where."""
+        # The frames of module-level code. The last is the import that has failed.
         frames = [frame for frame in traceback.extract_tb(self.error.__traceback__) if frame.name == "<module>"]
         location = ""
         if frames and not isinstance(self.error, SyntaxError):
@@ -95,6 +100,7 @@ def _try_import(module: str) -> BaseException | None:
 def _involves_django_tasks(error: ImportError) -> bool:
     """Return whether one of the modules whose import has failed uses Django's ``task``."""
     files = {frame.filename for frame in traceback.extract_tb(error.__traceback__) if frame.name == "<module>"}
+    # `spellings_of_task` yields the names under which a module's source imports `task`.
     return any(any(spellings_of_task(ast.parse("".join(linecache.getlines(file))))) for file in files)
 
 

@@ -1,4 +1,7 @@
-"""The options of one task, from ``@task(..)`` and from ``settings.TASKS``."""
+"""The options of one task, from ``@task(..)`` and from ``settings.TASKS``.
+
+A *mistake* is an invalid option. The checks here yield pairs of the option's name and a text that says what is wrong.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from streamfw.vocabulary.declaration import declare
 from .api import base
 from .keys import key_mistake
 
-# Those that the runtime applies to each call; an alias can set them too.
+# The options that the runtime applies to each call. An alias of `settings.TASKS` can set them too, for all its tasks.
 CALL_OPTIONS: Final = ("attempts", "backoff", "timeout")
 TASK_OPTIONS: Final = (*CALL_OPTIONS, "run_in", "unique", "lock")
 # Our options, by their names in other libraries.
@@ -36,14 +39,14 @@ _DJANGO_FIELDS: Final = frozenset(task_field.name for task_field in fields(base.
 class Task(base.Task):  # type: ignore[name-defined,misc]  # Django has no types
     """Django's task with the further keywords of ``@task``, which Django 6.1 and django-tasks pass on.
 
-    They are stored in one field, which ``using()`` copies. Raises `TypeError` for an unknown keyword.
+    The further keywords are stored in one field, which ``using()`` copies. Raises `TypeError` for an unknown keyword.
     """
 
     streamfw_options: Mapping[str, Any] = field(default_factory=dict)
 
     def __init__(self, *, streamfw_options: Mapping[str, Any] | None = None, **keywords: Any) -> None:
         options = {name: keywords.pop(name) for name in list(keywords) if name not in _DJANGO_FIELDS}
-        for option, text in task_option_mistakes(options) if options else ():
+        for option, text in task_option_mistakes(options) if options else ():  # The first mistake is raised.
             function = getattr(keywords.get("func"), "__qualname__", "a function")
             raise (ValueError if option in TASK_OPTIONS else TypeError)(f"@task({option}=..) of {function}: {text}")
         object.__setattr__(self, "streamfw_options", {**(streamfw_options or {}), **options})
@@ -68,8 +71,9 @@ def task_option_mistakes(options: Mapping[str, Any]) -> Iterator[tuple[str, str]
             yield from option_mistakes(declare(print, "tasks", {option: value}))  # `print` stands in for a handler
             if value == "process" and sys.platform == "win32":
                 yield option, "Windows has no child processes for tasks: remove the option"
-        elif option not in CALL_OPTIONS and (text := key_mistake(value)):
+        elif option not in CALL_OPTIONS and (text := key_mistake(value)):  # `unique` or `lock`
             yield option, text
+    # The remaining options get the checks of a subscriber's options.
     yield from option_mistakes(
         declare(print, "tasks", {name: options[name] for name in CALL_OPTIONS if name in options})
     )
@@ -79,6 +83,7 @@ def unknown_option_text(option: object, known: Iterable[str], value: object = No
     """Return the text for an unknown option, with the one that is probably meant."""
     name = str(option).lower()
     known = list(known)
+    # An entry may list several of our options. Only the first is suggested.
     if (our_name := _FOREIGN_OPTION_NAMES.get(name, "").partition(" ")[0]) in known:
         return f"there is no such option; here it is called {our_name!r}{attempts_remedy(name, value)}"
     return f"there is no such option{near(name, known)}"

@@ -1,4 +1,8 @@
-"""Finds the tasks that ``settings.TASKS`` names, and the mistakes that show only when those tasks are imported."""
+"""Finds the tasks that ``settings.TASKS`` names, and the mistakes that show only when those tasks are imported.
+
+The options `tasks` and `schedules` of an alias name tasks by their import paths. The system checks and the start of a
+worker call `reference_mistakes`. A *mistake* is an error in the settings.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +22,16 @@ from .registry import UnknownTask, find_task
 def import_task(path: str) -> Task:
     """Import and return the task with a path from the settings.
 
-    Unlike a path from the queue, it may name any module. Raises `UnknownTask`, and what the module raises on import.
+    The settings are trusted, so unlike a path from the queue, this path may name any module. Raises `UnknownTask`, and
+    what the module raises on import.
     """
     module = path.rpartition(".")[0]
     if all(part.isidentifier() for part in module.split(".")):
         try:
             import_module(module)
         except ModuleNotFoundError as error:
+            # Raise only if something that the module imports is missing. If the module itself is missing, `find_task`
+            # decides below.
             if not f"{module}.".startswith(f"{error.name}."):
                 raise
     value = _module_values(path).get(path)

@@ -1,12 +1,15 @@
-"""Finds the task for a path from the queue.
+"""Finds the task for the import path in a queued message, such as "shop.tasks.report".
 
-Anyone who can write to the queue chooses the path. So only tasks are returned, and a module is imported only if its
-source shows that it defines the task. The path must lie in an installed application, or in a module that is imported
-already.
+Anyone who can write to the queue chooses that path, and an import runs code. So the path is not simply imported.
+`find_task` returns only tasks, and looks in two places:
 
-The old module of a moved task is only read, because any script that imports a task looks the same. Only plain imports
-and assignments are followed there. A module that computes the old name in another way has to be imported by a
-``tasks.py``.
+- In the modules that are imported already.
+- In the source code of the installed applications. A module is imported only if its source shows that it defines the
+  task.
+
+A task may have moved since it was enqueued, and its old module may have `from .new import report` or `old = new`. That
+old module is only read, and not imported, because any script that imports a task looks the same. Only plain imports and
+assignments are followed there. A module that computes the old name in another way has to be imported by a `tasks.py`.
 """
 
 from __future__ import annotations
@@ -61,7 +64,8 @@ def find_task(path: str) -> Task:
 def _search_task(path: str) -> Task:
     """Find a task by reading sources, and import its module. Raises `UnknownTask` unless exactly one is found."""
     tasks = _find_in_sources(path, set()) if apps.get_containing_app_config(path) else []
-    if len({task.module_path for task in tasks}) != 1:  # with several, only the old module's code could decide
+    # With several candidates, only running the old module could decide.
+    if len({task.module_path for task in tasks}) != 1:
         raise UnknownTask(path)
     return tasks[0]
 
@@ -70,7 +74,8 @@ def _find_loaded(path: str) -> Task | None:
     """Return the task at a path if it is imported already, or else None."""
     if (task := _tasks.get(path)) is not None:
         return task
-    # A moved task comes here, and a task of another backend for which only the publisher has called `using`.
+    # Two kinds of tasks are not registered under this path: a moved task, and a task of another backend that only the
+    # publisher has switched to ours with `using`.
     value = _value_at(path)
     if type(value) is FunctionType:  # as in `send = task(deliver)`, whose path ends with `deliver`
         task = _tasks.get(f"{value.__module__}.{value.__qualname__}")
@@ -87,7 +92,8 @@ def _value_at(path: str) -> object:
         if not issubclass(type(value), ModuleType | type):
             return None
         inner = inspect.getattr_static(value, name, None)
-        # A package may give a task the name of its module.
+        # A package may have a task with the name of one of its modules. So the last name prefers the attribute, and
+        # earlier names prefer the module.
         value = inner if prefix == path else sys.modules.get(prefix, inner)
     return value.__func__ if type(value) is staticmethod else value
 
@@ -100,6 +106,8 @@ def _find_in_sources(path: str, seen: set[str]) -> list[Task]:
     seen.add(path)
     if len(parts) < 2 or (spec := find_module_spec(path)) is None:
         return []
+    # The module is not imported and does not define the task. Follow its imports and assignments of the next name in
+    # the path.
     if spec.name not in sys.modules and not defines_task(source := parse_source(spec), parts[-1]):
         name, dot, rest = path.removeprefix(f"{spec.name}.").partition(".")
         return [
@@ -107,6 +115,7 @@ def _find_in_sources(path: str, seen: set[str]) -> list[Task]:
             for origin in origins_of_name(source, spec, name)
             for task in _find_in_sources(origin + dot + rest, seen)
         ]
+    # The module is imported already, or defines the task.
     try:
         import_module(spec.name)  # also waits while another thread imports it
     except BaseException:

@@ -1,4 +1,9 @@
-"""Turns the record of a job into Django's `TaskResult`."""
+"""Turns the stored record of a task into Django's `TaskResult`.
+
+streamfw runs each call of a task as a *job*. `Details` has the job's state, the history of its attempts and its result.
+`Call` is the message's body, with the task's path and arguments. Django's classes are frozen dataclasses, so some
+fields are set with `object.__setattr__`.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,7 @@ from .registry import UnknownTask
 
 REMOVED_MARKER: Final = "_streamfw_removed"
 """The name of the attribute that marks a function as the placeholder of a removed task."""
-# Every other state is FAILED.
+# Django's status for each state of a job. Every other state is FAILED.
 _STATUS_BY_JOB_STATE: Final = {"waiting": "READY", "retrying": "READY", "running": "RUNNING", "done": "SUCCESSFUL"}
 
 
@@ -64,13 +69,15 @@ def result_of(details: Details, call: Call, task: Task, alias: str, status: str 
         kwargs={},
         backend=alias,
         errors=errors,
-        worker_ids=[run.worker for run in history if run.counted or run.error_class],  # Django counts them as attempts
+        # Django counts the attempts by this list, so runs that used no attempt and had no error are left out.
+        worker_ids=[run.worker for run in history if run.counted or run.error_class],
     )
-    # They are JSON already. Django would copy them recursively, for which a worker's stack may be too deep.
+    # The arguments are set afterwards, because they are JSON already. Django's constructor would copy them recursively,
+    # for which a worker's stack may be too deep.
     object.__setattr__(result, "args", call.args)
     object.__setattr__(result, "kwargs", call.kwargs)
     if status == "SUCCESSFUL" and details.result is not None:
-        RESULTS.require()
+        RESULTS.require()  # Raises if Django lacks the private field for the result.
         set_return_value(result, json.loads(details.result))
     return result
 

@@ -1,8 +1,11 @@
 """The handler of a queue of Django's tasks: it runs one task in its thread, and sends Django's signals.
 
-``task_finished`` must say what the job's record will say, but is sent before the runtime decides. So the handler itself
-queries the retry policy, and checks whether it was timed out or cancelled. `CURRENT_WORKER` has the state of the worker
-that runs it, with both. Every error of a task uses an attempt (`ON_ERROR`).
+For each message, `_run_task` finds the task, sends `task_started`, calls the task, and sends `task_finished` unless a
+retry will follow. It returns the result as JSON, which the runtime stores in the task's record.
+
+`task_finished` must say what that record will say, but it is sent before the runtime decides the outcome. So the
+handler predicts the outcome: it queries the retry policy itself, and checks whether it was timed out or cancelled.
+`CURRENT_WORKER` has the state of the worker that runs the handler, which gives access to both.
 """
 
 from __future__ import annotations
@@ -53,6 +56,8 @@ class TaskExited(Wrapped):
 
 
 _PERMANENT_ERRORS: Final = (BadResult, MessageError)
+# The subscriber's `on_error=`. Every other error of a task uses an attempt. That includes streamfw's own errors, for
+# some of which the default would count none.
 ON_ERROR: Final[Mapping[type[BaseException], ErrorRule]] = {
     **dict.fromkeys(_PERMANENT_ERRORS, DeadLetter),
     StreamError: Retry,
@@ -74,7 +79,7 @@ def make_handler(alias: TaskAlias, sender: type, name: str, children: ChildProce
 def _run_task(call: Call, alias: TaskAlias, sender: type, children: ChildProcesses) -> bytes:
     """Run one attempt of a task with its signals and metrics, and return its result as JSON."""
     result = None
-    details = current_details()
+    details = current_details()  # the job's record and history, without a query
     started_at = time.monotonic()
     if details is None:
         raise MessageError("the id of this message is that of another job: create a task with its enqueue()")
@@ -86,7 +91,7 @@ def _run_task(call: Call, alias: TaskAlias, sender: type, children: ChildProcess
         _send_signal(signals.task_started, sender, result)
         in_child = options.get("run_in") == "process" and children.built is not None
         value, result_json = encode_result(_call_task(result, details, call, children if in_child else None), call)
-    except Refused:  # the message was lost while it waited for a child process
+    except Refused:  # This process has lost its claim while the task waited for a child process.
         raise
     except BaseException as error:
         if (
@@ -97,7 +102,7 @@ def _run_task(call: Call, alias: TaskAlias, sender: type, children: ChildProcess
             raise  # the worker stops, and another one repeats the task
         if result is not None:
             count_attempt(result.task.module_path, time.monotonic() - started_at, failed=True)
-        if not _predict_outcome(error).comes_again:
+        if not _predict_outcome(error).comes_again:  # No retry follows.
             _finish_as_failed(
                 result or result_of(details, call, removed_task(call.task), alias.name, "RUNNING"), error, sender
             )
@@ -113,7 +118,7 @@ def _run_task(call: Call, alias: TaskAlias, sender: type, children: ChildProcess
 
 def _set_call_options(options: Mapping[str, Any]) -> None:
     """Give the runtime the options of this call."""
-    slot = CURRENT_WORKER.get()
+    slot = CURRENT_WORKER.get()  # the state of the worker that runs this task
     call_options = CallOptions()
     if "timeout" in options:
         call_options["timeout"] = options["timeout"]
@@ -130,26 +135,26 @@ def _call_task(result: TaskResult, details: Details, call: Call, children: Child
     A timeout or a cancellation replaces whatever the task has returned or raised.
     """
     task = result.task
-    slot = CURRENT_WORKER.get()
+    slot = CURRENT_WORKER.get()  # the state of the worker that runs this task
     progress = PROGRESS.get()
     task_call = TaskCall(task.module_path, in_child=children is not None)
-    TASK_CALLS[slot] = task_call
+    TASK_CALLS[slot] = task_call  # A timeout can then interrupt the task in its thread.
     try:
         if children is not None:
             return _wait_for_child(partial(children.call, result, details, call), slot, progress)
-        publish_running_tasks()
+        publish_running_tasks()  # So a task that keeps the GIL can be named from outside.
         if inspect.iscoroutinefunction(task.func):
             function = partial(task.acall, *positional_arguments(result), **result.kwargs)
             return async_to_sync(_await_until_stopped)(partial(task_call.acall, function), slot, progress)
         return task_call.call(partial(task.call, *positional_arguments(result), **result.kwargs))
     except Exception as error:
-        if _predict_outcome(error).outcome is not ACK:
+        if _predict_outcome(error).outcome is not ACK:  # A task may raise `Ack`, which is a success.
             raise
         return None
     finally:
         slot.stop_clock()  # the receivers of `task_finished` cannot make the task late
         del TASK_CALLS[slot]
-        if task_call.interrupted:  # perhaps in the middle of a driver's exchange with its server
+        if task_call.interrupted:  # The interruption may have hit a driver in mid-exchange with its server.
             connections.close_all()
         if progress.cancelled:
             raise Cancelled("the task was cancelled")

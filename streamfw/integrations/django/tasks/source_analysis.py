@@ -1,6 +1,8 @@
 """Finds out from a module's source code what a name stands for, and whether it is a task. Nothing is imported.
 
-`registry.py` uses this to decide whether a path from the queue may cause an import.
+The path of a task comes from the queue and is not trusted, and an import runs code. So `registry.py` first reads the
+module's syntax tree with these functions. `defines_task` tells whether the module defines the task. If it does not,
+`origins_of_name` tells where the module takes that name from.
 """
 
 from __future__ import annotations
@@ -19,7 +21,11 @@ _TASK_API_MODULES: Final = ("django.tasks", "django.tasks.base", "django_tasks",
 
 
 def find_module_spec(path: str) -> ModuleSpec | None:
-    """Return the innermost module in a path, without its last name. The rest of the path may be classes."""
+    """Return the spec of the innermost module in a dotted path, without importing its packages.
+
+    For "shop.tasks.Reports.send", that is "shop.tasks". The last name is never a module, and the names before it may be
+    classes.
+    """
     first, *inner = path.split(".")[:-1]
     spec: ModuleSpec | None = (
         getattr(sys.modules[first], "__spec__", None) if first in sys.modules else find_spec(first)
@@ -41,7 +47,11 @@ def parse_source(spec: ModuleSpec) -> ast.Module:
 
 
 def origins_of_name(module: ast.AST, spec: ModuleSpec, name: str) -> Iterator[str]:
-    """Yield each path from which the module takes a name, by an import or an assignment outside its functions."""
+    """Yield each path from which the module takes a name, by an import or an assignment outside its functions.
+
+    For the name "report", `from shop.new import report` yields "shop.new.report". `report = other` yields the path of
+    "other" in this module.
+    """
     for node in ast.iter_child_nodes(module):
         if isinstance(node, ast.Import):
             for imported in node.names:
@@ -57,7 +67,7 @@ def origins_of_name(module: ast.AST, spec: ModuleSpec, name: str) -> Iterator[st
             if node.value is not None and name in map(ast.unparse, targets):
                 yield f"{spec.name}.{ast.unparse(_without_using(node.value))}"
         elif not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef | ast.expr):
-            yield from origins_of_name(node, spec, name)
+            yield from origins_of_name(node, spec, name)  # Look into blocks such as `if` and `try`.
 
 
 def _without_using(value: ast.expr) -> ast.expr:
@@ -68,6 +78,7 @@ def _without_using(value: ast.expr) -> ast.expr:
 
 
 def _spec_in(folders: Iterable[str], name: str) -> ModuleSpec | None:
+    """Return the spec of the submodule `name` in the folders of a package, or None."""
     finders = filter(None, map(get_importer, folders))
     return next(filter(None, (finder.find_spec(name) for finder in finders)), None)
 
@@ -83,13 +94,17 @@ def defines_task(module: ast.Module, name: str) -> bool:
             arguments = [*node.args, *(keyword.value for keyword in node.keywords)]
             if any(isinstance(argument, ast.Name) and argument.id == name for argument in arguments):
                 candidates = [node]
+        # `task(..)` counts like `task`.
         if any(ast.unparse(candidate).partition("(")[0] in spellings for candidate in candidates):
             return True
     return False
 
 
 def spellings_of_task(module: ast.Module) -> Iterator[str]:
-    """Yield the names by which a module can reach ``task``: from Django, or by way of a module of the project."""
+    """Yield the expressions by which a module can refer to Django's decorator, such as "task" or "tasks.task".
+
+    The module may import it from Django, or from a module of the project, which may pass it on.
+    """
     for node in ast.walk(module):
         if isinstance(node, ast.Import):
             yield from (

@@ -1,4 +1,7 @@
-"""The arguments and the value of a task's function, in a thread and in a child process alike."""
+"""Prepares the arguments of a Django task's function, and encodes its return value.
+
+The same functions serve a task in a thread and a task in a child process.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ class BadResult(Wrapped):
 
 
 def positional_arguments(result: TaskResult) -> list[object]:
-    """Return the positional arguments of a task's function."""
+    """Return the positional arguments of a task's function. Its `TaskContext` comes first, if it takes one."""
     context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
     return [*context, *result.args]
 

@@ -1,4 +1,10 @@
-"""Builds the app that runs Django's tasks, with one subscriber for each queue and for each schedule."""
+"""Builds the app that runs Django's tasks, with one subscriber for each queue and for each schedule.
+
+`manage.py streamfw run` uses `app`. Each *alias* (entry of `settings.TASKS`) has queues and schedules. A queue's
+handler runs tasks; see `running.py`. A schedule's handler gets a *firing*, the message for one due time, and enqueues
+its task. The app also gets two components: `WorkerStart` imports the project, and `TaskJobs` keeps the state and the
+result of each task.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +79,7 @@ def app(*handlers: Callable[..., Any] | Router, **options: Any) -> App:
 def _build_router(aliases: Sequence[TaskAlias], broker: str, children: ChildProcesses) -> Router:
     router = Router(broker=broker, group=GROUP, codec=JsonCodec())
     for alias in aliases:
-        sender = import_string(settings.TASKS[alias.name]["BACKEND"])
+        sender = import_string(settings.TASKS[alias.name]["BACKEND"])  # the sender of Django's signals
         for queue in alias.queues:
             handler = make_handler(alias, sender, alias.handler_name(queue), children)
             TASK_HANDLERS.add(handler)
@@ -86,6 +92,7 @@ def _build_router(aliases: Sequence[TaskAlias], broker: str, children: ChildProc
 
 def _schedule_of(alias: TaskAlias, periodic: PeriodicTask) -> Schedule:
     schedule = periodic.schedule
+    # The scheduler does not fire while the task's queue is paused, so it needs that queue's name.
     schedule.task_queue = lambda: alias.message_name(import_task(periodic.path).queue_name)
     return schedule
 
@@ -93,7 +100,8 @@ def _schedule_of(alias: TaskAlias, periodic: PeriodicTask) -> Schedule:
 def _make_enqueue_handler(alias: TaskAlias, periodic: PeriodicTask) -> Callable[[Message], str]:
     """Return the handler of a schedule, which enqueues its task.
 
-    The id of a task follows from that of its firing, so a firing that is delivered again finds its task.
+    The task's id is derived from the firing's id. So a firing that is delivered again finds its task, and does not
+    enqueue a second one.
     """
 
     def enqueue(firing: Message) -> str:
@@ -105,6 +113,7 @@ def _make_enqueue_handler(alias: TaskAlias, periodic: PeriodicTask) -> Callable[
         except exceptions.TaskResultDoesNotExist:
             result = backend._enqueue(task, periodic.args, periodic.kwargs, id)
         connection = connections[alias.database]
+        # Without autocommit, nothing else would commit the task.
         if not connection.settings_dict["AUTOCOMMIT"] and not connection.in_atomic_block:
             connection.commit()
         return str(result.id)
@@ -137,7 +146,10 @@ class _TasksApp(App):
     aliases: Sequence[TaskAlias] = ()
 
     def _build_with(self, settings: Settings, errors: list[ConfigError], brokers: Mapping[str, str | Broker]) -> Built:
-        """Let a process with a queue of an alias fire its schedules. If every process has ``only``, none would."""
+        """Build the app. If `only` selects a queue of an alias, also select the schedules of that alias.
+
+        Otherwise, if every process were started with `--only` for some queues, no process would fire the schedules.
+        """
         if settings.only:
             served = [
                 alias for alias in self.aliases if set(map(alias.handler_name, alias.queues)) & set(settings.only)

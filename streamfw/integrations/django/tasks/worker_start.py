@@ -1,4 +1,8 @@
-"""Prepares the Django project when a worker starts."""
+"""Prepares the Django project when a worker process for its tasks starts.
+
+It imports the modules with tasks, and sets up logging and child processes. It also warns of tasks that are *stranded*
+in a database which the settings no longer choose, and of handlers that this app will never run.
+"""
 
 from __future__ import annotations
 
@@ -48,10 +52,11 @@ class WorkerStart(Component):
         try:
             return load_project()
         finally:
-            connections.close_all()
+            connections.close_all()  # The imports may have opened connections in this thread.
 
     async def begin(self, app: RunningApp) -> None:
         """Prepare logging and child processes, import the project, and log the warnings."""
+        # A real worker: it has subscribers, and is not under tests.
         if isinstance(app, App) and app.build().subscribers and current_sandbox() is None:
             _avoid_duplicate_logs()
             self._children.open(app.build())
@@ -59,7 +64,8 @@ class WorkerStart(Component):
                 logger.warning("%s", text)
             await in_thread(lambda: _warn_of_stranded(self._aliases[0].database))
             _warn_of_unused_handlers(app)
-            for name in ("django.tasks", "django_tasks", "django.dispatch"):  # they log the errors of tasks too
+            # These log the errors of tasks too, so shorten huge ones there as well.
+            for name in ("django.tasks", "django_tasks", "django.dispatch"):
                 logging.getLogger(name).addFilter(shorten_record)
 
 
@@ -76,6 +82,7 @@ def _warn_of_unused_handlers(app: App) -> None:
     packages = tuple(
         f"{application.name}.tasks." for application in apps.get_app_configs() if application.label != "streamfw"
     )
+    # `MARKED` has all handlers that this process has imported.
     for handler in app._registered_handlers.missing_among(list(MARKED)):
         if f"{handler.__module__}.".startswith(packages):
             logger.warning(

@@ -18,7 +18,8 @@ _NO_PLAN = "  No planned migration operations.\n"
 class Command(extended_command("migrate")):  # type: ignore[misc]  # Django has no types
     """Extends ``migrate``.
 
-    ``pre_migrate`` updates the tables themselves, so that also works if a command replaces this one.
+    The tables themselves are updated by `create_tables`, on the signal `pre_migrate`. So that also works if another
+    application's command replaces this one.
     """
 
     stdout: OutputWrapper
@@ -38,11 +39,14 @@ class Command(extended_command("migrate")):  # type: ignore[misc]  # Django has 
         is_dry_run = options.get("plan") or options.get("check_unapplied")
         if label == APP_LABEL and (options.get("migration_name") not in (None, MIGRATION_NAME) or options.get("prune")):
             raise CommandError("The tables of streamfw only migrate forwards. Run: manage.py migrate streamfw")
+        # `migrate streamfw`: Django knows no migrations of ours, so only update the tables.
         if label == APP_LABEL and not is_dry_run and not options.get("run_syncdb"):
             create_tables(alias, options["verbosity"], self.stdout)
             return None
+        # A real run, or a dry run for another application: Django does it all.
         if not is_dry_run or label not in (None, APP_LABEL):
             return super().handle(*args, **options)
+        # A dry run that includes our tables.
         behind = [state for state in readable_states(alias) if state.steps and state.is_used]
         if options.get("plan"):
             self._write_plan(bool(behind), args, options)
@@ -56,6 +60,8 @@ class Command(extended_command("migrate")):  # type: ignore[misc]  # Django has 
 
     def _write_plan(self, is_behind: bool, args: tuple[str, ...], options: dict[str, Any]) -> None:
         """Write Django's plan, with our tables below its heading."""
+        # Capture Django's output, in order to insert our entry after its first line. With `--check`, Django may exit,
+        # so that is done in `finally`.
         stdout = self.stdout
         captured = io.StringIO()
         self.stdout = OutputWrapper(captured)

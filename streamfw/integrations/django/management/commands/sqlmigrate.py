@@ -20,7 +20,7 @@ class Command(extended_command("sqlmigrate")):  # type: ignore[misc]  # Django h
             raise CommandError(
                 f"streamfw has one migration, which only goes forwards. Run: sqlmigrate {APP_LABEL} {MIGRATION_NAME}"
             )
-        self.output_transaction = False
+        self.output_transaction = False  # Print no BEGIN and COMMIT around the statements.
         steps = [step for state in readable_states(options["database"]) for step in state.steps]
         if not steps and options["verbosity"] > 0:
             self.stderr.write("No operations found.")

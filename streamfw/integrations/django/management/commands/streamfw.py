@@ -14,7 +14,7 @@ from django.core.management.base import BaseCommand, CommandError
 from streamfw.cli import main
 from streamfw.util.program import PROGRAM_VARIABLE
 
-_LOG_LEVELS = {"0": "warning", "1": None, "2": "debug", "3": "debug"}
+_LOG_LEVELS = {"0": "warning", "1": None, "2": "debug", "3": "debug"}  # by Django's `--verbosity`
 _DJANGO_SWITCHES = ("--no-color", "--force-color", "--skip-checks", "--traceback")
 
 
@@ -29,9 +29,10 @@ class Command(BaseCommand):  # type: ignore[misc]  # Django has no types
 
     def run_from_argv(self, argv: list[str]) -> None:
         """Translate Django's common options into environment variables, and run streamfw with the other arguments."""
-        # Worker processes import the app, too, and they know only the working directory.
+        # Put the project on `PYTHONPATH`. Worker processes import the app too, and otherwise know only the working
+        # directory.
         project = os.path.dirname(os.path.abspath(argv[0]))
-        django_options, arguments = _split_django_options(argv[2:])
+        django_options, arguments = _split_django_options(argv[2:])  # after "manage.py streamfw"
         paths = django_options.get("--pythonpath"), project, *os.environ.get("PYTHONPATH", "").split(os.pathsep)
         # Each only once, because a process that replaces itself comes here again.
         os.environ["PYTHONPATH"] = os.pathsep.join(dict.fromkeys(filter(None, paths)))
@@ -44,6 +45,7 @@ class Command(BaseCommand):  # type: ignore[misc]  # Django has no types
             os.environ["NO_COLOR"] = "1"
         if "--force-color" in django_options:
             os.environ["FORCE_COLOR"] = "1"
+        # Record the command by which streamfw was started here, also for its worker processes.
         script = ["python", argv[0]] if argv[0].endswith(".py") else [argv[0]]
         if argv[0].endswith("__main__.py"):
             script = ["python", "-m", "django"]
@@ -58,6 +60,7 @@ class Command(BaseCommand):  # type: ignore[misc]  # Django has no types
 
         Raises `CommandError` instead of ending the process.
         """
+        # Keep Django's output wrappers from adding line ends and colors.
         for stream in (self.stdout, self.stderr):
             stream.ending = ""
             stream.style_func = None
@@ -83,7 +86,7 @@ def _split_django_options(arguments: list[str]) -> tuple[dict[str, str], list[st
         elif word in _DJANGO_SWITCHES:
             django_options[word] = ""
         elif word in ("-v", "-v0", "-v1", "-v2", "-v3"):
-            django_options["--verbosity"] = word[2:] or next(words, "")
+            django_options["--verbosity"] = word[2:] or next(words, "")  # "-v2", or "-v 2"
         elif name in ("--settings", "--pythonpath", "--verbosity"):
             django_options[name] = value if equals else next(words, "")
         else:
