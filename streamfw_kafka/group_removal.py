@@ -149,16 +149,17 @@ class GroupRemoval:
         for delivery in matches:
             start, text = commits[delivery.owned_partition.tp]
             commits[delivery.owned_partition.tp] = self._commit_with_finished(start, text, delivery.offset)
-        for delivery in matches if removal.letter is not None else ():
-            if delivery.owned_partition.tp.topic == self._retry_topic:
-                restore_copy(delivery, self._topic)  # turns the copy back into a message of the original topic
-            delivery.owned_partition.restore_attempts([delivery])
-            # `attempt` is the number of the next attempt, so one less has been used.
-            dead_letter = removal.letter_of(
-                self._subscription, delivery, delivery.attempt - 1, delivery.last_error, delivery.origin_headers()
-            )
-            for refusal in filter(None, await publish([dead_letter])):
-                raise refusal
+        if removal.letter is not None:
+            for delivery in matches:
+                if delivery.owned_partition.tp.topic == self._retry_topic:
+                    restore_copy(delivery, self._topic)  # turns the copy back into a message of the original topic
+                delivery.owned_partition.restore_attempts([delivery])
+                # `attempt` is the number of the next attempt, so one less has been used.
+                dead_letter = removal.letter_of(
+                    self._subscription, delivery, delivery.attempt - 1, delivery.last_error, delivery.origin_headers()
+                )
+                for refusal in filter(None, await publish([dead_letter])):
+                    raise refusal
         await self._commit({delivery.owned_partition.tp: commits[delivery.owned_partition.tp] for delivery in matches})
         return Portion([delivery.message_id for delivery in matches])
 

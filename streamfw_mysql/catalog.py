@@ -155,12 +155,15 @@ async def _locate_table(session: Session, table: QueueTable, current_database: s
     # The name may contain a dot. So try it first as a table of the current database, and then as ``database.table``.
     for qualified_name in ([current_database, table.table], table.table.split(".", 1)):
         sql = f"select engine from information_schema.tables {_WHERE_TABLE}"
-        for (engine,) in await session.rows(sql, qualified_name) if len(qualified_name) == 2 else ():
-            if engine is None:
-                _raise_mistakes(table, ["it is a view, whose rows cannot be held: name the table itself"])
-            if engine != "InnoDB":
-                _raise_mistakes(table, [f"its engine {engine} has no row locks: run `alter table .. engine=InnoDB`"])
-            return qualified_name
+        if len(qualified_name) == 2:
+            for (engine,) in await session.rows(sql, qualified_name):
+                if engine is None:
+                    _raise_mistakes(table, ["it is a view, whose rows cannot be held: name the table itself"])
+                if engine != "InnoDB":
+                    _raise_mistakes(
+                        table, [f"its engine {engine} has no row locks: run `alter table .. engine=InnoDB`"]
+                    )
+                return qualified_name
     missing = BrokerRefused(
         f"MySQL: there is no table {table.table!r} in {current_database!r}: check its spelling and case and the user's "
         "rights, or write 'database.table'"

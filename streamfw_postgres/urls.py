@@ -135,10 +135,11 @@ def _normalize_location(text: str) -> str:
     authority, slash, database = text.partition("/")
     login, at_sign, servers = authority.rpartition("@")
     hosts = [host.strip() for host in servers.split(",")]
-    for host in hosts if servers else ():
-        match = _HOST_PATTERN.fullmatch(host)
-        if not host or match is None or not 0 < int(match[1] or 5432) < 65_536:
-            raise ValueError(_MALFORMED_TEXT)
+    if servers:
+        for host in hosts:
+            match = _HOST_PATTERN.fullmatch(host)
+            if not host or match is None or not 0 < int(match[1] or 5432) < 65_536:
+                raise ValueError(_MALFORMED_TEXT)
     # An "@" after the "/" is either in the database's name, or it ends a login whose password has a "/". It counts as
     # part of the name only if a login precedes it, and the host has a port or the rest does not look like
     # ``host:port/database``.

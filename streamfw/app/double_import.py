@@ -16,12 +16,16 @@ def find_second_copy(app: object) -> tuple[str, object] | None:
     file = os.path.realpath(getattr(main, "__file__", None) or os.devnull)
     # The app's variable names in `__main__`.
     app_names = [name for name, value in vars(main).copy().items() if value is app]
-    for module_name, module in sys.modules.copy().items() if app_names else ():
-        # Inspect only plain modules, because reading an attribute of a lazy module would load it.
-        namespace = vars(module) if type(module) is type(sys) else {}
-        # The copy is a module from the same file, in which the app's variable holds another object.
-        if namespace.get(app_names[0], app) is not app and os.path.realpath(namespace.get("__file__") or "") == file:
-            return f"{module_name}:{app_names[0]}", namespace[app_names[0]]
+    if app_names:
+        for module_name, module in sys.modules.copy().items():
+            # Inspect only plain modules, because reading an attribute of a lazy module would load it.
+            namespace = vars(module) if type(module) is type(sys) else {}
+            # The copy is a module from the same file, in which the app's variable holds another object.
+            if (
+                namespace.get(app_names[0], app) is not app
+                and os.path.realpath(namespace.get("__file__") or "") == file
+            ):
+                return f"{module_name}:{app_names[0]}", namespace[app_names[0]]
     return None
 
 

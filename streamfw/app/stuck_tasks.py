@@ -201,17 +201,18 @@ class StuckTaskMonitor:
         """
         outliving = self._built.offload.outliving_calls
         for subscriber in self._built.subscribers:
-            for worker in subscriber.pump.worker_pool.workers if subscriber.pump else ():
-                is_overdue_task = (
-                    worker.has_timed_out and worker in outliving and self._integration_of(worker) is not None
-                )
-                # A worker needs an iteration of the event loop to notice the drain's end. Until then,
-                # `_abandon_threads` would miss it.
-                has_noticed_drain = worker.is_drained and (worker in outliving or not worker.in_thread)
-                if not subscriber.pump.worker_pool.is_stopping or (
-                    worker.is_busy and not (is_overdue_task or has_noticed_drain)
-                ):
-                    return False
+            if subscriber.pump:
+                for worker in subscriber.pump.worker_pool.workers:
+                    is_overdue_task = (
+                        worker.has_timed_out and worker in outliving and self._integration_of(worker) is not None
+                    )
+                    # A worker needs an iteration of the event loop to notice the drain's end. Until then,
+                    # `_abandon_threads` would miss it.
+                    has_noticed_drain = worker.is_drained and (worker in outliving or not worker.in_thread)
+                    if not subscriber.pump.worker_pool.is_stopping or (
+                        worker.is_busy and not (is_overdue_task or has_noticed_drain)
+                    ):
+                        return False
         return True
 
     def _abandon_threads(self) -> None:

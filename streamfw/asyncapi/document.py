@@ -338,7 +338,9 @@ def _header_parameters(handler: Callable[..., object]) -> Iterator[tuple[str, ob
     for name, parameter in signature_of(handler).parameters.items():
         # Look for ``Annotated[T, Header(..)]``, also inside a union. An argument that a `partial` has bound is no
         # header.
-        for part in () if name in bound_keywords else union_members(hints.get(name)):
-            for marker in get_args(part)[1:] if get_origin(part) is Annotated else ():
-                if isinstance(marker, Header):
-                    yield marker.name, part, parameter.default is parameter.empty
+        if name not in bound_keywords:
+            for part in union_members(hints.get(name)):
+                if get_origin(part) is Annotated:
+                    for marker in get_args(part)[1:]:
+                        if isinstance(marker, Header):
+                            yield marker.name, part, parameter.default is parameter.empty

@@ -348,8 +348,9 @@ def show(
     letters = result.value
     if json:
         say_json(as_records(letters[:limit]))
-    for letter in () if json else letters[:limit]:
-        _show_letter(letter)
+    if not json:
+        for letter in letters[:limit]:
+            _show_letter(letter)
     if not letters and not ids and not json:
         say(target.describe_empty(result))
     if missing := sorted(set(ids or ()) - {letter.message_id for letter in letters}):

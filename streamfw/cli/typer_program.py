@@ -72,14 +72,15 @@ class _Command(TyperCommand):
     def invoke(self, ctx: Any) -> Any:
         """Copy the options of the group into this command's, refuse NaN, and run the command."""
         # `ctx.parent` is the group's context. A value of None or False means that the option was not given.
-        for name, value in ctx.parent.params.items() if ctx.parent else ():
-            if value is None or value is False:
-                continue
-            if name not in ctx.params:
-                ctx.fail(f"{ctx.info_name} has no option --{name}; leave it out")
-            if ctx.params[name] not in (None, False, value):
-                ctx.fail(f"--{name} is given twice, with different values; give it once")
-            ctx.params[name] = value
+        if ctx.parent:
+            for name, value in ctx.parent.params.items():
+                if value is None or value is False:
+                    continue
+                if name not in ctx.params:
+                    ctx.fail(f"{ctx.info_name} has no option --{name}; leave it out")
+                if ctx.params[name] not in (None, False, value):
+                    ctx.fail(f"--{name} is given twice, with different values; give it once")
+                ctx.params[name] = value
         for parameter in self.params:
             value = ctx.params.get(parameter.name)
             if isinstance(value, float) and math.isnan(value):  # before 0.29, typer's ranges let it pass

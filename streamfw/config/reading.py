@@ -170,10 +170,11 @@ def _brokers_with_url(tree: Mapping[str, Any]) -> list[str]:
 def _drop_foreign_broker_options(tree: dict[str, Any], environ: Mapping[str, str]) -> None:
     """Drop the file's options of a broker if the environment names another type of broker."""
     brokers: Any = tree.get("brokers")
-    for name, table in list(brokers.items()) if isinstance(brokers, dict) else ():
-        url = environ.get(f"{ENV_PREFIX}BROKERS__{name.upper()}__URL")
-        if url is not None and isinstance(table, dict):
-            brokers[name] = {"url": url, **options_for(url, table)}
+    if isinstance(brokers, dict):
+        for name, table in list(brokers.items()):
+            url = environ.get(f"{ENV_PREFIX}BROKERS__{name.upper()}__URL")
+            if url is not None and isinstance(table, dict):
+                brokers[name] = {"url": url, **options_for(url, table)}
 
 
 def _clean_env_value(variable: str, option: str, value: str) -> str:

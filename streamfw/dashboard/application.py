@@ -152,8 +152,9 @@ class Dashboard:
 
     @asynccontextmanager
     async def _lifespan(self, web: Starlette) -> AsyncIterator[None]:
-        for watcher in self._site.watchers if self._record else ():
-            watcher.start()
+        if self._record:
+            for watcher in self._site.watchers:
+                watcher.start()
         yield
         await self.close()
 

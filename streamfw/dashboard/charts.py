@@ -150,6 +150,7 @@ def _cached_flow_series(flow: SubscriberRates, read_at: float) -> tuple[Series, 
         seconds = sum(sample.seconds for sample in window)
         handled.append((step.at, sum(sample.handled for sample in window) / seconds))
         failed.append((step.at, sum(sample.failed for sample in window) / seconds))
-    for series in (handled, failed) if steps else ():  # the first rate holds from the first report
-        series.insert(0, (steps[0].at - steps[0].seconds, series[0][1]))
+    if steps:
+        for series in (handled, failed):  # the first rate holds from the first report
+            series.insert(0, (steps[0].at - steps[0].seconds, series[0][1]))
     return handled, failed

@@ -138,7 +138,8 @@ def _find_schedule(site: Site, values: QueryParams) -> ScheduleEntry:
     """Return the schedule that a query or a form names by ``name``, and optionally by ``broker``."""
     name = values.get("name", "")
     app = site.service.app
-    for scheduled in () if app is None else app.build().schedules:
-        if (scheduled.broker, scheduled.name) == (values.get("broker", scheduled.broker), name):
-            return scheduled
+    if app is not None:
+        for scheduled in app.build().schedules:
+            if (scheduled.broker, scheduled.name) == (values.get("broker", scheduled.broker), name):
+                return scheduled
     raise HTTPException(404, f"There is no schedule {name!r}.")

@@ -269,8 +269,9 @@ class Inbox(Component):
 
     def message_ended(self, message: Message, outcome: Outcome) -> None:
         """Have a dead letter or a dropped message marked, so that other processes skip it; see `Follower`."""
-        for mode in self._modes.values() if outcome is not ACK else ():
-            mode.follower.ended(message, mode.mark_failed)
+        if outcome is not ACK:
+            for mode in self._modes.values():
+                mode.follower.ended(message, mode.mark_failed)
 
     def _mode_for(self, subscriber: UsingSubscriber) -> BaseMode | None:
         """Return the `BaseMode` that serves a subscriber.

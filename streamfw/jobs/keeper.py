@@ -347,12 +347,13 @@ class JobMonitor(Component):
     async def _check_cancellations(self) -> None:
         """Read the records of the running jobs, and cancel the handlers of those that were cancelled."""
         running = {key: attempt for key, attempt in self.attempts.items() if attempt.returned is None}
-        for record in await self.ledger.records.read(list(running)) if running else ():
-            attempt = running[record.key]
-            if attempt.returned is not None or (record.state, record.name) != ("cancelled", attempt.record.name):
-                continue
-            attempt.cancelled = attempt.slot.clock()
-            attempt.progress.cancelled = True
+        if running:
+            for record in await self.ledger.records.read(list(running)):
+                attempt = running[record.key]
+                if attempt.returned is not None or (record.state, record.name) != ("cancelled", attempt.record.name):
+                    continue
+                attempt.cancelled = attempt.slot.clock()
+                attempt.progress.cancelled = True
         # The jobs of a batch share one call, and its `Progress`.
         calls = {
             attempt.progress: attempt.slot

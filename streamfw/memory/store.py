@@ -225,16 +225,18 @@ class MemoryQueue:
         """
         blockers: dict[str | None, int] = {}  # for each blocked key, the sequence number of the retry that blocks it
         # Among the messages with the key's due time, the one with the lowest sequence number is the retry itself.
-        for due_at, seq, stored in sorted(self._delayed_heap) if self._blocked_keys else ():
-            if self._blocked_keys.get(stored.key) == due_at:
-                blockers.setdefault(stored.key, seq)
+        if self._blocked_keys:
+            for due_at, seq, stored in sorted(self._delayed_heap):
+                if self._blocked_keys.get(stored.key) == due_at:
+                    blockers.setdefault(stored.key, seq)
         unblocked = {key: self._blocked_keys.pop(key) for key, seq in blockers.items() if seq in seqs}
         removed = self.remove(seqs)
         behind = {seq for due_at, seq, stored in self._delayed_heap if unblocked.get(stored.key) == due_at}
         if due is not None:
             self._blocked_keys.update(dict.fromkeys(unblocked, due))
-        for stored in self.remove(behind) if behind else ():
-            self.requeue(stored, due)
+        if behind:
+            for stored in self.remove(behind):
+                self.requeue(stored, due)
         return removed
 
     def copy_from(self, other: MemoryQueue) -> int:

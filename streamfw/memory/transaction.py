@@ -226,9 +226,10 @@ class MemoryTransaction(UnitOfWork, UniqueMessages):
                     effect()
 
     async def _store_all(self, messages: list[Outgoing]) -> None:
-        for error in await self._publisher.publish(messages) if messages else ():
-            if error is not None:
-                raise BrokerUnavailable(f"publishing at the end of a transaction: {error}") from error
+        if messages:
+            for error in await self._publisher.publish(messages):
+                if error is not None:
+                    raise BrokerUnavailable(f"publishing at the end of a transaction: {error}") from error
 
     def _apply(self, change: _MessageChange) -> None:
         assert self._store is not None

@@ -123,12 +123,13 @@ class Orm(Component, ABC):
 
     async def begin(self, app: RunningApp) -> None:
         """Open a transaction in each store, so that a wrong database makes the start fail."""
-        for store in self._sql_stores if self.driver is not None else ():
-            unit = Transactions.of(app.connection(store)).transaction()
-            assert isinstance(unit, UnitOfWork)
-            unit.terms = Terms(lender=self)
-            async with unit:
-                pass
+        if self.driver is not None:
+            for store in self._sql_stores:
+                unit = Transactions.of(app.connection(store)).transaction()
+                assert isinstance(unit, UnitOfWork)
+                unit.terms = Terms(lender=self)
+                async with unit:
+                    pass
 
 
 def run_on_loan(handler: Callable[..., object]) -> Callable[..., object]:

@@ -44,11 +44,12 @@ class SavepointLoan(AtomicLoan):
             return
         hooks = _take_hooks(self._connection, self._test_hook_count)
         self._atomic.__exit__(None if commit else Exception, None, None)
-        for _, hook, robust in hooks if commit else ():
-            try:
-                _call_test_hook(hook, robust)
-            except Exception as error:  # the message stays acknowledged, as in production
-                self._host.report(error, "in an on_commit hook of a transactional handler")
+        if commit:
+            for _, hook, robust in hooks:
+                try:
+                    _call_test_hook(hook, robust)
+                except Exception as error:  # the message stays acknowledged, as in production
+                    self._host.report(error, "in an on_commit hook of a transactional handler")
 
 
 @contextmanager

@@ -193,11 +193,12 @@ class Tracked(Sender):
         for name in filter(is_broadcast, self._names):
             yield f"{name!r} is a broadcast, which nobody acknowledges: remove it from the names"
         yield from (alias_errors := list(alias_mistakes(self._aliases)))
-        for name, broker in use.brokers.items() if use.publishes and not alias_errors else ():
-            target = self._targets[name]
-            address = target_of(broker, self._app_name)
-            target.sender = KnownRelay(self._app_name, address, normalize_aliases(self._aliases))
-            target.stored_as = msgspec.json.encode((name, self._app_name, address)).decode()
+        if use.publishes and not alias_errors:
+            for name, broker in use.brokers.items():
+                target = self._targets[name]
+                address = target_of(broker, self._app_name)
+                target.sender = KnownRelay(self._app_name, address, normalize_aliases(self._aliases))
+                target.stored_as = msgspec.json.encode((name, self._app_name, address)).decode()
         # Only one group of a name may acknowledge.
         groups: dict[tuple[str, str], str] = {}
         for subscriber in use.subscribers:

@@ -198,11 +198,12 @@ class FakeCallerUnit(UnitOfWork, UniqueMessages):
 
 def _remove_unsent_jobs(hook: _CommitHook, jobs: JobTable, keys: Sequence[str]) -> None:
     """Remove the job records with these `keys` if `hook` was discarded without sending its messages."""
-    for key in keys if hook.messages else ():
-        record = jobs.rows.get(key)
-        # A member of a set (with a tag) stays, because a set without members would count as complete.
-        if record is not None and record.tag is None:
-            jobs.remove(key)
+    if hook.messages:
+        for key in keys:
+            record = jobs.rows.get(key)
+            # A member of a set (with a tag) stays, because a set without members would count as complete.
+            if record is not None and record.tag is None:
+                jobs.remove(key)
 
 
 def in_test_case(caller: object) -> bool:

@@ -22,8 +22,9 @@ class JobRecords:
 
     def __init__(self, previous: JobRecords | None) -> None:
         self._tables: dict[str, JobTable] = {} if previous is None else previous._tables
-        for table, key in () if previous is None else previous._added_by_test_apps:
-            table.remove(key)
+        if previous is not None:
+            for table, key in previous._added_by_test_apps:
+                table.remove(key)
         self._added_by_test_apps: set[tuple[JobTable, str]] = set()
         self._initial_counts = {database: len(table.rows) for database, table in self._tables.items()}
 

@@ -281,12 +281,13 @@ async def _group_statuses(jetstream: JetStream, stream: str) -> list[QueueStatus
     """Return the status of the consumers that streamfw has created in a stream."""
     statuses = []
     # Skip buckets and object stores.
-    for durable in [] if stream.startswith(("KV_", "OBJ_")) else await jetstream.consumer_names(stream):
-        name_group = name_and_group(durable)
-        if durable == PLACEHOLDER and (info := await jetstream.stream(stream)):
-            name_group = info.config.subjects[0], ""
-        if name_group is not None and (snapshot := await _read_snapshot(ConsumerGroup(jetstream, stream, durable))):
-            statuses.append(await snapshot.status(*name_group))
+    if not stream.startswith(("KV_", "OBJ_")):
+        for durable in await jetstream.consumer_names(stream):
+            name_group = name_and_group(durable)
+            if durable == PLACEHOLDER and (info := await jetstream.stream(stream)):
+                name_group = info.config.subjects[0], ""
+            if name_group is not None and (snapshot := await _read_snapshot(ConsumerGroup(jetstream, stream, durable))):
+                statuses.append(await snapshot.status(*name_group))
     return statuses
 
 

@@ -167,8 +167,9 @@ def _accept_gaps(target: PostgresBroker, slot: str, yes: bool, json: bool) -> No
         raise CommandError(f"slot {slot!r} has no gap in this database; slots with a gap: {other_slots or 'none'}")
     if json and not yes:
         raise CommandError("--json needs --yes, because a question would be a part of the output")
-    for gap in () if json else gaps:
-        say(f"{gap.slot}: {gap.reason}.")
+    if not json:
+        for gap in gaps:
+            say(f"{gap.slot}: {gap.reason}.")
     if not yes:
         confirm("Accept that these changes may be missed? This delivers nothing again")
     POSTGRES.on(target, lambda connection: connection.accept_gaps(gaps))

@@ -358,8 +358,9 @@ class ShardMembership:
         """Choose the surplus shards, with a proportional part of the in-flight rows."""
         ids_by_shard: dict[int, set[int]] = {}
         row_ids = list(self._in_flight.rows) if self.owns_keys else []
-        for row_id, shard in await self._connection.fetch(self._sql.shards_of, row_ids) if row_ids else ():
-            ids_by_shard.setdefault(shard, set()).add(row_id)
+        if row_ids:
+            for row_id, shard in await self._connection.fetch(self._sql.shards_of, row_ids):
+                ids_by_shard.setdefault(shard, set()).add(row_id)
         claimable = self._owned & ~_bit_mask(self._leaving)
         candidates = [shard for shard in range(claimable.bit_length()) if claimable >> shard & 1]
         candidates.sort(key=lambda shard: len(ids_by_shard.get(shard, ())))

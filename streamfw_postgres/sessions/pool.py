@@ -277,9 +277,10 @@ class HandlerPool:
         connection.terminate()
         self._return_warm()
         # asyncpg keeps each connection of its pool in a private holder.
-        for holder in cast(Any, self._pool)._holders if self._pool is not None else ():
-            if holder._in_use is None:
-                holder.terminate()
+        if self._pool is not None:
+            for holder in cast(Any, self._pool)._holders:
+                if holder._in_use is None:
+                    holder.terminate()
 
     def has_waiters(self) -> bool:
         """Return whether a task may be waiting for a connection."""

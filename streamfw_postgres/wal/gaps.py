@@ -120,5 +120,6 @@ class SlotGaps:
             _ADD_GAPS, self._slot, msgspec.json.encode(pending).decode()
         )
         self.stored = await read_gaps(self._records, self._slot)
-        for reason in pending if is_stored else ():
-            self.unstored.pop(reason, None)
+        if is_stored:
+            for reason in pending:
+                self.unstored.pop(reason, None)

@@ -101,10 +101,11 @@ class ReaderPositions:
 
     def record_latest(self, events: Sequence[Event]) -> None:
         """Record the transaction of the last event that is distributed."""
-        for event in reversed(events) if self.awaited_transaction is None else ():
-            if not isinstance(event, Relation):
-                self._latest_transaction = event.transaction
-                return
+        if self.awaited_transaction is None:
+            for event in reversed(events):
+                if not isinstance(event, Relation):
+                    self._latest_transaction = event.transaction
+                    return
 
     @property
     def history(self) -> TimelineHistory:

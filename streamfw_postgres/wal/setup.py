@@ -184,13 +184,14 @@ async def create_missing(server: LogServer, needs: SlotNeeds) -> SlotContinuity:
         if is_ready and before.exists:
             await continuity.check_upgrade(before.tables_to_add.values())
         before = await server.primary.run(partial(create_or_extend_publication, plan))
-        for source in before.tables_to_add.values() if is_ready else ():
-            log.warning(
-                "table %r was not in publication %s, because it is new there or was replaced. Its changes until now "
-                "are missed; Wal(.., snapshot=True) delivers its rows",
-                source.table,
-                plan.publication,
-            )
+        if is_ready:
+            for source in before.tables_to_add.values():
+                log.warning(
+                    "table %r was not in publication %s, because it is new there or was replaced. Its changes until "
+                    "now are missed; Wal(.., snapshot=True) delivers its rows",
+                    source.table,
+                    plan.publication,
+                )
     # Then the slot.
     if needs.slot_sql is not None:
         try:

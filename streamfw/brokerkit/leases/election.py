@@ -127,11 +127,13 @@ class Candidate:
         self.has_others = has_others
         self.is_standby = another_leads and time.monotonic() >= max(self._overloaded_until, self.joins_at)
         # On leaving standby, look for the messages whose wake-ups were ignored.
-        for source in were_standby if not self.is_standby else ():
-            source.wake(rescan=True)  # It has ignored wake-ups, so its rows may be anywhere in the queue.
+        if not self.is_standby:
+            for source in were_standby:
+                source.wake(rescan=True)  # It has ignored wake-ups, so its rows may be anywhere in the queue.
         # Sampling begins when the first other process appears.
-        for source in self.sources if not had_others else ():
-            self.start_sampling(source)
+        if not had_others:
+            for source in self.sources:
+                self.start_sampling(source)
 
     def start_sampling(self, source: ElectedSource) -> None:
         """Include a source in the next sample, because it may have got messages. A lone process takes no samples."""

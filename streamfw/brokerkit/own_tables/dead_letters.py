@@ -51,11 +51,13 @@ class CombinedDeadLetters(DeadLetters):
 
     def _refuse_if_unlisted(self, found_count: int) -> None:
         """Raise `Unsupported` if nothing was found and some table's dead rows cannot be listed."""
-        for table in () if found_count else self._unlisted_tables:
-            raise Unsupported(
-                f"only the statement on_dead= knows where the dead rows of table {table.table!r} are, so they cannot "
-                "be listed, requeued or purged here: use SQL, or add a column and name it with dead="
-            )
+        if not found_count:
+            for table in self._unlisted_tables:
+                raise Unsupported(
+                    f"only the statement on_dead= knows where the dead rows of table {table.table!r} are, so they "
+                    "cannot "
+                    "be listed, requeued or purged here: use SQL, or add a column and name it with dead="
+                )
 
     async def list(self, limit: int = 100) -> Sequence[Message]:
         """Return up to `limit` dead letters: first the dead rows of each table, and then those in the

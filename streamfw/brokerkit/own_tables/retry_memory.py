@@ -75,8 +75,9 @@ class RetryMemory:
 
     def restore_attempts(self, rows: Iterable[TableRow]) -> None:
         """Add the earlier attempts to claimed rows."""
-        for row in rows if self._attempts else ():
-            row.attempt += self._attempts.pop(row.id, 0)
+        if self._attempts:
+            for row in rows:
+                row.attempt += self._attempts.pop(row.id, 0)
 
     def rows_to_skip(self) -> SkippedRows:
         """Return the rows whose delay still lasts."""

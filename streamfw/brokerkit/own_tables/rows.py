@@ -155,13 +155,14 @@ class FencedRows(ABC):
         """
         rows = [row for row in rows if row.id not in self._settling]
         expiries = []
-        for row in rows if self._fences_by_time else ():
-            assert row.leased_at is not None
-            first_expiry, sent_at = row.leased_at
-            # The new expiry is the first one plus the time that has passed since. It moves by whole seconds, which any
-            # column can store.
-            expiries.append(first_expiry + 1_000_000 * math.ceil(time.monotonic() - sent_at))
-            row.fences += (expiries[-1],)
+        if self._fences_by_time:
+            for row in rows:
+                assert row.leased_at is not None
+                first_expiry, sent_at = row.leased_at
+                # The new expiry is the first one plus the time that has passed since. It moves by whole seconds, which
+                # any column can store.
+                expiries.append(first_expiry + 1_000_000 * math.ceil(time.monotonic() - sent_at))
+                row.fences += (expiries[-1],)
         renewed = await self._renew(rows, expiries)
         for row, until in zip(rows, expiries, strict=False):
             if row.id in renewed:

@@ -67,17 +67,18 @@ def _type_mistakes(table: QueueTable, role: str, column: ColumnFacts) -> Iterato
     elif role == "token" and (column.largest < 2**63 - 1 or (column.length or _TOKEN_DIGITS) < _TOKEN_DIGITS):
         yield f"a token has {_TOKEN_DIGITS} digits, and the column has the type {column.type}: make it larger"
     # Each value of `status_pending`, `status_done` and `status_dead` must fit the status column.
-    for option, value in table.statuses.items() if role == "status" and _type_fits_role(role, column) else ():
-        if isinstance(value, int):
-            minimum = 0 if "unsigned" in column.type and not column.untyped else -column.largest - 1
-            fits = minimum <= value <= column.largest and (column.kind == "integer" or column.untyped)
-        elif column.kind == "enum":
-            fits = value in column.labels
-        else:
-            fits = column.kind != "integer" and len(value) <= (column.length or len(value))
-        if not fits:
-            labels = f", which has {', '.join(map(repr, column.labels))}" if column.labels else ""
-            yield f"status_{option}={value!r} is no value of the type {column.type}{labels}"
+    if role == "status" and _type_fits_role(role, column):
+        for option, value in table.statuses.items():
+            if isinstance(value, int):
+                minimum = 0 if "unsigned" in column.type and not column.untyped else -column.largest - 1
+                fits = minimum <= value <= column.largest and (column.kind == "integer" or column.untyped)
+            elif column.kind == "enum":
+                fits = value in column.labels
+            else:
+                fits = column.kind != "integer" and len(value) <= (column.length or len(value))
+            if not fits:
+                labels = f", which has {', '.join(map(repr, column.labels))}" if column.labels else ""
+                yield f"status_{option}={value!r} is no value of the type {column.type}{labels}"
 
 
 class TableSubscription(NamedTuple):
@@ -164,20 +165,25 @@ def require_key_index(subject: TableSubscription) -> Iterator[str]:
 
 def require_deletable_rows(subject: TableSubscription) -> Iterator[str]:
     """Yield a mistake if a foreign key forbids deleting rows. A row with children could never be finished."""
-    for reference in dict.fromkeys(subject.facts.references) if subject.table.deletes else ():
-        if reference.forbids:
-            yield f"finished rows are deleted, which a foreign key of {reference.table} forbids: add a column for done="
+    if subject.table.deletes:
+        for reference in dict.fromkeys(subject.facts.references):
+            if reference.forbids:
+                yield (
+                    f"finished rows are deleted, which a foreign key of {reference.table} forbids: add a "
+                    "column for done="
+                )
 
 
 def _require_no_cascade(subject: TableSubscription) -> Iterator[str]:
     """Yield a mistake if deleting a dead row would change its children, which its dead letter does not have."""
     copies = subject.table.copies and subject.subscription.dead_letter is not None
-    for reference in dict.fromkeys(subject.facts.references) if subject.table.deletes and copies else ():
-        if not reference.forbids:
-            yield (
-                f"deleting a dead row would change {reference.table} by its foreign key: add a column for "
-                "dead= or done="
-            )
+    if subject.table.deletes and copies:
+        for reference in dict.fromkeys(subject.facts.references):
+            if not reference.forbids:
+                yield (
+                    f"deleting a dead row would change {reference.table} by its foreign key: add a column for "
+                    "dead= or done="
+                )
 
 
 _RULES: Final[Sequence[Rule]] = (

@@ -382,8 +382,9 @@ class OwnRows(SqlRows):
             if (layout.roles["leased_until"].decode_time(records[i][1]) or 0) > SECOND:
                 rows[i].expired = True
                 rows[i].recovered = estimate_recovered(rows[i].attempt, subscription.attempts)
-        for row in rows if self._ordered else ():
-            row.lane = row.key
+        if self._ordered:
+            for row in rows:
+                row.lane = row.key
         if moves := self.moves.count:
             for row in rows:
                 row.moves = moves

@@ -148,13 +148,14 @@ class SharedRemoval:
             record for record in records if record.id in expired or (record.id in tried and not tried[record.id].claim)
         ]
         # If the removal is to leave dead letters, publish them before the messages are finished.
-        for record in unclaimed if removal.letter is not None else ():
-            # If the letter is requeued, only this group gets it.
-            record.reader = only_for(self._log.name, subscription.group)
-            attempts = tried[record.id].attempts if record.id in tried else 1
-            dead_letter = removal.letter_of(subscription, record, attempts, place=record.origin_headers())
-            for refusal in filter(None, await publish([dead_letter])):
-                raise refusal
+        if removal.letter is not None:
+            for record in unclaimed:
+                # If the letter is requeued, only this group gets it.
+                record.reader = only_for(self._log.name, subscription.group)
+                attempts = tried[record.id].attempts if record.id in tried else 1
+                dead_letter = removal.letter_of(subscription, record, attempts, place=record.origin_headers())
+                for refusal in filter(None, await publish([dead_letter])):
+                    raise refusal
         if unclaimed:
             await replica.write([Finish(new_token(), [record.id for record in unclaimed])])
             replica.journal.notify()

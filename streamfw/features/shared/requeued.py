@@ -64,17 +64,19 @@ class RequeuedMessages:
         if self._cached_for != (state := (version, [(key.leased, key.waiting[0]) for key in keys])):
             first_leased = dict.fromkeys([key.name for key in keys], float("inf"))
             self._first_leased = first_leased
-            for lease in machine.leases.values() if keys else ():
-                for address, key in zip(lease.addresses, lease.keys, strict=True):
-                    if address < first_leased.get(key.name, 0):
-                        first_leased[key.name] = address
+            if keys:
+                for lease in machine.leases.values():
+                    for address, key in zip(lease.addresses, lease.keys, strict=True):
+                        if address < first_leased.get(key.name, 0):
+                            first_leased[key.name] = address
         self._checked_version = version
         self._cached_for = state
         # Step 4: collect each key's tried messages before that address.
         addresses: list[int] = []
-        for key in () if self._replica.paused else keys:
-            end = self._first_leased[key.name]
-            addresses += takewhile(lambda address: address < end and address in tried, key.waiting)  # noqa: B023 - used at once
+        if not self._replica.paused:
+            for key in keys:
+                end = self._first_leased[key.name]
+                addresses += takewhile(lambda address: address < end and address in tried, key.waiting)  # noqa: B023 - used at once
         return addresses
 
     async def fill_grant(self, grant: ClaimResult | None, claim: Claim, limit: int) -> ClaimResult | None:

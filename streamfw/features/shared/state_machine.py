@@ -319,12 +319,13 @@ class StateMachine:
             self.digest = self.digest * 31 + sum(addresses)
         # Update the history of each message that was delivered before. A repeated request counts no attempt.
         redeliveries = {}
-        for address in filter(history.__contains__, addresses) if history else ():
-            tried = history[address]
-            tried.claim = lease_id
-            tried.lease = lease_id
-            tried.attempts += not is_repeat
-            redeliveries[address] = (tried.attempts, tried.recovered, tried.first)
+        if history:
+            for address in filter(history.__contains__, addresses):
+                tried = history[address]
+                tried.claim = lease_id
+                tried.lease = lease_id
+                tried.attempts += not is_repeat
+                redeliveries[address] = (tried.attempts, tried.recovered, tried.first)
         return ClaimResult(addresses, redeliveries, self.leases[lease_id].began)
 
     def _finish(self, request: Finish) -> list[int]:
@@ -333,18 +334,19 @@ class StateMachine:
         # The common case: the messages are in the claim's own lease. The rest concerns only messages with a history.
         self.backlog.release_keys(self._remove_from_lease(request.claim, request.addresses)[1])
         expired = []
-        for address in filter(history.__contains__, request.addresses) if history else ():
-            tried = history[address]
-            if tried.claim != request.claim:  # a late success
-                expired.append(address)
-                if not request.late:
-                    continue
-                if tried.claim and self.backlog.keys[tried.key].is_locked:  # A newer ordered claim has it.
-                    tried.done = True
-                    continue
-            if tried.lease != request.claim:  # It waits, or is in another lease.
-                self.backlog.release_keys([self._remove_from_anywhere(address, tried)])
-            del history[address]
+        if history:
+            for address in filter(history.__contains__, request.addresses):
+                tried = history[address]
+                if tried.claim != request.claim:  # a late success
+                    expired.append(address)
+                    if not request.late:
+                        continue
+                    if tried.claim and self.backlog.keys[tried.key].is_locked:  # A newer ordered claim has it.
+                        tried.done = True
+                        continue
+                if tried.lease != request.claim:  # It waits, or is in another lease.
+                    self.backlog.release_keys([self._remove_from_anywhere(address, tried)])
+                del history[address]
         return expired
 
     def _return(self, request: Return) -> list[int]:

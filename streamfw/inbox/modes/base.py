@@ -132,10 +132,12 @@ class BaseMode(ABC):
             to_handle |= new_ids
 
         duplicates = _duplicate_indexes(ids, to_handle)
-        for index in duplicates if self._inner_components else ():
-            if ids.index(ids[index]) == index:  # Skip a second copy in this batch, because the first may still fail.
-                # It runs after the commit, if there is a transaction.
-                await add_step(partial(self._notify_inner, messages[index]))
+        if self._inner_components:
+            for index in duplicates:
+                # Skip a second copy in this batch, because the first may still fail.
+                if ids.index(ids[index]) == index:
+                    # It runs after the commit, if there is a transaction.
+                    await add_step(partial(self._notify_inner, messages[index]))
         return duplicates
 
     def _notify_inner(self, duplicate: Message) -> None:

@@ -459,8 +459,9 @@ class Cell(ABC):
         starts = self.ledger.by_item("begin", MAIN_GROUP)
         handled = self.ledger.by_item("handled", MAIN_GROUP)
         latest: dict[str, Item] = {}
-        for item in items if self.ordered else ():
-            if previous := latest.get(item.key):
-                # `place` is an entry's position in the ledger, and so its order in time.
-                assert handled[previous][0].place < starts[item][0].place, f"{item} has overtaken {previous}"
-            latest[item.key] = item
+        if self.ordered:
+            for item in items:
+                if previous := latest.get(item.key):
+                    # `place` is an entry's position in the ledger, and so its order in time.
+                    assert handled[previous][0].place < starts[item][0].place, f"{item} has overtaken {previous}"
+                latest[item.key] = item

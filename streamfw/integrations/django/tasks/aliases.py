@@ -117,11 +117,12 @@ class TaskAlias:
         return ConfigError(f"settings.TASKS[{self.name!r}]{where}", text)
 
     def _key_mistakes(self) -> Iterator[tuple[str, str]]:
-        for key in self._params if self._params.get("BACKEND") == TASK_BACKEND else ():  # a subclass may have more
-            if str(key).lower() in _OPTIONS:
-                yield f"[{key!r}]", f"is an option: write 'OPTIONS': {{{key.lower()!r}: ..}}"
-            elif key not in _KEYS:
-                yield f"[{key!r}]", f"there is no such key: the keys are {', '.join(_KEYS)}"
+        if self._params.get("BACKEND") == TASK_BACKEND:
+            for key in self._params:  # a subclass may have more
+                if str(key).lower() in _OPTIONS:
+                    yield f"[{key!r}]", f"is an option: write 'OPTIONS': {{{key.lower()!r}: ..}}"
+                elif key not in _KEYS:
+                    yield f"[{key!r}]", f"there is no such key: the keys are {', '.join(_KEYS)}"
 
     def queue_mistakes(self) -> Iterator[tuple[str, str]]:
         """Yield the subscript and the text of each mistake in ``QUEUES``."""

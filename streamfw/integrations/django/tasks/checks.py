@@ -34,9 +34,10 @@ def check_alias(alias: TaskAlias) -> Iterator[checks.CheckMessage]:
     # The named tasks are checked only if the entry itself is valid.
     for mistake in mistakes or reference_mistakes(alias):
         yield checks.Error(str(mistake), id="streamfw.E101")
-    for periodic in () if mistakes else alias.schedules:
-        for text in periodic.schedule.warnings():
-            yield checks.Warning(f"The schedule {periodic.name!r} of settings.TASKS: {text}.", id="streamfw.W105")
+    if not mistakes:
+        for periodic in alias.schedules:
+            for text in periodic.schedule.warnings():
+                yield checks.Warning(f"The schedule {periodic.name!r} of settings.TASKS: {text}.", id="streamfw.W105")
     names = task_aliases()
     if names[:1] != [alias.name]:  # The remaining checks concern the whole project.
         return
@@ -85,8 +86,9 @@ def _check_cron_handlers() -> Iterator[checks.CheckMessage]:
     import_tasks()  # another check reports its failures
     for handler in sorted(MARKED, key=location_of):  # all functions that are marked as handlers
         for declaration in declarations(handler):
-            for text in declaration.source.warnings() if isinstance(declaration.source, Cron) else ():
-                yield checks.Warning(f"{name_of(handler)} ({location_of(handler)}): {text}.", id="streamfw.W105")
+            if isinstance(declaration.source, Cron):
+                for text in declaration.source.warnings():
+                    yield checks.Warning(f"{name_of(handler)} ({location_of(handler)}): {text}.", id="streamfw.W105")
 
 
 def _check_stranded(databases: Collection[str] | None = None, **_: object) -> list[checks.CheckMessage]:

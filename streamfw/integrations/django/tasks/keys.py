@@ -52,9 +52,10 @@ def field_mistakes(task: Task, options: Mapping[str, Any]) -> Iterator[tuple[str
         return
     for option in ("lock", "unique"):
         key = options.get(option)
-        for name in _argument_names_in(key) if isinstance(key, str) else ():
-            if name not in parameters:
-                yield option, f"{task.module_path} has no argument {name!r}{near(name, parameters)}"
+        if isinstance(key, str):
+            for name in _argument_names_in(key):
+                if name not in parameters:
+                    yield option, f"{task.module_path} has no argument {name!r}{near(name, parameters)}"
 
 
 def _signature(task: Task) -> inspect.Signature:

@@ -46,9 +46,10 @@ class Task(base.Task):  # type: ignore[name-defined,misc]  # Django has no types
 
     def __init__(self, *, streamfw_options: Mapping[str, Any] | None = None, **keywords: Any) -> None:
         options = {name: keywords.pop(name) for name in list(keywords) if name not in _DJANGO_FIELDS}
-        for option, text in task_option_mistakes(options) if options else ():  # The first mistake is raised.
-            function = getattr(keywords.get("func"), "__qualname__", "a function")
-            raise (ValueError if option in TASK_OPTIONS else TypeError)(f"@task({option}=..) of {function}: {text}")
+        if options:
+            for option, text in task_option_mistakes(options):  # The first mistake is raised.
+                function = getattr(keywords.get("func"), "__qualname__", "a function")
+                raise (ValueError if option in TASK_OPTIONS else TypeError)(f"@task({option}=..) of {function}: {text}")
         object.__setattr__(self, "streamfw_options", {**(streamfw_options or {}), **options})
         super().__init__(**keywords)
 
