@@ -422,7 +422,8 @@ def _origin_queues(taken: TakenMessage, dead_letter_queue: str) -> list[str]:
     3. The queue from which the server itself has dead-lettered the message.
     4. The queue of a subscriber whose name is a member of ``class Queues(str, Enum)``. Its queues are called
        ``Queues.ORDERS.shop`` and ``Queues.ORDERS.dead``, while the header has the member's value. Only the name of the
-       dead-letter queue then tells the origin.
+       dead-letter queue then tells the origin. Only a member in capitals counts, because a wrong guess would give the
+       dead letter to another handler.
     """
     headers = visible_headers(taken.properties)
     origin = headers.get(ORIGIN)
@@ -431,7 +432,7 @@ def _origin_queues(taken: TakenMessage, dead_letter_queue: str) -> list[str]:
     dead_lettered_from = latest_death(taken.properties.headers)
     if dead_lettered_from is not None:  # a pair of queue and reason
         queues.append(dead_lettered_from[0])
-    named_after_member = re.fullmatch(r"([A-Z]\w*\.\w+)\.dead", dead_letter_queue)
+    named_after_member = re.fullmatch(r"(\w+\.[A-Z][A-Z0-9_]*)\.dead", dead_letter_queue)
     if named_after_member and group:
         queues.append(group_queue(named_after_member[1], group))
     return queues

@@ -146,6 +146,25 @@ async def test_a_plain_name_reads_the_queue_of_earlier_releases(url):
     assert sorted(seen) == [1, 2]
 
 
+@pytest.mark.parametrize("broker", ["rabbit"])
+async def test_a_dead_letter_returns_to_a_queue_that_is_named_after_a_member(url):
+    message_id = uuid4().hex
+    seen = []
+
+    @subscriber(RabbitQueue(new_queues().BILLING))
+    async def bill(order: int) -> DeadLetter | None:
+        seen.append(order)
+        return DeadLetter("no card") if len(seen) == 1 else None
+
+    async def requeue():
+        return await (await app.connection().dead_letters("Queues.BILLING.dead")).requeue([message_id])
+
+    async with App(bill, broker=url).running() as app:
+        await app.publish("Queues.BILLING", 1, message_id=message_id)
+        await eventually(requeue)
+        await eventually(lambda: seen == [1, 1])
+
+
 @pytest.mark.parametrize("broker", BROKERS)
 async def test_a_dead_letter_of_a_member_is_requeued(broker, url):
     orders = new_queues().ORDERS
