@@ -106,6 +106,7 @@ class Parcel(BaseModel):
 def test_a_field_as_the_default_of_a_standard_dataclass_is_inspected():
     (warning,) = warnings_for(Parcel)
     assert "WithDefault publishes its field 'cents' as 'price'" in warning
+    assert warnings_for(WithDefault) == []  # Outside a model, msgspec writes the field's own name.
 
 
 class Computed(BaseModel):

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from streamfw.codec.pydantic_bodies import config_of, fields_of, models_in, takes_any_input
+from streamfw.codec.pydantic_bodies import config_of, fields_of, find_pydantic_parts, models_in, takes_any_input
 
 if TYPE_CHECKING:
     from pydantic.fields import FieldInfo
@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 def unread_fields(body: object) -> Iterator[str]:
     """Yield a warning for each such field in the annotation of a body. A publish writes the fields by alias."""
+    if find_pydantic_parts(body) is None:
+        return  # msgspec encodes it, and ignores pydantic's aliases
     for model in models_in(body):
         decorators = getattr(model, "__pydantic_decorators__", None)  # a standard dataclass has none
         if decorators is not None and (takes_any_input(model) or decorators.model_serializers):
