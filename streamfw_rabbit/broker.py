@@ -1,8 +1,8 @@
 """`RabbitBroker`: the public class with the options of a RabbitMQ server.
 
-An app asks the broker three things. While the app is built, `capabilities_of` and `exemptions_of` say what RabbitMQ can
-do for a subscription, and `mistakes` lists the errors in its configuration. When the app starts, `new_connection`
-creates the `RabbitConnection`, which does the I/O.
+While the app is built, `capabilities_of` and `exemptions_of` say what RabbitMQ can do for a subscription, and
+`mistakes` lists the errors in its configuration. When the app starts, `new_connection` creates the `RabbitConnection`,
+which does the I/O.
 
 A subscription's `source` is a `RabbitQueue`, a `Stream`, or None for a *plain name* such as ``@subscriber("orders")``.
 A plain name is an exchange with one queue per group. *Retry queues* are queues with a TTL, in which the server holds a

@@ -305,7 +305,7 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
             for record in records.values()
             # Only retries that still wait. A record with an infinite delay is no retry: it holds a fact about the
             # queue, such as its prefetch.
-            if 0 < record.remaining_delay() < math.inf  # records about the queue itself never become due
+            if 0 < record.remaining_delay() < math.inf
         ]
         return sorted(waiting, key=lambda retry: retry.due)[:limit]
 

@@ -67,7 +67,7 @@ DRIVER_ERRORS: Final = (
 )
 """Everything that calls of aiormq raise, including errors of the socket."""
 
-# aiormq shows a reply code only by the class of its exception. This table gives the code back.
+# For these exceptions, aiormq shows the reply code by the class alone. This table gives the code back.
 _REPLY_CODES: Final[dict[type[BaseException], int]] = {
     driver.ConnectionFrameError: 501,
     driver.ConnectionSyntaxError: 502,

@@ -65,7 +65,7 @@ class Socket(asyncio.Protocol):
         """Like `execute` for a packed ``AUTH``, also while the connection is blocked or subscribed."""
         self.unblock()
         # No timeout while subscribed, because a slow subscriber stops reading from the socket.
-        await self.execute(auth, math.inf if self.subscribed else timeout)  # a slow subscriber stops reading
+        await self.execute(auth, math.inf if self.subscribed else timeout)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)

@@ -118,7 +118,7 @@ class BacklogMonitor:
             self._gauges_by_broker[broker] = {}
             # A timed-out count has loaded the server, so it earns a long cooldown. After any other error, the time
             # spent does not count.
-            if not isinstance(error, TimeoutError):  # a count that takes too long has loaded the server
+            if not isinstance(error, TimeoutError):
                 started_at = time.monotonic()
         await asyncio.sleep(max(MIN_INTERVAL_SECONDS, self._metrics_pace.cooldown_after(time.monotonic() - started_at)))
         return None

@@ -206,7 +206,7 @@ class _DeadLetterDrain:
         if not self._produced_in_drain():
             return False
         # Flush the settlements first, because Kafka counts a handled dead letter until its offset is committed.
-        with suppress(StreamError):  # Kafka counts a letter that is done until its offset is committed.
+        with suppress(StreamError):
             await self._pump.source.flush(self._clock() + _COUNT_TIMEOUT_SECONDS)
         return (await self._count_backlog()).due <= self._produced_in_drain()
 

@@ -102,7 +102,7 @@ class PauseFollower:
         elif subscriber.paused_here or not self._run.started or subscriber.broker not in self._run.connections:
             # The source must not open yet. `AppRun` opens it later: at `App.resume`, at the start, or when the broker
             # is reached.
-            subscriber.paused_everywhere = False  # `resume`, `_start` or `_join` opens it
+            subscriber.paused_everywhere = False
         else:
             task_name = (
                 f"resuming {subscriber.declaration.where} in group {subscriber.subscription.group!r} at "
@@ -142,7 +142,7 @@ class PauseFollower:
                 raise
             if not self._run.draining:
                 # A permanent error is a failure of the subscriber, as it would be at the app's start.
-                (subscriber.on_failure or self._run.failed)(error)  # it would have ended the start
+                (subscriber.on_failure or self._run.failed)(error)
         finally:
             # Update the flag even after an error. Otherwise health would show a subscriber that cannot reopen as merely
             # paused.

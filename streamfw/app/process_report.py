@@ -135,7 +135,7 @@ class ProcessReporter:
         store = ProcessStore.of(self._get_connection(self._database))
         # Writing None removes this process's row and all expired rows. So it also serves as the first call, to clean up
         # after killed processes.
-        if self._is_closing or not self._may_have_row:  # the first call removes the rows of killed processes
+        if self._is_closing or not self._may_have_row:
             await store.note_process(app.run_id, None)
             self._may_have_row = True
         if self._is_closing:
@@ -170,7 +170,7 @@ def _with_rates(current: Activity, previous: Activity) -> Activity:
             (subscriber.handler, subscriber.broker, subscriber.name, subscriber.group), {}
         )
         # A paused subscriber reports no counters. After its resume, its totals must not count as growth.
-        if not counters_before and previous.subscribers:  # a paused subscriber reports no counters
+        if not counters_before and previous.subscribers:
             counters_before = subscriber.counters
         handled = _rate(counters_before, subscriber.counters, seconds, "acked")
         failed = _rate(counters_before, subscriber.counters, seconds, "retried", "dead")

@@ -1,4 +1,6 @@
-"""The hook through which tests keep apps away from real data. `streamfw.testing` implements `Sandbox`.
+"""The hook through which tests keep apps away from real data.
+
+``streamfw/testing/_sandbox.py`` implements `Sandbox`, and has the rules that are described here.
 
 Code under test may publish through any `App` object, for example one that a Django view has imported. Such a publish
 must not reach a real broker. So an `App` calls `current_sandbox` when it is built, when it starts and when it

@@ -6,8 +6,9 @@ Theory of operation
     not make the message younger.
 
     In a queue table, the claim that takes a row overwrites the row's due time. So a source that releases the row, which
-    means giving it back without counting an attempt, stores the result of `due_since` again. The time of an
-    interruption is also stored among the row's headers, where the next claim finds it.
+    means giving it back without counting an attempt, stores the result of `due_since` again; see
+    ``brokerkit/sql/standard_rows.py`` and ``streamfw_postgres/consume/settling.py``. The time of an interruption is
+    also stored among the row's headers, where the next claim finds it.
 
 Where the age is inexact
     Some sources do not store each of these moments. The age then includes an earlier run that was interrupted:

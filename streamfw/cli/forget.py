@@ -117,7 +117,7 @@ class _GroupRemover:
         self._built = built
         # --broker may name a broker that the app has moved away from. The delayed messages in the store then go to the
         # new broker, and must stay. Without `publish_paths`, a purge does not look for them.
-        if built is not None and url is not None:  # after a move, the new broker gets the delayed messages
+        if built is not None and url is not None:
             self._built = replace(built, publish_paths={})
         brokers = {place.broker_name: place.broker} if built is None else built.brokers
         pause_store = pausing.pause_database_of(place.broker_name, brokers, None if built is None else built.store)
@@ -149,7 +149,7 @@ class _GroupRemover:
         async def purge_and_withdraw(connection: Connection) -> int:
             # A `Shared` subscription names the store of its group. Listing the queues makes that store known to the
             # connection. The result is not needed.
-            if any(isinstance(other.source, Shared) for other in subscriptions):  # they name the stores of their groups
+            if any(isinstance(other.source, Shared) for other in subscriptions):
                 await Administration.of(connection).queues(subscriptions)
             return await self._purge(connection, subscription) + await Administration.of(connection).withdraw(
                 name, group

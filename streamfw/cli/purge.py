@@ -2,7 +2,8 @@
 
 `purge` removes all waiting messages of one consumer group, and `discard` removes one message by its id. Both resolve
 their options to a `_TargetQueue`, check that the broker can do it, and ask the user. The package `streamfw.discarding`
-does the removal, and also cancels the messages' jobs (their status records).
+does the removal, and also cancels the messages' jobs (their status records). With ``--dead-letter``, it marks the jobs
+as dead instead.
 
 Its result, `Removed`, has the `count` of removed messages, the number of `jobs`, and the number of messages that stay
 because a running process has `claimed` them.

@@ -1,11 +1,12 @@
-"""Counts jobs by state and reads the start of their inputs, for the pages that list jobs.
+"""Supplies the pages that list jobs with the number of jobs in each state, and with a preview of each job's input.
 
-An exact count would scan every job. Instead, all states share a budget of index entries, so a store with a million jobs
-is read no more than one with a thousand. Each pass divides the rest of the budget among the states that may have more
-jobs. So the rare states are counted exactly, and the common ones get what is left and are shown as, say, ``400+``.
+An exact count would scan every job. So `count_jobs` reads at most `COUNT_BUDGET` index entries for all states together,
+and a store with a million jobs is read no more than one with a thousand. It reads in passes. Each pass divides the
+remaining budget evenly among the states that may have more jobs. So a state with few jobs is counted exactly. A state
+with many gets a lower bound, which is shown as, say, ``400+``.
 
-A running job has two rows: its record, and the *report* by which its handler says that it runs. Both are found, but the
-job counts once, in the state that `Ledger.get` shows.
+A running job has two rows in the store: the job's record, and a *report* in which its handler says that it is running.
+The count may find both rows, under different states. It counts such a job once, in the state that `Ledger.get` shows.
 """
 
 from __future__ import annotations
@@ -27,13 +28,14 @@ from .keys import job_key, report_key
 from .ledger import job_of
 from .records import JobRecord, Report
 
-# The index entries that one count may read. A count for one name gets half, because it covers only some of the jobs.
+# The number of index entries that one call of `count_jobs` may read. A call with a `name` gets half, because it covers
+# only some of the jobs.
 COUNT_BUDGET: Final = 500
 INPUT_PREVIEW_BYTES: Final = 160  # how much of a message's body a list shows
 
 
 class JobCount(NamedTuple):
-    """The number of jobs in a state. Unless it `is_exact`, there may be more."""
+    """The number of jobs in a state. If `is_exact` is false, `number` is a lower bound."""
 
     number: int
     is_exact: bool
@@ -49,7 +51,7 @@ class JobCount(NamedTuple):
 async def count_jobs(
     connection: Connection, name: str | None = None, queues: Sequence[str] = ()
 ) -> dict[JobState, JobCount]:
-    """Return the count of each state. See `list_jobs` for the arguments, and for what the store raises."""
+    """Return the number of jobs in each state. See `listing.list_jobs` for the arguments and the exceptions."""
     records = JobStore.of(connection).jobs()
     job_filter = await filter_of(records, name, queues)
     states: dict[str, JobState] = {}  # by the key of a job or a report
@@ -66,9 +68,9 @@ async def count_jobs(
             else:
                 cursors[state] = positions[-1]
     inexact_states = set(cursors)
-    # Jobs whose true state follows only from both their record and their report.
+    # The index does not tell the state of a job with a report. For these jobs, read both the record and the report.
     keys_to_read = {job_key(key) for key, state in states.items() if state == "running"}
-    if "running" in inexact_states:  # any open job may have a report that was not read
+    if "running" in inexact_states:  # any unfinished job may have a report that the count has not reached
         inexact_states.add("retrying")  # a job with an expired report counts as retrying
         keys_to_read.update(job_key(key) for key, state in states.items() if state in OPEN)
     counts = Counter(state for key, state in states.items() if job_key(key) not in keys_to_read)
@@ -88,12 +90,12 @@ async def _read_states(records: Records, job_filter: JobFilter, keys: Sequence[s
 
 
 async def input_starts(connection: Connection, keys: Sequence[str], tasks: Collection[str] = ()) -> dict[str, str]:
-    """Return the start of each stored input as one printable line, by key.
+    """Return a preview of each job's input (its message's body) as one printable line, by job id.
 
-    `keys`: the ids that `list_jobs` has returned. `tasks`: the keys of Django tasks, of which only the arguments are
-    shown.
+    `keys` are the job ids that `list_jobs` has returned. `tasks` are those among them that belong to Django tasks. The
+    preview of a task shows only its arguments.
     """
-    with suppress(BrokerRefused, Unsupported):  # a store without the column has no input
+    with suppress(BrokerRefused, Unsupported):  # the store lacks the column for inputs
         starts = await JobStore.of(connection).jobs().detailed().input_starts(keys, HEAD_BYTES) if keys else {}
         starts = {key: arguments_in(start) if key in tasks else start for key, start in starts.items()}
         return {

@@ -1,7 +1,14 @@
-"""Django's ORM in the transaction of a message.
+"""Lets a handler write with Django's ORM in its message's transaction, so that both commit or roll back together.
 
-`Database` keeps a pool of Django connections, and *lends* one to each message's transaction as an `AtomicLoan`. Only
-the blocking tests of the memory broker use the test's own connection, through a `SavepointLoan`.
+Django keeps one connection per thread, but a message's transaction passes through several threads. So `Database` keeps
+its own pool of Django connections, and lends one to the broker for each transaction. `AtomicLoan`, in
+``django_atomic.py``, wraps that connection and runs the ``atomic()`` block on it.
+
+A synchronous test (`SyncTestApp`) with the memory broker does not use the pool. Its handlers use the test's own
+connection, which sees the test's uncommitted data. Their transaction is a savepoint; see `SavepointLoan` in
+``django_in_tests.py``.
+
+Importing this module also starts the detection of writes outside a handler's transaction; see ``django_escapes.py``.
 """
 
 from __future__ import annotations
@@ -28,9 +35,10 @@ __all__ = ["AtomicLoan", "Database", "hooks_keep_context"]
 
 
 class Database(Orm):
-    """Runs transactional `def` handlers in ``atomic(using=alias)``. Only needed for another alias than the default.
+    """Runs transactional `def` handlers in ``atomic(using=alias)``.
 
-    `store` names the broker in that database, if the app has transactions in several.
+    `alias` is a key of Django's ``DATABASES``. You need to create a `Database` only for an alias other than the
+    default. If the app has transactions on several brokers, `store` names the broker that is in this database.
     """
 
     def __init__(self, alias: str = "default", store: str | None = None) -> None:
@@ -40,7 +48,7 @@ class Database(Orm):
         self._idle: list[BaseDatabaseWrapper] = []  # connections that no transaction uses now
 
     def check(self, use: ComponentUse) -> Iterable[str]:
-        """Check the alias, find the name of its driver, and then check as any `Orm` does."""
+        """Yield an error for an unknown alias. Otherwise set `driver`, and yield the errors of `Orm.check`."""
         if self._alias not in connections:
             yield f"settings.DATABASES has no {self._alias!r}"
             return
@@ -56,7 +64,7 @@ class Database(Orm):
         if not self._idle:
             self._idle.append(connections.create_connection(self._alias))
             self._idle[-1].inc_thread_sharing()  # a transaction passes through several threads
-        self._idle[-1].queries_log.clear()  # as `reset_queries` does for the connections of threads
+        self._idle[-1].queries_log.clear()  # Django's `reset_queries` clears only the connections of threads
         return await AtomicLoan(self._idle.pop(), self._idle.append).opened()
 
     async def _lend_beside_memory(self) -> Loan:

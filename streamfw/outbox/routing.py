@@ -1,25 +1,35 @@
-"""Routes the rows of an outbox that several apps share to the relays that can send them.
+"""Decides which relay sends each row of an outbox, when several apps share the outbox's database.
 
-A *relay* forwards rows to its *target*, the address of a broker. For example, two apps share one database but use
-different Kafka clusters. Both store into the *common queue* ``outbox.<broker>``, so a publish needs no look-up, and
-either relay may get any row. A row's *origin* names its app and target, and its *owners* are the relays that may send
-it.
+A *relay* forwards the rows of an outbox to its *target*, the address of a broker. Suppose that two apps share one
+database, and each calls its own Kafka cluster ``default``. Both store their rows in ``outbox.default``, so a publish
+needs no look-up. But then either relay may fetch a row for the other cluster. So each row records the app and the
+target that it was published for (its `Origin`). The relays that may send it are its *owners*; see ``ownership.py``.
 
-Each target also has a queue of its own, ``outbox.<broker>.to-<digest>``, which only its relays read. The rules are:
+A row waits in one of three kinds of queues:
 
-- A relay sends its own rows directly, and *hands over* the others by moving them to their target's queue.
-- While that queue has rows, the target's own relay appends to it too. A row is handed over before it is acknowledged,
-  and the next row of its key is routed after that, so the key keeps its order.
-- Relays that know one broker by different addresses have a queue each. If several of those have rows, a row goes to the
-  one that has its key.
-- Rows without a known relay (*strays*) wait in the queue of the address that they name. A relay *adopts* such a queue,
-  by moving its rows to its own, when it turns out to be their owner.
-- If relays read in several groups, each group has a copy of a stray, and cannot know yet which copy counts. So the copy
-  records its group, and `is_duplicate` decides later.
+- The *common queue*, ``outbox.<broker>``, in which all apps store their rows.
+- A *target queue*, ``outbox.<broker>.to-<digest>``. Each target has one, which only its relays read.
+- A *held queue*, for rows that the broker has refused. Its name begins with that of the target queue.
+  ``held_queues.py`` retries these rows.
 
-Rows that the broker refuses wait in *held* queues, whose names begin with the name of their target's queue; see
-`held_queues`. A relay that cannot reach its broker is in *standby*, and leaves its rows to a *substitute*; see
-`failover`.
+A relay that fetches a row from the common queue does one of the following:
+
+- If it is an owner, it sends the row. But while its target queue has rows, it appends the row there, so that the row
+  does not overtake them.
+- If another relay is the owner, it moves the row to that relay's target queue (`hand_over`). The row is moved before it
+  is acknowledged, and the next row of its key is routed after that, so the key keeps its order.
+- If no owner is known, it moves the row to the target queue of the address that the row names. A relay that later turns
+  out to be the owner moves those rows to its own target queue (`adopt`).
+
+There are three special cases:
+
+- Relays that know one broker by different addresses have a target queue each. If several of those have rows, a row goes
+  to the one that has its key.
+- If relays read the common queue in several consumer groups, each group gets a copy of every row. The owner's group
+  decides which copy is sent. If no owner is known yet, each group moves its copy and records its group name in the
+  header `SORTED_HEADER`. `is_duplicate` reads that header later, to detect the extra copies.
+- A relay that cannot reach its broker goes into *standby*, and leaves its rows to other owners, its substitutes; see
+  ``failover.py``.
 """
 
 from __future__ import annotations
@@ -47,9 +57,10 @@ from .ownership import Origin, digest, owners_of, serves, skip_from_time
 from .relay_results import SEND_HERE, MoveStep, RelayResult
 
 TARGET_GROUP: Final = "relay"  # the group that reads the queues of targets
-# Ends the name of a topic's second held queue, whose rows hold back their keys for all topics.
+# Each topic has two held queues. A row in the first blocks later rows with the same key and topic. A row in the second,
+# whose name ends in this suffix, blocks later rows with the same key in all topics.
 LEFT_SUFFIX: Final = ".left"
-_ANNOUNCEMENT_SECONDS: Final = 15.0  # for which a relay counts as running
+_ANNOUNCEMENT_SECONDS: Final = 15.0  # a relay counts as running for this long after `announce`
 
 
 class OutboxSnapshot(NamedTuple):
@@ -76,7 +87,7 @@ def queue_of_target(common_queue: str, origin_or_relay: Origin | KnownRelay) -> 
 
 
 class RowRouter:
-    """Decides where each row goes, for one relay among the others. Methods raise `BrokerError`."""
+    """Decides for one relay whether it sends a row or moves it to another queue. Methods raise `BrokerError`."""
 
     def __init__(self, store: Connection, common_queue: str, own_relay: KnownRelay) -> None:
         self._store = store
@@ -87,9 +98,9 @@ class RowRouter:
         self.queue = queue_of_target(common_queue, own_relay)  # the queue of this relay's target
         self._has_adopted = False  # whether `adopt` has run
         self._relays: Sequence[KnownRelay] = [own_relay]  # as of the last snapshot
-        self.stray_origins: list[Origin] = []  # of the rows that no running relay takes
+        self.stray_origins: list[Origin] = []  # the origins of rows that no running relay takes
         self.stranded_report: str | None = None  # describes such rows, if they may be meant for this relay
-        # During a standby: the queue of the target whose relays send this relay's rows.
+        # In standby: the target queue of the relays that send this relay's rows in its place. Otherwise None.
         self.substitute_queue: str | None = None
         self._announce_lock = asyncio.Lock()  # a regular announcement must not undo that of `use_substitute`
 
@@ -100,7 +111,7 @@ class RowRouter:
                 await self.registry.announce(self._common_queue, self._own_relay, seconds)
 
     def possible_substitutes(self) -> list[str]:
-        """Return the queues of the targets whose relays may send the rows of this one, its own first."""
+        """Return this relay's target queue, followed by those of other running relays that may send its rows."""
         own_origin = Origin(self._own_relay.app, self._own_relay.target)
         others = {
             queue_of_target(self._common_queue, relay)
@@ -110,10 +121,11 @@ class RowRouter:
         return [self.queue, *sorted(others - {self.queue})]
 
     async def use_substitute(self, queue: str) -> None:
-        """Leave this relay's rows to the relays of `queue`, during a standby.
+        """Leave this relay's rows to the relays that read the target queue `queue`, while this one is in standby.
 
-        A relay with another address adopts the queue of this one only if none seems to run. So this also ends the
-        announcement.
+        Relays that know the broker by another address read a different target queue. They take over the rows in this
+        relay's queue (`adopt`) only if no relay of that queue counts as running. So if `queue` is not this relay's own,
+        this method also announces that this relay has stopped.
         """
         async with self._announce_lock:
             if queue not in (self.queue, self.substitute_queue):
@@ -121,7 +133,7 @@ class RowRouter:
             self.substitute_queue = queue
 
     async def snapshot(self) -> OutboxSnapshot:
-        """Return the present state. The first call adopts queues, because their rows are the oldest."""
+        """Return the outbox's state. The first call runs `adopt`, because the rows that it moves are the oldest."""
         if not self._has_adopted:
             await self.adopt()
         return await self._read_snapshot()
@@ -150,7 +162,11 @@ class RowRouter:
         return queue != self.target_queue(queue)
 
     def held_queue(self, row: Message, is_left: bool) -> str:
-        """Return the held queue for a row that the broker has refused. `is_left` selects the second one of its name."""
+        """Return the held queue for a row that the broker has refused.
+
+        With `is_left`, return the queue that ends in `LEFT_SUFFIX`, where the row blocks its key in all topics. The
+        relay chooses it if the refusal may end soon, for example because another relay has the permission to publish.
+        """
         return f"{self.queue}.{digest(destination_of(row))}{LEFT_SUFFIX if is_left else ''}"
 
     async def find_rows_behind_held(
@@ -158,8 +174,8 @@ class RowRouter:
     ) -> dict[int, str]:
         """Return, by index, the held queue for each row that must follow a held row of its key.
 
-        Usually a held row stops only the rows of its key that have the same name (topic). It stops those of all names
-        if it is in a second queue, or in one of the `accepted_queues`, whose name the broker accepts again.
+        Usually a held row blocks only the rows with the same key and topic. It blocks its key in all topics if its
+        queue ends in `LEFT_SUFFIX`, or is one of the `accepted_queues`, whose topics the broker accepts again.
         """
         store = self.registry.held()
         assert store is not None
@@ -170,7 +186,8 @@ class RowRouter:
         for index, row in enumerate(rows):
             if row.key is not None:
                 indexes_by_name.setdefault(destination_of(row), []).append(index)
-        # Each search: the queues, the indexes of the rows to look for, and whether matches go to a second queue.
+        # Each search: the queues, the indexes of the rows to look for, and whether the rows that it finds go to a queue
+        # with `LEFT_SUFFIX`.
         searches = [
             ([queue for queue in for_one_name if queue.endswith(digest(name))], indexes_by_name[name], False)
             for name in indexes_by_name
@@ -186,8 +203,10 @@ class RowRouter:
         return queue_by_index
 
     async def route(self, rows: Sequence[Message], snapshot: OutboxSnapshot | None = None) -> list[RelayResult]:
-        """Return the result for each row: `SEND_HERE`, a `MoveStep`, or None if its relay has a copy in
-        another group.
+        """Return what this relay must do with each row.
+
+        `SEND_HERE` means to send it, and a `MoveStep` to move it to another queue. None means to skip it, because its
+        owner reads a copy in another consumer group.
         """
         snapshot = snapshot or await self.snapshot()
         results: list[RelayResult] = [None] * len(rows)
@@ -279,9 +298,11 @@ class RowRouter:
             await unit.finish(ACK)
 
     def _headers_with_group(self, row: Message) -> Headers:
-        """Return a row's headers.
+        """Return the headers for a row that is moved to another queue.
 
-        If it has no known relay, add this relay's group and the row's time, for `is_duplicate`.
+        If the row has no known owner, add `SORTED_HEADER` with this relay's group and the row's time, for
+        `is_duplicate`. A relay that reads Postgres's write-ahead log instead of a table (`KnownRelay.emit`) never adds
+        the header.
         """
         if self._own_relay.emit or (origin := origin_of(row)) is None or owners_of(origin, self._relays):
             return row.headers
@@ -297,9 +318,9 @@ class RowRouter:
         return any(relay.alive and relay.app == origin.app for relay in owners_of(origin, self._relays))
 
     async def adopt(self) -> OutboxSnapshot:
-        """Take over the queues that are meant for this relay and have no running one, and report the others.
+        """Move the rows of queues that no running relay reads to this relay's target queue, if it may send them.
 
-        Return the snapshot that was read before any rows were moved.
+        Report the rows that have no running owner. Return the snapshot that was read before any rows were moved.
         """
         snapshot = await self._read_snapshot()
         strays: list[Origin] = []
@@ -352,10 +373,10 @@ class RowRouter:
 
 
 def is_duplicate(row: Message, relays: Sequence[KnownRelay]) -> bool:
-    """Return whether a row that was handed over without a known relay is a copy that another group sends.
+    """Return whether a row that was moved without a known owner is an extra copy, because another group sends it.
 
     It repeats the decision of `route` with the relays that are known now, for the group and the time in the row's
-    header.
+    `SORTED_HEADER`.
     """
     if not (header := row.headers.raw(SORTED_HEADER)) or (origin := origin_of(row)) is None:
         return False

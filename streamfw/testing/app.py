@@ -210,8 +210,7 @@ class TestApp(Observations):
         if self._state is not None:
             bind_state(built, self._state)
         self._recorders = []  # a recorder for each subscriber
-        # The table routes, by broker.
-        # A *route* sends the messages of a name to a table of the user's.
+        # The table routes, by broker. A route sends the messages of a name to a table of the user's.
         self._routes = {name: path.routes for name, path in built.publish_paths.items() if path.routes}
         self._expected = ExpectedMessages(self._recorders)  # what live brokers have yet to deliver
         dead_letter_targets: set[tuple[str, str | None]] = set()  # the (broker, name) of each subscriber's dead letters

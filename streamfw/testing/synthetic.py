@@ -10,6 +10,8 @@ are also examples: complete, small, and passing the conformance suite.
   connection ends all of them. It shows buffers, multiple acknowledgements, and deliveries of a lost channel.
 
 Both can fail on request (`revoke`, `cut`, `outage`), so you can test how your program reacts.
+
+The code is in ``_positional.py`` and ``_push.py``.
 """
 
 from __future__ import annotations

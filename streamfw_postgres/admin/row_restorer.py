@@ -1,8 +1,8 @@
 """Requeues a dead letter that was a row of an own table, a table of the user's service that serves as a queue.
 
-Such a dead letter has a JSON copy of its row. If the table still has the row, it is made pending again, and otherwise
-the copy is inserted. The core's `restore_row` decides that, and this module supplies the statements. They run in the
-transaction that removes the dead letter.
+Such a dead letter has a JSON copy of its row. If the table still has the row as a finished one, it is made pending
+again. Otherwise the copy is inserted. The core's `restore_row` decides that, and this module supplies the statements.
+They run in the transaction that removes the dead letter.
 """
 
 from __future__ import annotations

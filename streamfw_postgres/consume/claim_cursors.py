@@ -6,8 +6,9 @@ and the cost would be quadratic. So a claim starts at a *cursor*: behind the las
 priority.
 
 Rows can still appear before a cursor: ids commit out of order, leases end, and retries come back. Once a second, a
-statement called the *tick* reads the index from its beginning and returns the lowest available id of each priority. The
-cursor moves back to it. So such a row waits for one tick at most. Order by key needs more: see `keyed_starts`.
+statement called the *tick* (in ``statements.py``, timed by ``timing.py``) reads the index from its beginning and
+returns the lowest available id of each priority. The cursor moves back to it. So such a row waits for one tick at most.
+Order by key needs more: see `keyed_starts`.
 
 A claim gets the cursors as *ranges*: ``(priority, after id, below priority)``. With cursors at id 70 for priority 0 and
 at id 40 for priority 5, the ranges are ``(lowest, 0, 0)``, ``(0, 70, 5)`` and ``(5, 40, highest)``. They cover all

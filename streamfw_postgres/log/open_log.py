@@ -103,7 +103,7 @@ class OpenLog(ReadableLog):
                 survey.scans.append(Scan(first, first + len(key_hashes) // 8, key_hashes))  # 8 bytes per hash
         # If `due` is not positive and nothing was scanned, due rows have stayed in the intake because another
         # transaction has locked them. Poll again in 50 ms, instead of at once.
-        if due is not None:  # rows that are due and did not move are locked
+        if due is not None:
             survey.due = due if due > 0 or survey.scans else 0.05
         if self._unwatch is None:  # a one-off survey, and not that of a running reader
             return survey

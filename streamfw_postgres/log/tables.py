@@ -1,5 +1,7 @@
-"""The migrations of log tables, which keep messages in order, like a Kafka topic. They create the tables and SQL
-routines.
+"""The migrations of log tables, which keep messages in order, like a Kafka topic.
+
+This module loads them. The tables and the SQL routines that are described here are in ``migrations/log/01_tables.sql``,
+and ``migrations/sqs/02_aging.sql`` replaces the routine ``log_admit``.
 
 Records get their offsets under one advisory lock per log, which is held until the commit. So offsets have no gaps, and
 a reader never passes an offset that is committed later.

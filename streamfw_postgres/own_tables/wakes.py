@@ -1,10 +1,10 @@
 """Wakes the subscribers of an *own table*, a table of the user's service, when another program's transaction commits
 rows into it.
 
-Such a transaction calls the SQL function ``wake_table``. The notification must wait for the commit, which a deferred
-trigger does (see ``migrations/queues/07_wakes.sql``). streamfw never alters the user's table, so that trigger is on a
-table of streamfw. ``wake_table`` inserts a row there and deletes it at once. The trigger fires at the commit all the
-same.
+Such a transaction calls the SQL function ``wake_table``, which is in ``migrations/table_wakes/01_trigger.sql``. The
+notification must wait for the commit, which a deferred trigger does (see ``migrations/queues/07_wakes.sql``). streamfw
+never alters the user's table, so that trigger is on a table of streamfw. ``wake_table`` inserts a row there and deletes
+it at once. The trigger fires at the commit all the same.
 """
 
 from __future__ import annotations

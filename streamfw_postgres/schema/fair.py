@@ -11,8 +11,9 @@ The turn is stored as the message's priority, in a range above the priorities th
 the same index as for other queues, in the same way. A message with a priority of its own comes before all turns. A
 group is fair if its `usual_priority`, the default for its messages, is `FIRST_TURN`.
 
-A trigger finds the turn, because a trigger sees the rows that the same statement has already inserted. It does not run
-for other queues. It reads only the messages after the current turn, so it does not walk over finished ones.
+The trigger ``find_turn`` (in ``migrations/queues/06_order.sql``, with the function ``make_fair``) finds the turn,
+because a trigger sees the rows that the same statement has already inserted. It does not run for other queues. It reads
+only the messages after the current turn, so it does not walk over finished ones.
 
 A delayed message gets its turn when it is due. Messages from before the queue was fair get their turns in the commit
 that makes it fair.

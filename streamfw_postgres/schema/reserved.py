@@ -12,6 +12,9 @@ of an earlier release runs, all sources use its limit to decide which of them st
 A source of an earlier release must keep its last permit. Otherwise its workers would wait for ever with the messages
 that they have claimed. So if those sources have one permit each and no permit is left, a new process does not reserve
 permits. It divides the limit as they do, and stands by.
+
+The SQL functions ``reserve_permits`` and ``share_keys`` are in ``migrations/queues/11_reserved_permits.sql``.
+``rates/store.py`` runs the statements below, and decides whether a process reserves or divides.
 """
 
 from __future__ import annotations

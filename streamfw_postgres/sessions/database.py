@@ -204,7 +204,7 @@ class Database:
                 raise BrokerUnavailable(str(error)) from error.__cause__
             # This raises if ordinary logins are refused too, and then replication is not the reason. Otherwise try once
             # more.
-            await self.direct._try_login()  # if all connections are refused, replication is not the reason
+            await self.direct._try_login()
             connection = await self.direct._connect_for_replication(purpose, settings)
         self._has_replicated = True
         self._sessions[connection] = self.direct.watch.identity

@@ -1,7 +1,7 @@
 """The migrations of journals, which create their tables and SQL routines.
 
-A journal is the append-only record in which the processes of a shared group keep their claims and progress.
-`journal.PostgresJournal` calls the routines.
+A journal is the append-only record in which the processes of a shared group keep their claims and progress. The
+routines that are described here are in ``migrations/journal/01_tables.sql``, and `journal.PostgresJournal` calls them.
 
 Appends must be in order and durable, but should not wait for the disk one after another. So an append has two
 transactions:

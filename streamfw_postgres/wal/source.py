@@ -129,9 +129,10 @@ class WalSource(Source, Followable):
 
     async def fetch(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
         """Wait for changes that may be handled now, and return them."""
-        # A paused pump fetches only to learn of an error. Otherwise the changes that have arrived come before it.
+        # A paused pump fetches only to learn of an error. Otherwise the changes that have arrived come before the
+        # error.
         if self._pausing_shards and not self._is_stopped:
-            self._raise_permanent_error()  # otherwise the changes that have arrived come first
+            self._raise_permanent_error()
         while (
             self._is_stopped
             or self._is_early

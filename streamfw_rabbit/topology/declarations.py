@@ -132,7 +132,7 @@ def plan_of(subscription: Subscription, settings: Settings) -> TopologyPlan:
         declare=source.declare or settings.declare,
         arguments=arguments,
         # `exact_text`, because aiormq would declare `str()` of an enum's member, not its value.
-        exchange=exact_text(subscription.name) if is_plain_name else None,  # aiormq would declare the `str` of a member
+        exchange=exact_text(subscription.name) if is_plain_name else None,
         bindings=source.bindings(),
         dead_letter=subscription.listed_at if failing is None else None,
     )

@@ -7,9 +7,9 @@ A group's messages are in two streams: the name's shared stream (``STREAM`` in L
 A pending entry is *free* if it waits for the next claim. That is so if it belongs to the pseudo-consumer ``released``,
 or if its consumer has died and its lease has expired.
 
-The scripts take the keys of `script_keys`, and then the group and an empty consumer name as arguments. `layout` lists
-the keys, and `consume.scripts` explains the Lua helpers. In Lua, a pending entry is the list of its id, consumer, idle
-time and delivery count.
+Except for `_LIST_GROUPS`, the scripts take the keys of `script_keys`, and then the group and an empty consumer name as
+arguments. `layout` lists the keys, and `consume.scripts` explains the Lua helpers. In Lua, a pending entry is the list
+of its id, consumer, idle time and delivery count.
 """
 
 from __future__ import annotations
@@ -216,7 +216,7 @@ async def queues(client: RedisClient, subscriptions: Sequence[Subscription]) -> 
     """Return the status of all groups and channels that streamfw knows on the server; see `Administration.queues`."""
     statuses = []
     keys = await client.call("SMEMBERS", client.key(b"streamfw:names"))
-    # The set has every name that streamfw has used.
+    # The set has the names in use, except those of replies. `withdraw` removes a name with its last group.
     for name in sorted(to_text(client.layout_key(key)) for key in keys):
         groups = await client.run(_LIST_GROUPS, (to_bytes(name),))
         if isinstance(groups, int):  # a channel, with its number of subscribers

@@ -12,6 +12,9 @@ Other outcomes (a retry, a dead letter) have no effect after the row was lost.
 Rows are identified by their id, message id and timestamp. The last two form the row's `Version`. The id alone is not
 enough: a database that was restored from a dump uses ids again, and a unique message that was published again has a
 later timestamp.
+
+This module only remembers the rows. Each back end removes them in its `LeaseTable.remove_late_successes`, for example
+in ``streamfw_postgres/consume/settling.py``.
 """
 
 from __future__ import annotations

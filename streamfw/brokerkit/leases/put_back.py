@@ -9,6 +9,9 @@ all processes skip its key.
 Requeueing has two steps. `add` takes the messages from the *pump*, the subscriber's loop, and `store` writes them
 later. A claim between the two steps would take later rows of the same keys out of order. So each claim first waits for
 `store`, and a claim that is already under way releases such rows.
+
+This module has only the buffer between the two steps. ``source.py`` creates it, and supplies the function that writes
+the rows.
 """
 
 from __future__ import annotations

@@ -1,8 +1,12 @@
-"""Polls all of a connection's queues in the standard table with one read, and wakes the sources that have messages.
+"""Finds out with one read which subscribers of a connection have messages, and wakes their sources.
 
-SQLite and MySQL send no notifications. Without this poller, each source (the object that fetches one subscriber's
-messages) would poll with a claim, which is a write transaction. The result is only a hint: each source still claims by
-itself about every `SOURCE_POLL_SECONDS`.
+A *source* fetches the messages of one subscriber, from the rows of its consumer *group* in the table
+``streamfw_message``. SQLite and MySQL send no notification when a row arrives. Without this poller, each source would
+have to poll by trying to claim rows, which is a write transaction. A poll is only a hint: each source still tries to
+claim about every `SOURCE_POLL_SECONDS`.
+
+In the code, ``readers`` are the sources, and a ``consumer`` is the id of a group. A row is *free* if it is neither
+delayed nor under an unexpired lease, so that a source can claim it now.
 """
 
 from __future__ import annotations
@@ -21,9 +25,9 @@ from .standard_rows import StandardRows
 
 SOURCE_POLL_SECONDS: Final = 1.0
 _QUEUES_PER_STATEMENT: Final = 100
-# For the group with the id ``{id}``: that id, the id of a row that is free now, and the earliest due time of a delayed
-# row. The ``?`` is now. The queries of all groups are joined by ``union all``, because a join with the table of groups
-# could not use an index range.
+# Polls the group ``{id}``. Returns the group's id, the id of one free row, and the earliest due time of a delayed row.
+# The parameter ``?`` is the current time. The queries of all groups are joined by ``union all``, because a join with
+# the table of groups could not use an index range.
 _POLL_GROUP: Final = """
 select {id}, (select id from {table} where consumer = {id} and due is null
     and (leased_until is null or leased_until <= ?) limit 1),
@@ -31,10 +35,10 @@ select {id}, (select id from {table} where consumer = {id} and due is null
 
 
 class QueuePoller:
-    """Wakes the sources in `readers` that have messages. `readers` is the connection's live mapping from each source to
-    its statements.
+    """Polls for all sources of one connection, and wakes those that have messages.
 
-    It polls after `poll_soon`, and at the intervals of `PollInterval`.
+    `readers` maps each source to its `StandardRows`, which has the id of its group. The connection keeps this mapping
+    up to date. The poller runs after `poll_soon`, and at the intervals that `PollInterval` derives from `poll`.
     """
 
     def __init__(self, database: Database, readers: Mapping[Neighbour, StandardRows], poll: float) -> None:
@@ -43,7 +47,7 @@ class QueuePoller:
         self._poll = poll
         self._poll_requested = asyncio.Event()
         self._interval = PollInterval(poll)
-        self._free_rows: set[int] = set()  # the ids that the last poll has found
+        self._free_rows: set[int] = set()  # the ids of the free rows that the last poll has found
 
     def start(self, tasks: Supervisor) -> None:
         """Poll until `tasks` ends. Calling it again does nothing."""
@@ -67,13 +71,13 @@ class QueuePoller:
                 source.wake(waits[consumer])
 
         now = asyncio.get_running_loop().time()
-        # Only a new row counts: one that stays, as in a paused queue, is no traffic.
+        # Poll more often only after a new free row. A row that stays, as in a paused queue, is not traffic.
         if self._free_rows - previous_free_rows:
             self._interval.record_hit(now)
         return self._interval.next_delay(now)
 
     async def _seconds_until_due(self, consumers: list[int]) -> dict[int, float]:
-        """Return the seconds until the next message, for the groups that have one. Record their free rows."""
+        """Return the seconds until the next message by group id, for the groups that have one. Update `_free_rows`."""
         table = self._database.dialect.indexed("streamfw_message", "streamfw_message_next")
 
         async def work(session: Session) -> dict[int, float]:

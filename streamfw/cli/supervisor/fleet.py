@@ -11,7 +11,8 @@ once, not once per worker.
 When a worker ends, its slot acts on the cause:
 
 - It ran and crashed, it was killed while starting, or no process could be created: start another after a growing,
-  jittered delay. If the very first process cannot be created, the fleet ends with exit code 1.
+  jittered delay. But if no process can be created before any worker has run, the fleet ends with exit code 1. That
+  includes restarts.
 - It exits with `REPLACE_EXIT_CODE`, because a task was stuck: start another at once.
 - It exits with `QUEUES_EMPTY_EXIT_CODE`, because ``--until-empty`` has found the queues empty: the slot is done. The
   fleet ends with its last slot.

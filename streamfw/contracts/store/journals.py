@@ -1,13 +1,15 @@
-"""The contract of a store for journals, in which the readers of a shared log agree on who has which message.
+"""The contract of a store through which many processes agree on which of them handles which message of a log.
 
-A journal is a sequence of numbered rows. Each reader keeps a copy of its group's state, and applies the rows to that
-copy. A *snapshot* is that state after some row.
+A log such as a Kafka topic cannot hand out single messages. With `Shared`, the workers of many processes claim single
+messages of it all the same. The processes of a consumer group coordinate through a *journal*: a sequence of numbered
+rows in a database, the store.
 
-All I/O raises `BrokerError`. Its subclass `Removed` is in `streamfw.contracts.logs`.
+Each process has a *reader* of the journal, which appends the process's claims and settlements as rows. Each reader also
+keeps a copy of the group's state, and applies the rows to that copy. All readers apply the same rows in the same order,
+so they reach the same state. A *snapshot* is that state after some row. It lets the store delete older rows.
 
-A shared log is a log such as a Kafka topic whose single messages are claimed by the workers of many processes
-(`Shared`). Each process has a *reader*. A reader appends its claims and settlements as rows. All readers apply the same
-rows in the same order, so they reach the same state.
+All I/O raises `BrokerError`. Its subclass `Removed`, in `streamfw.contracts.logs`, means here that the journal does not
+exist.
 """
 
 from __future__ import annotations
@@ -23,8 +25,10 @@ __all__ = ["Journal", "JournalStore", "Tail"]
 
 
 class Tail(msgspec.Struct):
-    """Consecutive rows of a journal, the time of each row, and the store's current time (`now`). Times are
-    microseconds since 1970."""
+    """Consecutive rows of a journal, as `Journal.exchange` returns them.
+
+    `times` has the time of each row, and `now` is the store's current time. Both are in microseconds since 1970.
+    """
 
     times: Sequence[int]
     rows: Sequence[bytes]
@@ -32,11 +36,11 @@ class Tail(msgspec.Struct):
 
 
 class Journal(ABC):
-    """The numbered rows of one group, opened for one reader.
+    """The journal of one consumer group, opened for one reader.
 
-    A reader names the last row that it has applied by its number (`seen`) and its time (`stamp`). That row may have
-    been deleted after a snapshot, or lost in a crash of the store. `exchange` and `save` then write nothing and return
-    None.
+    The reader passes the number (`seen`) and the time (`stamp`) of the last row that it has applied to `exchange` and
+    `save`. That row may have been deleted after a snapshot, or lost in a crash of the store. Both methods then write
+    nothing and return None.
 
     `poll` is the number of seconds that an idle reader waits before it polls for new rows again.
     """
@@ -46,7 +50,7 @@ class Journal(ABC):
     def serve(self, term: float) -> None:  # noqa: B027 - optional
         """Tell the journal that the reader's leases last `term` seconds.
 
-        `exchange` renews them, so it must not hang for that long.
+        The reader renews them through `exchange`, so that method must not hang for that long.
         """
 
     @abstractmethod
@@ -86,7 +90,7 @@ class Journal(ABC):
 
 
 class JournalStore(Contract):
-    """For a connection that stores journals."""
+    """A connection that can store journals."""
 
     @abstractmethod
     async def open_journal(self, identity: str, group: str, create: bool = True) -> Journal:

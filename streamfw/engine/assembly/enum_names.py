@@ -4,17 +4,12 @@ A member means its value. But an f-string turns a member of ``class Queues(str, 
 to 0.9.0 that text went into stored names: those of dead letters, inbox marks, limits, and some sources themselves.
 Where such a subscriber has worked, the member stays in its declaration, so that those names stay too.
 
-    source                                                       the member
-    ----------------------------------------------------------   ----------
-    a plain name on Kafka or RabbitMQ                            its value
-    a Topic without a pattern                                    its value
-    Queue, Channel, and a RabbitQueue without bindings           its value, with a warning
-    RabbitQueue or Stream whose Exchange has such a name too     its value
-    any other                                                    stays
+Only two kinds of sources get the member's value as their name: a plain name on Kafka, and a `Topic` without a pattern.
+Any other source keeps the member as its name. A `Shared` is treated like its log. Members in the `_EXTRA_NAME_FIELDS`
+of a source are always replaced.
 
-In the table, "its value" means that the member is replaced by its value, and "stays" that it is not. A "member" in this
-module is always a member of such an enum, whose f-string differs from its value (`is_misformatted`). `exact_text`
-returns a member's value as a plain `str`.
+A "member" in this module is always a member of such an enum, whose f-string differs from its value (`is_misformatted`).
+`exact_text` returns a member's value as a plain `str`.
 """
 
 from __future__ import annotations
@@ -56,7 +51,10 @@ def with_plain_names(
 
 
 def _plain_source(source: object, url: str) -> object:
-    """Return the source with values in the place of members, as the table above says. `url` is that of its broker."""
+    """Return the source with values in the place of members, as the module docstring says.
+
+    `url` is that of its broker.
+    """
     if isinstance(source, str):
         return exact_text(source) if url.startswith("kafka") else source
     if hasattr(source, "log") and (log := _plain_source(source.log, url)) is not source.log:  # a `Shared`

@@ -56,8 +56,8 @@ class Requester:
             name = name_text(name)
         if type(timeout) not in (int, float) and not hasattr(timeout, "__float__"):
             raise not_seconds_error(f"the timeout of the request to {name!r}", timeout)
-        # Waiting for a broker that is unreachable counts towards the timeout.
-        # Set while the broker has been unreachable since the app started.
+        # Waiting for a broker that is unreachable counts towards the timeout. `startup_gate` is set while the broker
+        # has been unreachable since the app started.
         if self._reachability.startup_gate is not None:
             # `wait` returns the seconds that it has waited.
             timeout -= await self._reachability.startup_gate.wait(timeout)

@@ -62,7 +62,7 @@ class BlockedMessages:
         self._only_refusals_since = 0.0  # the time of the first refusal after the last success
         # Whether there have been refusals and no success for `BLOCKED_AFTER_SECONDS`. After a shorter outage, the next
         # attempt is likely to succeed.
-        self._is_lasting = False  # after a short outage, the next attempt is likely to succeed
+        self._is_lasting = False
 
     def record_outcome(self, message: Message, error: BaseException | None, outcome: Outcome, successes: int) -> None:
         """Record an outcome that is no acknowledgement. `successes`: the subscriber's count of acknowledgements.

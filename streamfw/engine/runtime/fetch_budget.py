@@ -99,10 +99,10 @@ class FetchBudget:
         self.is_probing = False  # one message at a time is fetched; see `StartFailureBreaker`
         # The deliveries that were still in flight when the probing began, because they could not be released. Retries
         # with a long delay are an example.
-        self.in_flight_before_probe = 0  # deliveries that could not be released, such as retries with a long delay
+        self.in_flight_before_probe = 0
         # Asks the source to store the held deliveries, which frees capacity. None if the source cannot do that. See
         # `PumpControl.on_crowded`.
-        self.on_crowded: Callable[[], None] | None = None  # the source's `PumpControl.on_crowded`
+        self.on_crowded: Callable[[], None] | None = None
         self._warned_at = -math.inf  # when `_warn_of_waiting` last logged
 
     def add_in_flight(self, count: int) -> None:

@@ -126,7 +126,7 @@ class Fetcher:
         self._last_seen = (0, plan.clock())  # the count of fetched messages, and the time when a tick first saw it
         # Whether retries wait, and a worker was idle until the current fetch returned. The prefetch does not shrink
         # then.
-        self._was_starved = False  # Retries wait, and workers were idle until the current fetch returned.
+        self._was_starved = False
         self._tick_timer: asyncio.TimerHandle | None = None  # runs while the pump has messages
         self._early_timer: asyncio.TimerHandle | None = None  # set while an early check is scheduled
 

@@ -130,7 +130,7 @@ class TransactionLayer:
                 return NotYet(0.0)  # A message has expired during that wait. The worker settles it as expired.
             worker.start_clock(in_thread=False)
             # The steps so far come from `marks`, and never suspend. Any further step comes from the handler.
-            own_steps = len(run.steps.waiting)  # those of `marks`, which never suspend
+            own_steps = len(run.steps.waiting)
             result = await self._call_inside(run, unit, message)
             if result is not ACK:
                 return result  # leaving without finish rolls back
@@ -228,7 +228,7 @@ class TransactionLayer:
             raise handler_error from handler_error.__cause__
         # The server has refused, so the connection is not broken. The second test is for `UnknownRefusal`, which is
         # both transient and a refusal.
-        if not error.transient or isinstance(error, BrokerRefused):  # an unknown refusal is both
+        if not error.transient or isinstance(error, BrokerRefused):
             return None
         return self._after_break(run.deliveries[0], error)
 

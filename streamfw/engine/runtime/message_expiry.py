@@ -89,7 +89,7 @@ class Expiry:
             self._warn(message, "has no timestamp, so it cannot expire: let its publisher set one")
             return math.inf
         # A timestamp in whole seconds was rounded down, so add one second to it.
-        return timestamp + lifetime + (timestamp % 1 == 0)  # a time in whole seconds was rounded down
+        return timestamp + lifetime + (timestamp % 1 == 0)
 
     def outcome_if_expired(self, worker: WorkerState, message: Delivery) -> Outcome | None:
         """Return the outcome of a message if it has expired. The caller must still pass it through the `Policy`.

@@ -225,7 +225,7 @@ class _SavepointGuard:
                 continue
             # Another call has already refused. Do not call `refuse`, which marks the worker's current call, because the
             # worker may have another message by now.
-            if calls.are_aborted:  # the worker may have another message by now
+            if calls.are_aborted:
                 raise Refused(_ABORTED)
             calls.are_aborted = True
             guard._serializes_calls = True

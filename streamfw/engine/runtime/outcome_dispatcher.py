@@ -200,7 +200,7 @@ class OutcomeDispatcher:
     def _dispatch_dead_letter(self, delivery: Delivery, outcome: DeadLetter, server_rejects: bool) -> None:
         """Leave a dead letter to the broker if it can make one. Otherwise the settler publishes a copy."""
         # For an `on_dead_letter=` handler, a dead letter without a reason stands for a success. So give it a reason.
-        if self._plan.subscription.letters_of is not None and not outcome.reason:  # it would look like a success
+        if self._plan.subscription.letters_of is not None and not outcome.reason:
             outcome = DeadLetter("it gave no reason")
         self.counters.dead += 1
         self.counters.expired += outcome.expired
@@ -244,7 +244,7 @@ class OutcomeDispatcher:
         self._lifecycle.source.note_attempt(delivery)  # Lets the source store the attempt and its delay.
         # `has_turn` lets a due retry run before new messages. If it is set already, a retry has failed again. The retry
         # queue may then admit a new message, so that failing retries do not starve the backlog.
-        if delivery.has_turn:  # it has failed as a retry already, so the backlog may be due for a turn
+        if delivery.has_turn:
             self.retry_queue.record_failure()
             self.budget.wake_fetcher()
         delivery.has_turn = True

@@ -90,7 +90,7 @@ class PumpPlan(msgspec.Struct, kw_only=True):
     dead_letter: Callable[[Delivery, DeadLetter], Awaitable[None]] | None = None
     # The observers that still want to see fetches. A group that is paused and resumed gets a new pump, which shares
     # this list with the old one.
-    watches: list[FetchObserver] = []  # those that have not ended; the pumps before and after a pause share the list
+    watches: list[FetchObserver] = []
     clock: Callable[[], float] = time.monotonic
     reachability: Reachability = msgspec.field(default_factory=Reachability)  # shared by all users of the broker
 

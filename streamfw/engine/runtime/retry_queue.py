@@ -25,7 +25,7 @@ from .worker_pool import WorkerPool
 
 # Each search of the backlog reads the whole queue. So a long queue is not searched after every failure, but at most
 # this often while all its messages run once.
-MAX_SEARCHES_PER_ROUND: Final = 100  # searches of the backlog per round of the queue; each reads the whole queue
+MAX_SEARCHES_PER_ROUND: Final = 100
 
 
 class RetryQueue:

@@ -26,7 +26,7 @@ class RunningComponents:
         self._opened: list[Component] = []
         self._tasks: dict[asyncio.Task[None], Component] = {}  # the tasks of `Component.run`
         # Runs those tasks. It is not a component's own supervisor, because a component may also run in another app.
-        self._supervisor = Supervisor()  # not the component's own, because a component may also run in another app
+        self._supervisor = Supervisor()
 
     async def open(self, component: Component, app: RunningApp) -> None:
         """Call `Component.begin`. If that fails, close what the component has opened so far, and raise the error."""

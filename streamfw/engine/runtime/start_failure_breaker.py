@@ -62,7 +62,7 @@ class StartFailureBreaker:
         self._outcomes_seen = 0  # the number of outcomes at the last check
         # The count of releases when the breaker last tripped. Each failure to start counts as a release, so a different
         # count shows a new failure.
-        self._releases_seen = 0  # when it last tripped; each failure to start counts as a release
+        self._releases_seen = 0
         self._timer: asyncio.TimerHandle | None = None  # the end of the current cooldown
 
     def check(self) -> None:
@@ -136,7 +136,7 @@ class StartFailureBreaker:
 
     def _forget_trouble(self) -> None:
         """Stop reporting the failure to start in health, if the pump has no message that could show a recovery."""
-        if not self._budget.in_flight:  # No message is left that could show a recovery.
+        if not self._budget.in_flight:
             self._dispatcher.troubles.pop(STARTING_HANDLERS, None)
 
     def _reset(self) -> None:

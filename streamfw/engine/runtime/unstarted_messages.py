@@ -76,7 +76,7 @@ class UnstartedMessages:
     def _earliest_due(self, messages: list[Delivery]) -> float:
         # For a row of an own table, `due_again` is the time at which the row became due. The user's service may change
         # that time, so the row's headers do not count.
-        if self._is_own_table:  # the service may change a row's time, so its headers do not count
+        if self._is_own_table:
             return min([row.due_again() for row in messages], default=math.inf)
         return earliest_due(messages)
 

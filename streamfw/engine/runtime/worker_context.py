@@ -1,8 +1,9 @@
 """Keeps the context variables of one handler's call from leaking into the next call of the same worker.
 
 A worker is one task that runs many messages, so a `ContextVar` that a handler sets would stay set. A new context for
-each message would be too slow. So the worker takes a `baseline_context`, and compares with it after each call
-(`context_if_unchanged`). Once a handler has changed the context, its calls are wrapped with `in_own_context`.
+each message would be too slow. So the worker (in ``worker_pool.py``) takes a `baseline_context`, and compares with it
+after each call (`context_if_unchanged`). Once a handler has changed the context, its calls are wrapped with
+`in_own_context`.
 
 The module also has `yield_to_loop`, the cheapest way to yield to the event loop.
 """

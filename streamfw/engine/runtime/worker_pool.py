@@ -66,7 +66,7 @@ CANCEL_INTERVAL = 1.0  # seconds between two cancellations of a handler that ign
 THREAD_WARNING_INTERVAL = 30.0  # seconds between two log records about handlers in threads
 # The seconds for which the workers together may run without letting the event loop iterate. An iteration costs 2 us,
 # which is 0.2 per cent of this.
-SLICE_SECONDS = 0.001  # seconds per iteration of the event loop (an iteration costs 2 us: 0.2 per cent)
+SLICE_SECONDS = 0.001
 
 
 class PoolCallbacks(msgspec.Struct, frozen=True):
@@ -115,9 +115,9 @@ class WorkerPool:
         self.quota_member = None if plan.limiter is None else plan.limiter.member
         self.snapshots = MessageSnapshots(plan.has_middleware)  # undoes a failed call's changes to its message
         self.ready: deque[Delivery] = deque()  # the messages that wait for a worker, in order
-        # Due retries stand at the head of `ready`. `RetryQueue` starts its search for their end at this index. It is
-        # reset when other messages are put first.
-        self.retry_queue_bound = 0  # `RetryQueue` is at most this long; reset when other messages are put first
+        # At most this many due retries stand at the head of `ready`. `RetryQueue` starts its search for their end at
+        # this index, which is reset when other messages are put first.
+        self.retry_queue_bound = 0
         self.workers: set[WorkerState] = set()  # the state of each worker
         self.idle_signals: list[Signal] = []  # one for each worker that waits for work
         # The ready messages while the workers are paused, and otherwise None.
@@ -133,7 +133,7 @@ class WorkerPool:
         self.expiry = Expiry(plan)
         # Until this time of the clock, a worker may start a message without calling `may_start`. It is the end of the
         # source's valid claims, or minus infinity while there are postponed messages.
-        self.skip_checks_until = math.inf  # by the clock; before a later start, a worker calls `may_start`
+        self.skip_checks_until = math.inf
         self._claims_valid_until = math.inf  # by the clock; see `PumpControl.claims_valid_for`
         self._check_claims: Callable[[], None] = lambda: None  # the source's function that marks its lost deliveries
         self.in_doubt = False  # the source has paused the workers, because another process may have its deliveries
@@ -404,7 +404,7 @@ class WorkerPool:
         next at once. If all freed their payloads first, the following allocations would start the garbage collector.
         """
         # A reserved message without a lane comes from `reserve`. Its transaction may be open, so it must start at once.
-        has_reserved = bool(worker.reserved) and worker.reserved[0].lane is None  # that message must start at once
+        has_reserved = bool(worker.reserved) and worker.reserved[0].lane is None
         if self._slice_owner is worker and not has_reserved:
             await yield_to_loop()
         return self._start_slice(worker)

@@ -54,7 +54,7 @@ class BatchWorkerPool(WorkerPool):
         self.hurry_count = 0  # each call of `hurry` changes it, which ends the lingering
         # Set if a batch has lingered, and was put back because all workers of its template were busy. The next batch
         # then does not linger again.
-        self._has_lingered = False  # The next batch has had its wait, and then found its template's workers busy.
+        self._has_lingered = False
         # Workers that wait for more messages. Each arrival wakes all of them before idle workers. Messages that fit
         # into none of their batches are left for an idle worker.
         self.lingering: set[Signal] = set()
@@ -348,7 +348,7 @@ class BatchWorkerPool(WorkerPool):
         except BaseException as error:
             result = self.result_of_error(worker, error)
         # If the worker's coroutine is being closed, it no longer runs in its own context, and the reset would fail.
-        if not worker.stop_reasons:  # a coroutine that is being closed has left its context
+        if not worker.stop_reasons:
             BATCH_CALL.reset(token)
         return result
 

@@ -50,7 +50,7 @@ class SharedWorkerPool(BatchWorkerPool):
         self._group_size = self.batch.size  # the current limit of a group; it adapts to the handlers' speed
         # The messages that must run alone, because they have failed in a group. They are kept by message id, because
         # the source may deliver a message again.
-        self._run_alone_ids: set[str] = set()  # message ids, because the source may deliver a message again
+        self._run_alone_ids: set[str] = set()
         self._contended_until = -math.inf  # no transaction is shared before this time
 
     def _collect(self, messages: list[Delivery]) -> None:

@@ -4,9 +4,10 @@ A *template* is a subscriber with many subscriptions, such as one per tenant, wh
 subscriptions each fetched a full prefetch for 4 workers, the process would hoard messages that others could handle.
 
 So the template has a *capacity*: its free workers, plus the further calls that they can soon start
-(`WorkerQuota.calls_ahead`). Fetched messages that wait for a worker use that capacity. Without capacity, a subscription
-waits in the `FetchQueue` before its next fetch. Each handler that ends *admits* one subscription, which may then fetch.
-It is the subscription with the fewest running handlers, and among equals the one whose last handler started earliest.
+(`WorkerQuota.calls_ahead`). Fetched messages that wait for a worker use that capacity. ``worker_quota.py`` computes it.
+Without capacity, a subscription waits in the `FetchQueue` before its next fetch. Each handler that ends *admits* one
+subscription, which may then fetch. It is the subscription with the fewest running handlers, and among equals the one
+whose last handler started earliest.
 
 An admitted fetch reserves no capacity, because the fetch of a subscription without messages never returns. So if the
 capacity is still free after `pace` seconds, twice as many subscriptions are admitted, and so on. For the same reason,

@@ -623,7 +623,7 @@ def with_limits(call: Call, limiter: Limiter, batch: bool) -> Call:
         finally:
             # An abandoned thread still runs the handler. Its permits are not released, and end as after a kill of the
             # process.
-            if worker.abandoned_thread is None:  # otherwise the handler still runs, and its permits end as after a kill
+            if worker.abandoned_thread is None:
                 limiter.release(single_message)
             if member is not None:
                 member.finish_call(time.monotonic() - started_at)

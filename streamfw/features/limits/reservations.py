@@ -426,7 +426,7 @@ class Reservations:
         lease.is_fresh = True
         # A process that has requested nothing starts no further handler. So waiting processes get the permits that its
         # handlers free.
-        usable = bool(wanted and lease.permits)  # otherwise waiting processes get those that handlers free
+        usable = bool(wanted and lease.permits)
         if usable:
             gate.reserved_until = sent_at + valid_seconds
         lease.is_waiting = not usable if wants_more else lease.is_waiting

@@ -64,7 +64,7 @@ async def is_paused(schedule: Schedule, subscriber: ScheduleSubscriber, store: C
         return True
     # Ask the store too. A subscriber notices a stored pause only after seconds, and the task's subscriber may be in
     # another process.
-    try:  # a subscriber notices a stored pause only after seconds, and that of the task may be in another process
+    try:
         stored_pauses = await store.pauses() if isinstance(store, PauseStore) else ()
     except BrokerRefused:  # `PausePoller` warns of it
         return False

@@ -66,7 +66,7 @@ class Backlog:
         self.scanned: dict[int, int] = {}  # by partition: the next address to index
         # By partition: the end address and the `Scan.term` of the last scan. A term, such as Kafka's leader epoch, lets
         # the log tell later whether it still has the scanned records.
-        self.terms: dict[int, tuple[int, int]] = {}  # the end and the term of each partition's last scan
+        self.terms: dict[int, tuple[int, int]] = {}
         self.log_starts: dict[int, int] = {}  # by partition: the first address that the log still has
         self.waiting = 0  # the number of listed waiting messages
 

@@ -85,9 +85,9 @@ class ClaimResult(msgspec.Struct, gc=False):
     at: int  # the store's time at the claim
 
 
-# The result of a request, by its type. `Claim`: a `ClaimResult`. `Finish` and `Return`: the addresses that the claim no
-# longer had. `Extend` and `SetAttempts`: a `ClaimStatus`. `Trim`: the number of dropped messages. `Renew` and `Seek`:
-# whether it took effect. `Scan` and `Refill`: None.
+# The result of a request, by its type. `Claim`: a `ClaimResult`. `Finish`: the unfinished addresses that the claim had
+# lost. `Return`: the addresses that the claim did not have. `Extend` and `SetAttempts`: a `ClaimStatus`. `Trim`: the
+# number of dropped messages. `Renew` and `Seek`: whether it took effect. `Scan` and `Refill`: None.
 RequestResult: TypeAlias = ClaimResult | list[int] | ClaimStatus | int | None
 
 
@@ -107,9 +107,9 @@ class StateMachine:
         self.seeks = 0  # the number of applied seeks
         self.scanner = 0  # the writer of the last scan or refill that had an effect
         self.scanned_at = 0  # `now` at that scan or refill
-        # The id of the newest lease that holds retries or one extended message. These ids count down from -1, so they
-        # differ from all claim tokens.
-        self.last_pause = 0  # the id of the newest lease that is no claim; these ids count down from -1
+        # The id of the newest lease that is not a claim, but holds retries or one extended message. These ids count
+        # down from -1, so they differ from all claim tokens.
+        self.last_pause = 0
         self.locked_requeues = 0  # how often messages were requeued to a key that stayed locked; not stored
         self.requeued_at: dict[int, int] = {}  # by address: since when a tried message waits, for its age; not stored
 

@@ -39,7 +39,7 @@ from streamfw.unit_of_work import add_step
 from streamfw.vocabulary.middleware import Next
 
 # Seconds until the next try, while an earlier message of the same key waits for its mark.
-_HELD_BACK_RETRY_SECONDS: Final = 0.1  # until the next try, while an earlier message of the lane waits for its mark
+_HELD_BACK_RETRY_SECONDS: Final = 0.1
 
 
 class BaseMode(ABC):

@@ -65,8 +65,7 @@ def generate_call(reader: ParameterReader, body: BodyDecoding, *, by_keyword: bo
     lines.append(f"    return {call_code}")
     source_code = "\n".join(lines) + "\n"
     filename = f"<call of {reader.where}>"
-    # Tracebacks then show the lines.
-    # (size, no modification time, lines, name).
+    # Tracebacks then show the lines. The entry is (size, no modification time, lines, name).
     linecache.cache[filename] = (len(source_code), None, source_code.splitlines(True), filename)
     exec(compile(source_code, filename, "exec"), reader.names)
     call: Call = reader.names["call"]

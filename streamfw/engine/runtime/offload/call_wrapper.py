@@ -1,6 +1,7 @@
 """The context manager around each call of a blocking (`def`) handler, in a thread and in a child process alike.
 
-By default it does nothing. The Django integration sets one, to look after the database connections of each thread.
+By default it does nothing. ``integrations/django/connections.py`` sets one, to look after the database connections of
+each thread.
 """
 
 from __future__ import annotations

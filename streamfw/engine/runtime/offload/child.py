@@ -188,7 +188,7 @@ def _exit_on_hangup(fd: int) -> None:
     """Wait until the parent's end of the socket is closed, and exit. Runs in a thread."""
     poll = select.poll()
     # With no events requested, `poll` reports only a hang-up or an error. A half-closed socket is no hang-up.
-    poll.register(fd, 0)  # a hang-up is always reported; half-closed sockets are none
+    poll.register(fd, 0)
     poll.poll()
     _exit_now()
 
@@ -258,9 +258,9 @@ def _run_job(functions: list[Callable[..., Any]], job: bytes) -> bytes:
     """Run one job. Return its pickled result or error."""
     try:
         number, args, kwargs, *work = pickle.loads(job)
-        # A parent of release 0.4.0 sends no fourth element. Such a parent starts newer children if the package is
-        # upgraded while it runs.
-        if work:  # a parent of release 0.4.0, which was upgraded while it runs, does not name the message
+        # A parent of release 0.4.0 sends no fourth element, which names the message. Such a parent starts newer
+        # children if the package is upgraded while it runs.
+        if work:
             handler_process.CURRENT_CALL.set(work[0])
         with around_call():
             result: object = functions[number](*args, **kwargs)
@@ -289,7 +289,7 @@ def pickle_error(error: BaseException) -> bytes:
     An error that cannot be pickled and restored is replaced by a `RuntimeError` with its text.
     """
     # Add the hint about calls like `handler.delay()` now, because pickling drops the object that the hint depends on.
-    explain_task_method(error)  # Pickling drops the object that lacks the attribute.
+    explain_task_method(error)
     if not isinstance(error, Outcome):
         error.add_note("in its process:\n" + "".join(traceback.format_exception(error)))
     try:

@@ -56,7 +56,7 @@ class Offload:
         self.processes: ProcessPool | None = None  # set while the app runs, if a handler needs a child process
         # The app's event loop while the app runs. Blocking code uses it to call into the app, but only in the process
         # `pid`.
-        self.loop: asyncio.AbstractEventLoop | None = None  # for blocking callers, in the process `pid`
+        self.loop: asyncio.AbstractEventLoop | None = None
         self.pid = 0  # the process in which `loop` runs
         # The calls in threads that go on although their worker was cancelled.
         self.outliving_calls: dict[WorkerState, ThreadCall] = {}

@@ -177,7 +177,7 @@ class ProcessPool:
             ) from None
         # The call was cancelled, or the child's message cannot be unpickled. The child may still be working or waiting
         # for an answer, so it cannot be reused.
-        except BaseException:  # cancelled, or what the child has sent cannot be unpickled: it may wait for an answer
+        except BaseException:
             child.kill()
             await _await_despite_cancel(child.wait_for_exit())
             raise
@@ -357,10 +357,10 @@ class _ChildProcess(asyncio.Protocol):
             self._transport.abort()
 
     def _is_dead(self) -> bool:
-        # `WNOWAIT` leaves the process unreaped. Its pid must not be reused until its process group was killed.
         if not hasattr(os, "waitid"):  # macOS before Python 3.13: only the socket tells
             return False
         try:
+            # `WNOWAIT` leaves the process unreaped. Its pid must not be reused until its process group was killed.
             return os.waitid(os.P_PID, self.process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
         except ChildProcessError:
             return True

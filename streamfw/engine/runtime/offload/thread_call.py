@@ -1,7 +1,7 @@
 """A handler's call in a thread, as the app's process sees it.
 
 A thread cannot be cancelled, so it may outlive the cancellation of its worker. `Offload.outliving_calls` lists such
-calls through this protocol, and the app uses that list to find stuck threads.
+calls through this protocol, and ``app/stuck_tasks.py`` uses that list to find stuck threads.
 """
 
 from __future__ import annotations
