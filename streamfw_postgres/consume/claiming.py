@@ -201,7 +201,7 @@ class Claimer(Claims[PostgresDelivery]):
         if not self._sql.uses_leases:
             return 0
         rows = await self._connection.fetch(
-            self._sql.find_unseen, self.consumer, claim.token, list(self.rows_to_skip())
+            self._sql.release_unseen, self.consumer, claim.token, list(self.rows_to_skip())
         )
         for priority, row_id in rows:
             self._outcomes.record_returned(priority, row_id, BACK, 0.0)

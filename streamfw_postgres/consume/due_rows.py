@@ -66,7 +66,7 @@ class DueMessages:
         waiting, delayed, _ = await self._host.upkeep.measure_depth(consumer, 1)
         if not waiting and not delayed:
             return []
-        records = await self._host.lookup_trouble.fetch(self._sql, consumer, shards, list(skipped_keys))
+        records = await self._host.scan_connection.fetch(self._sql, consumer, shards, list(skipped_keys))
         rows = [
             (DueRow(row_id, key if self._by_key else None, attempts), is_taken)
             for row_id, key, attempts, is_taken in records
@@ -77,4 +77,4 @@ class DueMessages:
 
     async def filter_unlocked(self, ids: Sequence[RowId]) -> Collection[RowId]:
         """See `DueRowReader.filter_unlocked`."""
-        return [record[0] for record in await self._host.lookup_trouble.fetch(self._host.statements.unlocked, ids)]
+        return [record[0] for record in await self._host.scan_connection.fetch(self._host.statements.unlocked, ids)]

@@ -52,7 +52,7 @@ class SourceHost(SourceOwner, Protocol):
     statements: Statements
     pool: HandlerPool  # for transactional handlers
     sessions: SessionPool  # for claims and settlements
-    lookup_trouble: SharedConnection  # for statements that read whole queues
+    scan_connection: SharedConnection  # for statements that read whole queues
     poller: Poller  # checks idle queues for messages
     upkeep: SourceMaintenance  # renews leases, and measures queues
     address: int

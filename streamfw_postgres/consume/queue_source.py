@@ -140,7 +140,7 @@ class QueueSource(TableSource[PostgresDelivery]):
             self._claimer,
             self._timing,
             self._poll_seconds,
-            connection.lookup_trouble,
+            connection.scan_connection,
             self._wakeup.set,
             self._background_tasks,
         )

@@ -362,7 +362,7 @@ class Statements:
         )
         self.renew = build(_RENEW)
         # Releases the rows of a claim whose reply was lost, and returns them.
-        self.find_unseen = build(_RELEASE_UNSEEN)
+        self.release_unseen = build(_RELEASE_UNSEEN)
         self.depth = build(_DEPTH)
         self.ensure_queue = build("select {schema}.ensure_queue($1)")
         self.remove_group = build("select coalesce({schema}.remove_group($1, $2), 0)")

@@ -56,8 +56,7 @@ class OwnLeaseSource(RowSource):
         self._host = host
         self._own_rows = own_rows
         self.moves = own_rows.moves  # counts failovers
-        # `lookup_trouble` is the connection for statements that read whole queues.
-        self._due_reader = DueOwnRows(host.lookup_trouble, own_rows, self._is_ordered)
+        self._due_reader = DueOwnRows(host.scan_connection, own_rows, self._is_ordered)
 
     def transaction(self, deliveries: Sequence[Delivery]) -> AbstractAsyncContextManager[UnitOfWork]:
         """See `Source.transaction`."""
@@ -206,7 +205,7 @@ class OwnLockSource(RowLockSource):
         self.host = host
         self.settling = own_rows.settling
         self.moves = own_rows.moves
-        self._due_reader = DueOwnRows(host.lookup_trouble, own_rows, self._is_ordered)
+        self._due_reader = DueOwnRows(host.scan_connection, own_rows, self._is_ordered)
 
     def transaction(self, deliveries: Sequence[Delivery]) -> AbstractAsyncContextManager[UnitOfWork]:
         """See `Source.transaction`. The handler runs in the transaction that locks its rows."""

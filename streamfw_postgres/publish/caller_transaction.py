@@ -40,7 +40,7 @@ _IS_COMMITTED_SQL = "select pg_xact_status($1::text::xid8) = 'committed'"
 class _QueryHost(Protocol):
     """The part of `PostgresConnection` that `CallerTransaction.witness` needs."""
 
-    lookup_trouble: DedicatedConnection  # the connection for statements that read whole queues
+    scan_connection: DedicatedConnection  # the connection for statements that read whole queues
 
 
 class CallerTransaction(CallerUnit):
@@ -89,7 +89,7 @@ class CallerTransaction(CallerUnit):
         ids = [message.message_id for message in messages]
 
         async def committed(connection: Transactions) -> set[str]:
-            query_connection = cast("_QueryHost", connection).lookup_trouble
+            query_connection = cast("_QueryHost", connection).scan_connection
             if emitted:
                 return set(ids if await query_connection.value(_IS_COMMITTED_SQL, transaction) else ())
             return set(

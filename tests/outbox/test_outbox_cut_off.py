@@ -93,7 +93,7 @@ async def test_held_rows_leave_a_relay_that_hangs(sqlite_site):  # noqa: F811
         sent = await publish(app, ["placed"])
         await eventually(lambda: "6 messages wait" in problem(app))
         hanging.fault = "hanging"
-        await eventually(lambda: app.build().components[0]._failover._calls)
+        await eventually(lambda: app.build().components[0]._failover._running_calls)
         async with sqlite_site.app(other).running():
             await eventually(lambda: len(got) == len(sent) and STANDS_BACK in problem(app))
     assert by_key(got) == by_key(sent)

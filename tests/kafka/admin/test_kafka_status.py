@@ -130,7 +130,7 @@ async def test_what_waits_in_a_retry_topic_is_told_apart(kafka: Kafka) -> None:
     async with broker_of(kafka).connect() as opened:  # and when it does not run
         connection = opened
         (found,) = await connection.status([group_name])
-        assert [part.due_times is not None for part in found.partitions] == [False, True]
+        assert [part.due is not None for part in found.partitions] == [False, True]
 
 
 async def test_the_groups_of_a_topic(kafka: Kafka) -> None:

@@ -153,7 +153,7 @@ async def test_waiting_retries_are_listed_with_their_errors(kafka, retry_topic):
         (name, b"0", 2, 0),
         (name, b"2", 2, 0),
     ]
-    assert "no 0" in found[0].error and "no 2" in found[1].error and found[0].retry_at > time.time() + 400
+    assert "no 0" in found[0].error and "no 2" in found[1].error and found[0].due > time.time() + 400
 
 
 async def test_a_pause_outlasts_a_crash_and_holds_only_its_key(kafka):

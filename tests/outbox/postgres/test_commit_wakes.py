@@ -36,7 +36,7 @@ async def asleep(app, broker="default"):
     sources = [pump.source for pump in helpers.pumps_of(app)]
     await eventually(
         lambda: all(
-            s._signal._waiters and not s._timing.wants_claim and s._timing.tick_at > clock() + 20 for s in sources
+            s._wakeup._waiters and not s._timing.wants_claim and s._timing.tick_at > clock() + 20 for s in sources
         )
     )
 

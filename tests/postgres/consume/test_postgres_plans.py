@@ -125,7 +125,7 @@ PUBLISH_VALUES = (
 # index.
 STATEMENTS: dict[str, tuple[str, str, int | None]] = {
     "claim": (*CLAIM_IN_TIME, MANY),
-    "find_unseen": ("int, bigint, bigint[]", "1, 42, array[0]", None),
+    "release_unseen": ("int, bigint, bigint[]", "1, 42, array[0]", None),
     "claim_ordered": (
         f"{CLAIM[0]}, bigint[], bigint, bigint, text[], text",
         f"{CLAIM[1]}, array[1, 2], {ALL_SHARDS}, 9, array['hot'], '3:9:5'",
@@ -427,7 +427,7 @@ async def test_claims_do_not_wait_for_a_long_look_at_the_queue(
         await on.publish("q", b"1")
         await ack(source, await fetch(source))
         waiting = asyncio.create_task(fetch(source))
-        await eventually(lambda: on.connection.lookup_trouble.statements)
+        await eventually(lambda: on.connection.scan_connection.statements)
         await on.sql.execute(
             "insert into streamfw.message (id, consumer, message_id, body) overriding system value "
             "values (-5, 1, 'late', 'late')"

@@ -226,7 +226,7 @@ async def test_messages_for_the_log_are_refused_by_name_while_their_slot_is_miss
 async def test_a_publish_relies_on_the_last_answer_of_a_standby(monkeypatch):
     role = session(value=None, close=None, run=None)
     monkeypatch.setattr("streamfw_postgres.publish.emit_slots.DedicatedConnection", Mock(return_value=role))
-    monkeypatch.setattr("streamfw_postgres.publish.emit_slots.SlotRecords.read", AsyncMock(return_value=None))
+    monkeypatch.setattr("streamfw_postgres.wal.slot_records.SlotRecords.read", AsyncMock(return_value=None))
     slots = EmitSlots(Mock(max_body=MAX_BODY, log_host="standby", schema="streamfw"))
     away = BrokerUnavailable("away")
     steps = [  # seconds before it, the standby's answers, whether the primary has a sign of the slot, the refusal

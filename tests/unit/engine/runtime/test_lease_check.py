@@ -37,7 +37,7 @@ class Shop:
         if not self.losses:
             self.losses += 1
             source = pumps_of(self.app)[0].source
-            source.lost(source.out.lose(list(messages or source.out.rows.values())))
+            source.drop_lost(source.in_flight.lose(list(messages or source.in_flight.rows.values())))
 
     def subscribe(self, thread=False, **options):
         async def one(message: Message) -> None:

@@ -526,7 +526,7 @@ async def test_the_drain_leaves_handlers_behind_but_waits_for_threads(
         await until(1)
         if leave_threads:
             scene.pool.abandon_threads_after = now() + leave_threads
-        scene.pool.abandon()
+        scene.pool.discard_unstarted()
         await scene.pool.stop(now() + 3)
         assert end <= elapsed() <= end + 1
         assert scene.pump.has_stuck_threads is is_stuck

@@ -256,7 +256,7 @@ async def test_a_message_that_returns_in_a_hold_is_not_overtaken(pool):
     pool.enqueue(messages("4"))
     assert (names_of(pool.ready), names_of(pool.paused_buffer)) == ("1 b1", "a1 3 a2 a3 2 4")
     pool.lanes.park("x", message("x1"))
-    pool.abandon()
+    pool.discard_unstarted()
     pool.enqueue_first(messages("5"))
     assert (list(pool.ready), pool.paused_buffer, pool.lanes.parked_count) == ([], None, 0)
 
