@@ -12,8 +12,7 @@ from typing import ClassVar, Literal
 import msgspec
 
 from streamfw.broker import REPLY_PREFIX, Broker, Capabilities, Connection, Exemption, Subscription
-from streamfw.brokerkit import Password, address
-from streamfw.brokerkit.spelling import clean_url
+from streamfw.brokerkit import Password, address, clean_url
 
 from .connection import NatsConnection
 from .exemptions import differences, exemptions

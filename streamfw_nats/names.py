@@ -14,9 +14,8 @@ from dataclasses import KW_ONLY, dataclass
 from typing import Final
 
 from streamfw.broker import REPLY_PREFIX, Route, Subscription
-from streamfw.brokerkit import Headers, is_unasked_copy
+from streamfw.brokerkit import Headers, is_unasked_copy, unwrap_enum_fields
 from streamfw.message import ORIGIN
-from streamfw.util.conversions import unwrap_enum_fields
 
 INBOX_PREFIXES: Final = (REPLY_PREFIX, "_INBOX.", "streamfw.broadcast.")
 """The prefixes of subjects for replies and broadcasts, which no stream stores."""

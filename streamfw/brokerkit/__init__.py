@@ -5,6 +5,7 @@
 - `Signal`, `backoff`, `ended`, `to_its_end`: waiting, retrying, and closing in spite of cancellations.
 - `supervisor_of`, `keep_renewing`, `keep_leaving`: background tasks, and leases.
 - `UrlReader`, `BrokerOptions`, `range_mistakes`, `tls_mistakes`, `refuse`, `address`: options from a URL.
+- `clean_url`, `unwrap_enum_fields`: a URL as users give it, and members of enums in the fields of a source object.
 - `Secret`, `current_tls`: passwords and TLS files that are read for each connection.
 - `Admission`, `Trouble`: refused logins and failing tasks, for health and for the log.
 - `ONLY_FOR`, `only_for`, `is_for`: a requeue that reaches only the group that failed.
@@ -38,6 +39,7 @@ from streamfw.message import NO_HEADERS, TOMBSTONE, Headers, Message, Outgoing, 
 from streamfw.outcome import ACK, RELEASE, Ack, DeadLetter, Drop, Outcome, Release, Retry
 from streamfw.util.addresses import address
 from streamfw.util.cancellation import ended, to_its_end
+from streamfw.util.conversions import unwrap_enum_fields
 from streamfw.vocabulary.parameters import DeliveryField, UnitConnection
 
 from .admission import Admission
@@ -49,6 +51,7 @@ from .patterns import is_unasked_copy
 from .private import PrivateParts
 from .secrets import Password, Secret, SecretUnavailable, certificate_alert, current_tls
 from .signal import Signal
+from .spelling import clean_url
 from .trouble import Trouble
 from .urls import BrokerOptions, UrlReader, range_mistakes, tls_context, tls_mistakes
 from .watermark import Watermark
@@ -104,6 +107,7 @@ __all__ = [
     "address",
     "backoff",
     "certificate_alert",
+    "clean_url",
     "current_tls",
     "dead_letter_headers",
     "ended",
@@ -122,4 +126,5 @@ __all__ = [
     "tls_context",
     "tls_mistakes",
     "to_its_end",
+    "unwrap_enum_fields",
 ]

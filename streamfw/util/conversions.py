@@ -25,7 +25,11 @@ def enum_value(value: T) -> T:
 
 
 def unwrap_enum_fields(options: object, *fields: str) -> None:
-    """Apply `enum_value` to these fields of a frozen struct or dataclass, while it is created."""
+    """Replace the members of enums in these fields of a frozen struct or dataclass by their values, while it is
+    created.
+
+    A member that is text itself stays.
+    """
     set_field = msgspec.structs.force_setattr if isinstance(options, msgspec.Struct) else object.__setattr__
     for field in fields:
         set_field(cast(msgspec.Struct, options), field, enum_value(getattr(options, field)))
