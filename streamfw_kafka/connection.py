@@ -52,7 +52,7 @@ from streamfw_kafka.consume.transactions import TransactionalProducers
 from streamfw_kafka.publish.publisher import KafkaPublisher
 
 from .group_removal import GroupRemoval
-from .private_parts import CONNECTING, CONSUMING, TRANSACTIONS
+from .private import CONNECTING, CONSUMING, TRANSACTIONS
 from .settings import Settings
 from .shared.shared_topics import SharedTopics, shared_mistakes
 from .topic import topic_of

@@ -26,7 +26,7 @@ from streamfw.errors import BrokerRefused
 from .catalog import read_subscriber_layout
 from .database import MySqlDatabase
 from .packet_queues import PacketQueues
-from .private_parts import PYMYSQL
+from .private import PYMYSQL
 from .rowlock import MySqlLockSource, uses_row_locks
 from .schema import apply_migrations, missing_steps
 from .settings import Settings

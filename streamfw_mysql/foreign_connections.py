@@ -21,7 +21,7 @@ from streamfw.orm import base as orm
 
 from .errors import READ_ONLY_ERRORS, Lost, error_number, is_lost, translate_error
 from .link import Result
-from .private_parts import descriptor_of, has_broken_stream, transport_of
+from .private import descriptor_of, has_broken_stream, transport_of
 
 
 async def send_on_driver(driver: Any, statements: Sequence[str]) -> Result:

@@ -4,7 +4,7 @@
 After a timeout or a cancellation, the reply to a script may still arrive, so the link is aborted instead of being used
 again.
 
-The attributes of `_raw` with a leading underscore are private parts of asyncmy; `private_parts` lists them.
+The attributes of `_raw` with a leading underscore are private parts of asyncmy; `private` lists them.
 """
 
 from __future__ import annotations

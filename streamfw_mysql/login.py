@@ -28,7 +28,7 @@ from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from .asyncmy_compat import connection_type
 from .errors import DRIVER_ERRORS, Lost, translate_error
 from .link import DecodingMode, Link
-from .private_parts import ASYNCMY
+from .private import ASYNCMY
 from .session import REQUIRED_VARIABLES, has_snapshot_isolation
 from .settings import Settings
 

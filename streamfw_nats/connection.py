@@ -37,8 +37,8 @@ from .core_requests import CoreRequests
 from .errors import ENABLE_JETSTREAM, NoResponders
 from .jetstream import JetStream
 from .names import INBOX_PREFIXES, subscription_mistakes
+from .private import RAW_MESSAGES
 from .publisher import NatsPublisher
-from .raw_client import RAW_MESSAGES
 from .settings import Settings
 from .topology import Topology
 

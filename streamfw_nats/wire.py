@@ -26,7 +26,7 @@ from streamfw.broker import REPLY_PREFIX
 from streamfw.brokerkit import BrokerError, BrokerUnavailable
 
 from .errors import Forbidden, NoResponders, Unanswered, login_failure
-from .raw_client import RawClient
+from .private import RawClient
 
 Reply: TypeAlias = bytes | BrokerError  # the body of a reply, or why there is none
 _CLOSE_TIMEOUT_SECONDS: Final = 1.0  # before 2.17, nats-py waits for ever after a failed handshake of TLS

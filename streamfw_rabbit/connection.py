@@ -43,7 +43,7 @@ from streamfw_rabbit.topology.queue import RabbitQueue
 from streamfw_rabbit.topology.route_monitor import RouteMonitor
 from streamfw_rabbit.topology.server_versions import OLDEST_SUPPORTED, require_version
 
-from .private_parts import AIORMQ
+from .private import AIORMQ
 from .settings import Declare, Settings, connection_options
 
 _CLOSE_TIMEOUT_SECONDS: Final = 5.0  # to finish publishing

@@ -28,8 +28,8 @@ from streamfw.contracts.store.jobs import Records
 from streamfw.errors import PublishError
 from streamfw.message import Outgoing
 
-from .aiosqlite_parts import AiosqliteThread, is_aiosqlite
 from .connection import migrate
+from .private import AiosqliteThread, is_aiosqlite
 from .session import is_connected_to, perform
 from .transaction import HandlerConnection
 

@@ -27,9 +27,9 @@ from streamfw.contracts.store.sql import SqlStore
 from streamfw.errors import PublishError, Rejected
 from streamfw.message import Outgoing
 
-from .aiosqlite_parts import AIOSQLITE
 from .database import SqliteDatabase
 from .own_tables import read_subscriber_layout
+from .private import AIOSQLITE
 from .report_files import ReportFiles
 from .settings import Settings
 from .transaction import HandlerConnection

@@ -42,10 +42,10 @@ from streamfw.unit_of_work import current_unit, surrounding_unit
 from streamfw.util.cancellation import to_its_end
 from streamfw.vocabulary.parameters import UnitConnection
 
-from .aiosqlite_parts import AiosqliteThread, is_aiosqlite
 from .connection_thread import ConnectionThread
 from .errors import BUSY_ADVICE, result_code
 from .group_commit import COMMIT, GroupCommit
+from .private import AiosqliteThread, is_aiosqlite
 from .session import is_connected_to, perform
 from .settings import Settings
 

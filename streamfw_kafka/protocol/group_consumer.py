@@ -1,7 +1,7 @@
 """`GroupConsumer`: aiokafka's consumer, with what a Kafka source needs beyond the public interface. That is control
 over commits, insight into heartbeats and positions, and a close that cannot hang.
 
-Each use of a private part has the reason why the public method will not do. `private_parts.py` lists their names.
+Each use of a private part has the reason why the public method will not do. `private.py` lists their names.
 `test_kafka_client.py` checks the facts about aiokafka's source code that these reasons rest on, so a new version of
 aiokafka fails there and not in production.
 

@@ -19,7 +19,7 @@ from aiokafka.errors import KafkaError
 
 from streamfw.errors import BrokerError, BrokerUnavailable
 from streamfw_kafka.errors import translate_error
-from streamfw_kafka.private_parts import CONSUMING
+from streamfw_kafka.private import CONSUMING
 from streamfw_kafka.settings import Settings, client_arguments
 
 from .client_patches import longest_throttle, use_links

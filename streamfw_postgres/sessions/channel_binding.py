@@ -21,7 +21,7 @@ import asyncpg
 import scramp  # type: ignore[import-untyped, unused-ignore]
 
 from streamfw.errors import BrokerRefused
-from streamfw_postgres.driver_internals import CHANNEL_BINDING
+from streamfw_postgres.private import CHANNEL_BINDING
 
 from .hosts import parse_connect_arguments
 

@@ -33,8 +33,8 @@ from streamfw.brokerkit.secrets import Secret
 from streamfw.contracts.store.watch import SilenceCheck
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, redact
-from streamfw_postgres.driver_internals import ASYNCPG
 from streamfw_postgres.errors import DRIVER_ERRORS, refuses_login, translate_error
+from streamfw_postgres.private import ASYNCPG
 
 from .abandoned import AbandonedSessions
 from .hosts import HostArguments

@@ -14,8 +14,8 @@ import asyncpg
 
 from streamfw.brokerkit.hosts import Host, healthy_first, record_attempt
 from streamfw.errors import BrokerError, BrokerUnavailable
-from streamfw_postgres.driver_internals import ASYNCPG
 from streamfw_postgres.errors import DRIVER_ERRORS, describe_error, translate_error
+from streamfw_postgres.private import ASYNCPG
 
 T = TypeVar("T")
 HostArguments: TypeAlias = Mapping[str, object]

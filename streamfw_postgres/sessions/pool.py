@@ -30,8 +30,8 @@ from asyncpg.pool import PoolConnectionProxy
 from streamfw.contracts.store.watch import SilenceCheck, StatementWatch
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerClosed, BrokerUnavailable
-from streamfw_postgres.driver_internals import pending_reply
 from streamfw_postgres.errors import DRIVER_ERRORS, refuses_writes, translate_error
+from streamfw_postgres.private import pending_reply
 
 from .dedicated import Connector
 from .settings import Isolation, Pooled

@@ -23,7 +23,7 @@ from streamfw.brokerkit.failover import ConnectionState
 from streamfw.contracts.store.watch import StatementWatch
 from streamfw.deprecated.imports import keep_names
 from streamfw.errors import BrokerUnavailable
-from streamfw_postgres.driver_internals import pending_reply
+from streamfw_postgres.private import pending_reply
 
 from .older_asyncpg import LEAKS_CANCELLATIONS, wait_for_cancellation
 

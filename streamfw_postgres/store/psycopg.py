@@ -19,7 +19,7 @@ from psycopg.rows import TupleRow, tuple_row
 
 from streamfw.contracts.store.sql import in_thread
 from streamfw.contracts.store.watch import StatementWatch
-from streamfw_postgres.driver_internals import PSYCOPG, force_autocommit
+from streamfw_postgres.private import PSYCOPG, force_autocommit
 
 _PARAMETER: Final = re.compile(r"\$(\d+)")
 

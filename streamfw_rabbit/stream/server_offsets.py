@@ -33,7 +33,7 @@ from streamfw.brokerkit.spelling import clean_url
 from streamfw.contracts.store.offsets import Bookmark, OffsetStore, Place
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable, redact
 from streamfw.util.cancellation import ended
-from streamfw_rabbit.private_parts import RSTREAM
+from streamfw_rabbit.private import RSTREAM
 
 if TYPE_CHECKING:
     from rstream.client import Client

@@ -12,7 +12,7 @@ from streamfw import App, Backoff, Message, subscriber
 from streamfw.broker import Subscription
 from streamfw.errors import BrokerRefused, BrokerUnavailable, OutcomeUnknown, Rejected, Unroutable
 from streamfw_nats import client
-from streamfw_nats.raw_client import RawClient
+from streamfw_nats.private import RawClient
 from streamfw_nats.wire import Wire
 from tests.helpers import eventually
 from tests.services import nats

@@ -8,7 +8,7 @@ import pytest
 import uvloop
 
 from streamfw.errors import BrokerUnavailable
-from streamfw_nats.raw_client import RawClient
+from streamfw_nats.private import RawClient
 from streamfw_nats.wire import Wire
 from tests.helpers import eventually
 from tests.services.nats import USER

@@ -84,7 +84,7 @@ IN_EACH_RUN = [
 
 def test_no_other_module_opens_a_connection():
     opening = re.compile(
-        r"(asyncpg|psycopg|pymysql)\.connect[(,]|asyncpg\.create_pool\(|_DRIVER\(|_login\.connect\(\s*\*\*place"
+        r"(asyncpg|psycopg|pymysql)\.connect[(,]|asyncpg\.create_pool\(|_DRIVER_CLASS\(|_login\.connect\(\s*\*\*host_options"
         r"|connections\.create_connection\(|create_(async_)?engine\("
     )
     found = set()
@@ -199,7 +199,7 @@ async def test_a_long_statement_of_ours_finishes_unless_its_server_is_replaced(w
     """A migration has no time limit, and nothing else connects meanwhile."""
     monkeypatch.setattr("streamfw_postgres.sessions.database.FAILOVER_CHECK_INTERVAL", 0.3)
 
-    async def plan(connection, schema, sql, later):
+    async def plan(connection, schema, sql, has_earlier_sql):
         return [await connection.execute(sql)]
 
     monkeypatch.setattr("streamfw_postgres.schema.migrations.plan", plan)

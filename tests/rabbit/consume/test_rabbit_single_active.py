@@ -153,8 +153,8 @@ async def test_a_lost_connection_of_an_empty_queue_needs_no_explanation(rabbit, 
     looks = []
     count_ready = lost_node.LostNodeWatch._count_ready
 
-    async def counted(watch, unknown):
-        looks.append(await count_ready(watch, unknown))
+    async def counted(watch, default):
+        looks.append(await count_ready(watch, default))
         return looks[-1]
 
     monkeypatch.setattr(lost_node.LostNodeWatch, "_count_ready", counted)

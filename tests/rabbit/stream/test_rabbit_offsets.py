@@ -101,7 +101,7 @@ async def test_a_witness_is_kept_beside_the_offset(fenced: OffsetStore) -> None:
             assert await bookmark.take() == 12
             assert bookmark.witness == witness
         assert await other.take() == 12
-        assert other.identity == witness
+        assert other.witness == witness
 
 
 async def test_who_never_took_it_cannot_store(fenced: OffsetStore) -> None:
