@@ -252,7 +252,8 @@ SPELLERS = (
     # Advice on what to install, import or write.
     *("config/brokers.py", "cli/commands.py"),
     *("engine/assembly/parameters/driver_types.py", "engine/assembly/checks/source_advice.py"),
-    "deprecated/",
+    # What earlier releases have offered or stored.
+    *("deprecated/", "engine/assembly/enum_names.py"),
 )
 
 
