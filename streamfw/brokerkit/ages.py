@@ -7,7 +7,7 @@ Theory of operation
 
     In a queue table, the claim that takes a row overwrites the row's due time. So a source that releases the row, which
     means giving it back without counting an attempt, stores the result of `due_since` again; see
-    ``brokerkit/sql/standard_rows.py`` and ``streamfw_postgres/consume/settling.py``. The time of an interruption is
+    ``brokerkit/sql/standard_rows.py`` and Postgres's ``consume/settling.py``. The time of an interruption is
     also stored among the row's headers, where the next claim finds it.
 
 Where the age is inexact

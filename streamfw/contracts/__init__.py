@@ -1,6 +1,6 @@
 """What back ends implement, and the engine relies on. Nothing here does I/O.
 
-A back end is the package of one broker, such as `streamfw_kafka`. A contract is an interface that it implements. The
+A back end is the package of one broker, such as Kafka. A contract is an interface that it implements. The
 module `broker` has the contract that every broker must implement. The other modules add optional contracts. `store/`
 has the contracts of a store, which is a database that supplies the features that a broker lacks. `worker_state` and
 `solo` define what features and sources may see of the running workers. "Solo" means running one message alone in its

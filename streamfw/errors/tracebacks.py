@@ -27,7 +27,7 @@ MAX_TRACEBACK_BYTES: Final = 4096
 _MAX_LINE_LENGTH: Final = 200  # characters of a location, or of a line of a traceback
 _MAX_RELATED_ERRORS: Final = 6  # in one traceback
 _INSTALL_DIR: Final = os.path.abspath(os.path.join(__file__, "..", "..", ".."))  # contains `streamfw/`
-# Matches the files of `streamfw` and of its back ends, such as `streamfw_kafka`.
+# Matches the files of `streamfw` and of its back ends, whose names have a suffix.
 _STREAMFW_FILE: Final = re.compile(re.escape(os.path.join(_INSTALL_DIR, "streamfw")) + r"(_[a-z]+)?[/\\]")
 _STDLIB_DIR: Final = sysconfig.get_path("stdlib")
 _CHILD_NOTE_PREFIX: Final = "in its process:"  # begins the note in which a child process sends its traceback

@@ -14,7 +14,7 @@ enough: a database that was restored from a dump uses ids again, and a unique me
 later timestamp.
 
 This module only remembers the rows. Each back end removes them in its `LeaseTable.remove_late_successes`, for example
-in ``streamfw_postgres/consume/settling.py``.
+in Postgres's ``consume/settling.py``.
 """
 
 from __future__ import annotations
