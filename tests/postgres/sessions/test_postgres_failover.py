@@ -45,7 +45,7 @@ async def test_an_app_continues_on_the_promoted_standby() -> None:
             accepted |= await _publish(app, range(200, 300))
             assert len(accepted) >= 200
             await eventually(lambda: accepted <= handled, 60)
-            assert app.health().ok
+            await eventually(lambda: app.health().ok)  # A failed renewal counts until the next one has succeeded.
 
 
 async def test_changes_keep_their_ids_on_the_promoted_standby() -> None:
