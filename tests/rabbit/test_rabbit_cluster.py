@@ -132,9 +132,9 @@ async def test_the_node_of_the_active_consumer_is_killed(three, caplog, was_idle
         if not was_idle:
             await replicas.publish(standby, range(10))
             await eventually(lambda: replicas.begun)
+        replicas.begun.clear()  # not after the kill: before 4.3, the standby may begin before the other has reconnected
         await asyncio.to_thread(three.kill, node)
         await eventually(lambda: reopened(active))
-        replicas.begun.clear()
         replicas.gate.set()
         if was_idle:
             await replicas.publish(standby, range(10))
