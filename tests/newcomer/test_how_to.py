@@ -323,6 +323,6 @@ def test_troubleshooting_quotes_texts_of_the_product() -> None:
         App()("the web application")
     with pytest.raises(AttributeError) as delayed:
         subscriber("orders")(lambda order: None).delay(1)
-    in_two_parts = "outbox.default"
+    in_two_parts = "outbox.default"  # the code joins it, although a docstring may quote it
     of_python = {str(called.value), str(delayed.value)}
-    assert {text for text in quoted if text not in source} == {in_two_parts, *of_python}
+    assert {text for text in quoted if text not in source} - {in_two_parts} == of_python
