@@ -132,7 +132,7 @@ COMMON = {
     "pool_size": "Postgres and MySQL: connections for transactional handlers, 10 by default.",
     "form": "Postgres and MySQL: [how messages are claimed](../brokers/postgres.md#leases-and-locks).",
     "password_refresh": "RabbitMQ and Redis: seconds until an open connection reads the password again, 60 by default.",
-    "routes": "databases: maps names or patterns to the `QueueTable` that their messages go into. Not in the URL.",
+    "routes": "databases: maps queue names or patterns to the `QueueTable` that their messages go into. Not in the URL.",
 }
 KAFKA_GROUPS = {
     "Connection and login": "sasl sasl_extensions client_id request_timeout metadata_age max_idle",
@@ -246,7 +246,7 @@ BROKERS = """\
 
 ## Features
 
-The tables describe a subscriber with a plain name, such as `@subscriber("orders")`, and the default options. "With a
+The tables describe a subscriber of a plain queue, such as `@subscriber("orders")`, and the default options. "With a
 store" means that the app needs a database as its [store](../databases/store.md). On Kafka without a store,
 `transactional=True` uses Kafka's own transactions, which cover no database writes.
 
@@ -336,7 +336,7 @@ DECLARED = {
     "`transactional=True`": subscriber("orders", transactional=True),
     "`@every`, `@cron`": every(hours=1),
     "`Limit` over all processes": subscriber("orders", limit=Limit(1)),
-    "`Limit` with an order": subscriber("orders", limit=Limit(1), ordered_by="key"),
+    "`Limit` with `ordered_by=`": subscriber("orders", limit=Limit(1), ordered_by="key"),
     "`Limit` per key": subscriber("orders", limit=Limit(1, by="key")),
 }
 
@@ -376,7 +376,7 @@ def features(broker: Broker) -> dict[str, str | bool]:
     retries = f"from {can.retry_after:g} s on" if can.retry_after else True
     return {
         "retries wait in the broker": retries if can.retry else False,
-        "order over all processes": ", ".join(sorted(can.ordered_by)) or False,
+        "ordering over all processes": ", ".join(sorted(can.ordered_by)) or False,
         "can be a store": offered(broker, STORE_CONTRACTS),
     }
 
@@ -399,7 +399,7 @@ def in_effect(broker: Broker, source: object, **options: Any) -> list[Exemption]
 
 
 def forms_by_exception() -> dict[Exemption, dict[str, str]]:
-    """The forms that have each exception, with words for those that have it only with or without an order."""
+    """The forms that have each exception, with words for those that have it only if ordered, or only if not."""
     found: dict[Exemption, dict[str, str]] = {}
     for name, (broker, source) in FORMS.items():
         can = broker.capabilities_of(Subscription("orders", source=source, ordered_by="key", attempts=3))
@@ -407,7 +407,7 @@ def forms_by_exception() -> dict[Exemption, dict[str, str]]:
         if "key" in can.ordered_by and "row locks" not in name:
             ordered = in_effect(broker, source, ordered_by="key")
         for one in (*plain, *ordered):
-            condition = f" ({'without' if one in plain else 'with'} an order)"
+            condition = " (unordered)" if one in plain else " (ordered)"
             found.setdefault(one, {})[name] = "" if one in plain and one in ordered else condition
     return found
 

@@ -66,7 +66,12 @@ WITH_ALL_MEMBERS = (
 )
 NOT_IN_SEARCH = "---\nsearch:\n  exclude: true\n---\n"
 # These pages would come before the guides for everyday words, such as "retry".
-UNSEARCHED_PAGES = (DOCS / "reference/api-extensions.md", DOCS / "contents.md", ROOT / "CHANGELOG.md")
+UNSEARCHED_PAGES = (
+    DOCS / "reference/api-extensions.md",
+    DOCS / "migrating/upgrading-before-0.7.md",
+    DOCS / "contents.md",
+    ROOT / "CHANGELOG.md",
+)
 
 
 def directive(entry: re.Match[str]) -> str:

@@ -12,6 +12,14 @@ SQL.
 - A message whose ``expires=`` has passed keeps no new message out. Nor does its window, if the message has expired for
   every group.
 - A message that is kept retains its own deadline, because its body may go out of date.
+
+A program can notice these limits:
+
+- The window of an expired message stays open if the message has left the store, or a subscriber has dropped it.
+- If the broker is another database than the store, a delayed message keeps out only those with a ``delay`` or a
+  ``window``.
+- In a queue with several groups, a replacement can cancel a running job. A new job can also stay ``waiting`` there
+  although another group has handled it.
 """
 
 from __future__ import annotations

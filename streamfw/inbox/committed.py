@@ -12,6 +12,13 @@ The build adds one of two middlewares for that:
 
 In a *fan-out*, every process gets every message. Its inbox also marks dead letters, so there a mark alone does not
 prove a commit.
+
+The dead-letter handler runs whenever the inbox cannot tell whether the message has committed:
+
+- The subscriber has no transactional inbox, or the message has no id.
+- The commit is older than the inbox's ``keep``.
+- An ``Inbox(key=)`` needs more than the message's name, id, key, headers, route and bytes.
+- In a fan-out, the message is a row of a snapshot or an emitted message, or release 0.8.0 has made the dead letter.
 """
 
 from __future__ import annotations

@@ -10,6 +10,40 @@ never a handler or middleware.
 - `policy` keeps what a subscriber remembers between calls, and reports the final *verdict*, which is the endings of all
   messages of a call. The workers use it.
 - `call_result` is for the layers within a call, which must know whether to keep the handler's writes.
+
+``docs/handlers/outcomes.md`` has the common rules. The rest of this text has the rarer ones.
+
+Results of a handler
+    - ``sys.exit()`` retries the message, and ends the app.
+    - A returned coroutine, which lacks its ``await``, is an error.
+    - An `ExceptionGroup`, as from a `TaskGroup`, gets the outcome of its members if they all have the same kind of
+      outcome. Otherwise it counts as any other error. It undoes the transaction even if its outcome is `Ack`.
+    - `Rejected` or `Unsupported` from a publish makes a dead letter also from within such a group.
+    - Only a value is published by ``publishes=``. A job is ``done`` when its message is acknowledged.
+    - Retries and dead letters have the original body, even if middleware has replaced it.
+
+Rules of ``on_error=``
+    - A rule for `Exception` does not apply to outcomes.
+    - With ``dead_letter=None``, a `Reject` from the rule for `Exception` does apply to `DecodeError` and
+      `ArgumentError`. After any other outcome of that rule, such messages are discarded.
+    - A rule for `ExceptionGroup` goes before the outcomes and rules of the group's members, unless all of them are
+      `Blocked`, `Unavailable` or `OutcomeUnknown`.
+
+Providers of ``Depends`` and dishka
+    - A provider cannot swallow the exception that it gets at its ``yield``. An error of its own fails the message.
+    - A provider follows the handler's result, not the middleware's. It also commits if a batch handler returns a plain
+      value for middleware to convert.
+
+Middleware
+    - If it swallows an error, the transaction commits the writes up to that error, unless the ORM has rolled them back.
+      An inbox inside that middleware remembers the message only in the mode ``"transactional"``.
+    - If it repeats a failed call in a transaction, the first call's writes are undone. To do that, streamfw may handle
+      the whole message again, without using an attempt. If calls have overlapped, they take turns from then on.
+    - To repeat only the failed messages of a batch, it uses `MessageBatch.without`.
+    - A message that it leaves out of a batch succeeds. That message fails with the others if the transaction is rolled
+      back, or if the batch's result is invalid.
+    - If it hides a batch's failure after a provider has rolled back, the messages that had not failed run again alone,
+      because their writes are gone.
 """
 
 from __future__ import annotations

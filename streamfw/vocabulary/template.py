@@ -3,6 +3,33 @@
 One subscriber can serve many queues that become known at run time. With ``Template("orders.{tenant}")``, a call of
 `App.subscribe` with ``tenant="acme"`` adds a subscription of ``orders.acme``. A value becomes a part of a queue's name,
 so it is limited to characters that no broker treats specially.
+
+``docs/handlers/templates.md`` has the common rules. The rest of this text has the rarer ones.
+
+Values
+    - Providers, the cases of a switch and the handler of ``on_dead_letter=`` can take a placeholder's value too.
+    - ``dead``, ``retry``, ``delay`` and ``kept`` are reserved.
+    - `App.subscribe` refuses a queue to which this process has already subscribed the handler, or that the handler
+      declares as its target. It also refuses a queue of another subscriber, or of a longer template, of this app.
+
+Starting and ending
+    - A subscription from the lifespan opens with the app's start. An unavailable queue delays the start for at most the
+      setting ``wait``. Health then fails until the subscription opens.
+    - The end of ``async with`` raises the error that has ended a subscription, as `Subscribed.close` does.
+    - If a process leaves the handler out with ``only`` or ``enabled``, `App.subscribe` raises `NotRunning`. A lifespan
+      that all processes share must catch it.
+    - On RabbitMQ, ``streamfw status`` and the dashboard need a store or ``--process`` to find the subscriptions.
+
+Resources
+    - An explicit ``prefetch``, ``max_bytes`` or ``held`` applies to each subscription, and so does a `Limit` with
+      ``shared=False``. Under a shared ``Limit(2)``, a small tenant can wait many seconds behind a flood.
+    - Each subscription fetches ahead under a shared concurrency limit, and on Kafka. With ``ordered_by=``, it also does
+      on RabbitMQ, Redis, NATS and Postgres with leases. A crash can cost those messages an attempt.
+    - Postgres with ``form="advisory"`` needs one more connection for each subscription. With ``form="rowlock"`` and
+      ``transactional=True``, each fetched message holds a connection, so ``pool_size`` must be ``workers`` times the
+      number of subscriptions.
+    - A closed subscription leaves a few kilobytes in the clients of Kafka, RabbitMQ and NATS. On RabbitMQ, it also
+      leaves idle consumers until the process ends.
 """
 
 from __future__ import annotations

@@ -83,7 +83,7 @@ def test_the_api_pages_have_the_current_names_and_no_others() -> None:
 
 def test_the_manual_and_the_examples_teach_only_current_names() -> None:
     files = [ROOT / "README.md", *DOCS.rglob("*.md"), *ROOT.glob("examples/**/*.py"), *ROOT.glob("examples/**/*.md")]
-    text = "\n".join(file.read_text() for file in files if file.name != "upgrading.md")
+    text = "\n".join(file.read_text() for file in files if not file.name.startswith("upgrading"))
     taught = set()
     for module, names in re.findall(r"^ *from (streamfw\S*) import (\([^)]*\)|[\w, ]+)", text, re.M):
         taught |= {f"{module}.{name.split()[0]}" for name in names.strip("()").split(",") if name.strip()}

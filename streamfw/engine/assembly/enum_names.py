@@ -10,6 +10,22 @@ of a source are always replaced.
 
 A "member" in this module is always a member of such an enum, whose f-string differs from its value (`is_misformatted`).
 `exact_text` returns a member's value as a plain `str`.
+
+These are the stored names for ``Queues.ORDERS``, a member of ``class Queues(str, Enum)``:
+
+- As a plain queue, except on Kafka and RabbitMQ: the dead letters go to ``Queues.ORDERS.dead``. Naming that queue in
+  ``dead_letter=`` keeps it, and ends the warning.
+- As a plain queue on RabbitMQ: the queue of the group ``shop`` is ``Queues.ORDERS.shop``, and the dead letters go to
+  ``Queues.ORDERS.dead``. The exchange has the member's value. ``dlq requeue`` finds that queue only with the default
+  ``dead_letter=`` and a member in capitals.
+- As the name of a `QueueTable`, `Log`, `Stream`, `RabbitQueue` with bindings, or similar source: the subscriber is
+  stored as ``Queues.ORDERS``, and its dead letters go to ``Queues.ORDERS.dead``.
+- As the name of a `Queue`, `Channel` or `RabbitQueue` without bindings: the subscriber reads ``Queues.ORDERS``, but a
+  publish of the member goes to its value.
+- As a group or an app's name, on Kafka: the group is ``Queues.ORDERS``.
+
+The marks of an inbox depend on the class of its ``scope``, or else of the app's name. If a member there is replaced by
+its value, earlier messages count as new.
 """
 
 from __future__ import annotations

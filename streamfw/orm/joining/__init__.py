@@ -19,4 +19,69 @@ Theory of operation
     - `filters`: keeps the filters of their relationships.
     - `stand_ins`: lets the retry load the corrected attributes again.
     - `named_locks`: notices locks that do not end with the transaction.
+
+``docs/databases/joined-sessions.md`` has the rules that keep a program safe. The rest of this text says what else a
+program can notice.
+
+What a session does
+    - It reads the flushed writes of the handler's other sessions, also before their commit.
+    - If it has unflushed changes when the handler returns, a provider or middleware may still commit them. Otherwise
+      they are not written.
+    - After a serialization failure or a deadlock, the whole handler runs again, even if it catches the error.
+    - A session of ``engine.execution_options(..)`` joins too. A session's read-only option is ignored.
+    - An object of a closed session keeps the values of an undone commit. `stale` says what is corrected in a session
+      that stays open.
+
+What the sessions share
+    - The clock. On Postgres, ``now()`` is the start of the message's transaction in every session.
+      ``clock_timestamp()`` advances.
+    - The snapshot. From ``REPEATABLE READ`` on, which is MySQL's default, a new session sees no newer commits of
+      others.
+    - The commit. The database checks deferred constraints only once, and then empties temporary tables that have
+      ``on commit``.
+    - Locks and settings. A row lock or ``set local`` can last until the message's commit, and applies to all sessions.
+      After ``pg_advisory_lock`` or ``get_lock``, streamfw closes the connection if the lock may remain. It misses such
+      a lock in a stored function or through ``current_connection()``.
+    - Subtransactions. On Postgres, each commit with writes uses one. Beyond 64 in one transaction, reads can slow down
+      on the whole server and its standbys. So batches and shared commits should be small.
+    - The connection. Tasks cannot share ``current_connection()``. From a session's first write or lock until its end,
+      the sessions of other tasks wait. They go on after one second, or after ten if they could disturb it. They can
+      then read its uncommitted writes, so streamfw warns.
+
+Listeners
+    - Only a session's ``after_commit`` can be delayed. Its other listeners run at once, as does ``after_commit`` at the
+      end of ``begin_nested()``.
+    - For a delayed listener, ``session.info`` is restored. A listener that uses an attribute such as
+      ``session._changes`` needs ``delay_listeners=False``.
+    - A delayed listener sees the latest values of objects, not those at the session's commit. The events of different
+      sessions can change their order.
+    - Without ``remove()``, the delayed listeners of a blocking scoped session can share it with the thread's next
+      message.
+    - Listeners for the engine's ``engine_connect`` and ``commit``, and for the pool's ``checkout``, run once per
+      message.
+
+Refused operations
+    These fail the attempt with `BrokerRefused`. Each is followed by its remedy.
+
+    - A session writes. Then another session writes, or the handler publishes or calls `after_commit`. Then the first
+      session rolls back. End the first session earlier, or publish with ``using=session``.
+    - A session rolls back its writes, and the handler has taken the driver's connection, as with
+      ``current_connection()``. Send those statements through a session.
+    - A session has written, and is still open when the handler and its middleware have ended. Commit it.
+    - On Postgres, a session goes on after a failed statement. Roll back, or use ``begin_nested()``.
+    - A session asks for a stricter isolation level than the transaction has. Give the engine that ``isolation_level``.
+    - A session writes again after another task has changed a table that it has locked or updated. Or it rolls back
+      after the other tasks have stopped waiting. Commit before a long wait, or before you start that task.
+    - A task is cancelled while its session takes a savepoint or rolls back. On MySQL, any cancelled statement counts.
+      The message is retried.
+    - On MySQL, a statement runs while a result is streamed. Read all rows first.
+    - An ``async def`` handler uses a blocking session in the event loop. Use ``def``, or `asyncio.to_thread`.
+    - A provider or middleware flushes a blocking session in the event loop, where dishka runs its providers. Flush in
+      the handler, or commit in `asyncio.to_thread`.
+
+    A task that outlives its handler gets `BrokerRefused` too. Start such a task inside ``outside_transaction()``.
+
+Functions that write
+    A query such as ``select debit(..)`` counts as a write if it calls a volatile function on Postgres, or any stored
+    function on MySQL. Postgres makes a function volatile by default, so declare one that only reads as ``stable``.
 """

@@ -1,4 +1,5 @@
-"""A model of docs/handlers/outcomes.md. It follows the manual, and never the source.
+"""A model of docs/handlers/outcomes.md, and of the rarer rules in the docstring of `streamfw.outcome`. It follows
+those texts, and never the code.
 
 The manual leaves three choices to streamfw: which messages form a batch, which share a commit, and whether a repeated
 call restarts its delivery. The model reads these from the recorded deliveries, and predicts everything else.

@@ -7,6 +7,26 @@ this group reads. The dead-letter handler runs under an inbox, which records the
 that it is called once per dead letter. However the handler ends, also if the inbox skips it, the runtime then makes a
 dead letter again, at the usual name. That letter keeps the first error and origin; see `dead_letter_headers`. So the
 handler's transaction must not settle (acknowledge) the message.
+
+What the dead-letter handler inherits
+    - The main subscriber's ``attempts``, but at least five. It has five if those are unlimited.
+    - Its ``backoff``, ``timeout``, ``codec``, ``dependencies`` and middleware. The dead-letter handler gets single
+      messages, so it goes without a batch subscriber's own middleware and dependencies.
+    - An uncounted retry in ``on_error``, such as ``ConnectionError: Retry(counted=False)``, if that is the first rule
+      that matches. No other rule applies, nor does a function or a catch-all such as `Exception`.
+
+    In the configuration, ``[subscribers.refund]`` can set ``attempts``, ``timeout``, ``workers`` and ``prefetch`` of a
+    dead-letter handler named `refund`. In that handler and its middleware, `Message.name` is the queue in which the
+    dead letter has waited.
+
+When the main subscriber stops
+    The dead-letter handler ends last, unless it fails meanwhile. A subscription of a `Template` that closes works off
+    its waiting dead letters. An app that stops handles those of the messages that fail during the stop. Older ones
+    start only in the first second of the stop. If some are left then, the new ones wait behind them. In both cases,
+    calls start only in the first half of the remaining ``drain_timeout``.
+
+The option is refused for a broadcast, a temporary queue of RabbitMQ, and a `QueueTable` whose dead rows stay in the
+table.
 """
 
 from __future__ import annotations
