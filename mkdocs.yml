@@ -82,6 +82,7 @@ nav:
       - unsupported.md
       - contents.md
   - How-to:
+      - how-to/service.md
       - how-to/retry.md
       - how-to/publish-in-a-transaction.md
       - how-to/duplicates.md

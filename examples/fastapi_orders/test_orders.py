@@ -1,50 +1,53 @@
-"""Messages stay in memory, and the tables of TEST_DATABASE_URL are recreated.
-
-pip install pytest pytest-asyncio httpx
-TEST_DATABASE_URL=postgresql://localhost/test pytest -o asyncio_mode=auto
-"""
-
 from collections.abc import AsyncIterator
 
-import asyncpg
+import fake_carrier
 import pytest
+import service
+from db import Base, engine, new_session
 from httpx import ASGITransport, AsyncClient
-from orders import Order, Shipped, app, ship
-from tables import URL, Base, create_tables, engine
-from web import web
+from messaging import OrderShipped
+from sqlalchemy import text
+from web import api
+from worker import app, ship
 
 from streamfw.testing import TestApp
-from streamfw_postgres import Pool
 
 
 @pytest.fixture
 async def tb() -> AsyncIterator[TestApp]:
     async with engine.begin() as connection:
+        await connection.execute(text("drop schema if exists streamfw cascade"))  # messages of earlier tests
         await connection.run_sync(Base.metadata.drop_all)
-    await create_tables()
-    async with asyncpg.create_pool(URL, min_size=1) as pool, TestApp(app, state={Pool: pool}) as tb:
+        await connection.run_sync(Base.metadata.create_all)
+    carrier = AsyncClient(transport=ASGITransport(fake_carrier.api), base_url="http://carrier")
+    async with carrier, TestApp(app, live=True, state=[carrier]) as tb:
         yield tb
     await engine.dispose()
 
 
-async def test_an_order_through_the_endpoint(tb: TestApp) -> None:
-    async with AsyncClient(transport=ASGITransport(web), base_url="http://shop") as client:
-        answer = await client.post("/orders", json={"id": 1, "customer": "ada", "item": "tea"})
-        assert answer.status_code == 202
-        assert (await client.get("/price/tea")).json() == 9
+@pytest.fixture
+async def client(tb: TestApp) -> AsyncIterator[AsyncClient]:
+    async with AsyncClient(transport=ASGITransport(api), base_url="http://shop") as client:
+        yield client
+
+
+async def test_an_order_is_shipped(tb: TestApp, client: AsyncClient) -> None:
+    assert (await client.get("/shipping-cost/Berlin")).json() == 5
+    await client.post("/orders/Berlin")
+    await tb.settle()  # waits until all messages are handled
+    tb.assert_published("orders.shipped", OrderShipped(order_id=1, parcel="parcel-1"), times=1)
+
+
+async def test_an_unknown_city_is_not_retried(tb: TestApp, client: AsyncClient) -> None:
+    with tb.expect(service.NoDelivery):
+        await client.post("/orders/Atlantis")
+        await tb.settle()
+    tb.assert_dead_lettered(ship, times=1)
+
+
+async def test_a_rollback_publishes_nothing(tb: TestApp) -> None:
+    async with new_session() as session:
+        await service.place_order(session, "Berlin")
+        await session.rollback()
     await tb.settle()
-    tb.assert_published("shipped", Shipped(order=1))
-
-
-async def test_what_is_out_of_stock_is_tried_three_times(tb: TestApp) -> None:
-    with tb.expect(RuntimeError):
-        for number in (1, 2):
-            await tb.publish("orders", Order(id=number, customer="ada", item="coffee"), key="ada")
-        await tb.advance(10)
-    tb.assert_dead_lettered(ship, times=1, reason="out of stock")
-
-
-async def test_what_we_do_not_sell_is_put_aside_at_once(tb: TestApp) -> None:
-    await tb.publish("orders", Order(id=1, customer="ada", item="gold"))
-    await tb.settle()
-    tb.assert_dead_lettered(ship, times=1, reason="we do not sell gold")
+    assert not tb.received(ship)

@@ -1,44 +1,31 @@
-"""The web application.
+from typing import Annotated
 
-pip install '../..[postgres,cli]' fastapi uvicorn 'sqlalchemy[asyncio]'
-export DATABASE_URL=postgresql://localhost/shop
-uvicorn web:web
-curl -X POST localhost:8000/orders -H 'content-type: application/json' -d '{"id": 1, "customer": "ada", "item": "tea"}'
-"""
-
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-
-from fastapi import FastAPI
-from orders import Order, app
-from tables import Step, create_tables, engine, new_session
+import service
+from db import new_session
+from fastapi import Depends, FastAPI
+from httpx import AsyncClient
+from messaging import app
 
 from streamfw.integrations.asgi import lifespan, liveness, readiness
-from streamfw.integrations.fastapi import Stream
+from streamfw.observe import configure_logging
+
+configure_logging()
+api = FastAPI(lifespan=lifespan(app))
+api.add_route("/health/live", liveness(app))
+api.add_route("/health/ready", readiness(app))
 
 
-@asynccontextmanager
-async def database(web: FastAPI) -> AsyncIterator[None]:
-    await create_tables()
-    yield
-    await engine.dispose()
+async def get_carrier() -> AsyncClient:
+    return next(value for value in app.state if isinstance(value, AsyncClient))
 
 
-web = FastAPI(lifespan=lifespan(app, database))
-web.add_route("/health/live", liveness(app))
-web.add_route("/health/ready", readiness(app))
+@api.get("/shipping-cost/{city}")
+async def shipping_cost(city: str, carrier: Annotated[AsyncClient, Depends(get_carrier)]) -> int:
+    return await service.shipping_cost(carrier, city)
 
 
-@web.post("/orders", status_code=202)
-async def take(order: Order, stream: Stream) -> dict[str, str]:
-    """Store the row and the message in one transaction."""
+@api.post("/orders/{city}", status_code=202)
+async def place_order(city: str) -> int:
     async with new_session.begin() as session:
-        session.add(Step(order=order.id, text="received"))
-        sent = await stream.publish("orders", order, key=order.customer, message_id=f"order-{order.id}", using=session)
-    return {"message": sent}
-
-
-@web.get("/price/{item}")
-async def quote(item: str, stream: Stream) -> int:
-    """Ask a handler, which may run in another process, and wait for its reply."""
-    return await stream.request("price", item, int, timeout=5)
+        order = await service.place_order(session, city)
+    return order.id

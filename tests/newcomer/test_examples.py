@@ -1,4 +1,4 @@
-"""The examples, each in a copy of its folder, as its head says."""
+"""The examples, each in a copy of its folder, as its head says. test_service.py has `fastapi_orders`."""
 
 from __future__ import annotations
 
@@ -22,8 +22,6 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
-import httpx
-import psycopg
 import pytest
 import yaml
 
@@ -93,31 +91,6 @@ def fetched(url: str, data: dict[str, str] | None = None) -> Any:
         raise AssertionError(error.read().decode()[:2000]) from None
     except urllib.error.URLError:
         return None
-
-
-@pytest.mark.postgres
-@pytest.mark.parametrize("folder", ["fastapi_orders"], indirect=True)
-def test_orders_behind_fastapi(folder: Path, database: Postgres, start: Start) -> None:
-    assert "3 passed" in run(
-        folder,
-        "-m",
-        "pytest",
-        "-q",
-        "-o",
-        "asyncio_mode=auto",
-        "-p",
-        "no:cacheprovider",
-        TEST_DATABASE_URL=database.dsn,
-    )
-    port = free_port()
-    start(folder, "-m", "uvicorn", "web:web", "--port", str(port), DATABASE_URL=database.dsn)
-    assert eventually_blocking(lambda: fetched(f"http://127.0.0.1:{port}/price/tea"), 60) == 9
-    for number in (1, 1, 2):
-        order = {"id": number, "customer": "ada", "item": "tea"}
-        httpx.post(f"http://127.0.0.1:{port}/orders", json=order, trust_env=False, timeout=60).raise_for_status()
-    with psycopg.connect(database.dsn, autocommit=True) as sql:
-        eventually_blocking(lambda: sql.execute("select from step s where s.order = 2").rowcount == 2, 60)
-        assert sql.execute("select count from stock where item = 'tea'").fetchone() == (1,)
 
 
 @pytest.mark.postgres
