@@ -86,7 +86,7 @@ app = App(
     *(sell, ship, pay, remind, invoice, greet, close_the_books, report),
     name="shop",
     lifespan=lifespan,
-    components=[Sessions(new_session, join=True)],
+    components=[Sessions(new_session)],
     outbox=Outbox(),
     publish_middleware=[tracked],
 )

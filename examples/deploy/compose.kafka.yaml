@@ -8,7 +8,7 @@ services:
       STREAMFW_BROKERS__DEFAULT__PARTITIONS: "8"
     depends_on: [kafka]
     ports: ["127.0.0.1:8080:8080"]
-    stop_grace_period: 75s # longer than drain_timeout and 30 seconds
+    stop_grace_period: 75s # drain_timeout plus 45 seconds
   kafka:
     image: apache/kafka:4.1.0
     environment:

@@ -8,7 +8,7 @@ services:
     depends_on:
       postgres: {condition: service_healthy}
     ports: ["127.0.0.1:8080:8080"]
-    stop_grace_period: 75s # longer than drain_timeout and 30 seconds
+    stop_grace_period: 75s # drain_timeout plus 45 seconds
   postgres:
     image: postgres:18
     environment: {POSTGRES_USER: shop, POSTGRES_PASSWORD: secret, POSTGRES_DB: shop}

@@ -7,7 +7,7 @@ services:
     depends_on:
       rabbitmq: {condition: service_healthy}
     ports: ["127.0.0.1:8080:8080"]
-    stop_grace_period: 75s # longer than drain_timeout and 30 seconds
+    stop_grace_period: 75s # drain_timeout plus 45 seconds
   rabbitmq:
     image: rabbitmq:4
     hostname: rabbitmq # the name of its data directory

@@ -25,7 +25,7 @@ from alembic.migration import MigrationContext
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from streamfw import App, subscriber
-from streamfw.app.exit_deadline import CLOSE_GRACE_SECONDS
+from streamfw.app.exit_deadline import CLOSE_GRACE_SECONDS, STALL_GRACE_SECONDS
 from streamfw.config.settings import Settings
 from streamfw.testing import TestApp
 from tests.helpers import PATIENCE, eventually, eventually_blocking
@@ -280,17 +280,23 @@ def test_sentry_gets_failures_and_dead_letters() -> None:
     python("-c", WITH_SENTRY, SENTRY_DSN="")
 
 
+def test_every_deployment_follows_the_rule_for_the_grace_period() -> None:
+    rule = (ROOT / "docs/operating/stopping.md").read_text()
+    [(margin, total)] = re.findall(r"`drain_timeout` plus (\d+) seconds.*, so (\d+) seconds by default", rule)
+    assert int(total) == Settings().drain_timeout + int(margin)
+    assert int(margin) > CLOSE_GRACE_SECONDS + STALL_GRACE_SECONDS
+
+    files = [ROOT / "docs/operating/running.md", *ROOT.glob("examples/deploy/compose.*.yaml")]
+    setting = r"(?:terminationGracePeriodSeconds: |TimeoutStopSec=|stop_grace_period: )(\d+)"
+    assert [seconds for file in files for seconds in re.findall(setting, file.read_text())] == 5 * [total]
+
+
 @pytest.mark.slow
 @pytest.mark.postgres
 def test_the_pod_starts_answers_its_probes_and_drains(database: Postgres) -> None:
     """No cluster runs here. The commands of the manifest do, with the variables that Kubernetes sets."""
     pod = yaml.safe_load(written("operating/running").file("worker.yaml"))["spec"]["template"]["spec"]
     [migrate], [worker], port = pod["initContainers"], pod["containers"], free_port()
-    assert (
-        pod["terminationGracePeriodSeconds"]
-        == Settings().drain_timeout + 45
-        > Settings().drain_timeout + CLOSE_GRACE_SECONDS
-    )
     shutil.copy(ROOT / "examples/deploy/shop.py", HERE)
     environ = {URL: database.dsn, "STREAMFW_UI_SERVICE_HOST": "10.0.0.11", "STREAMFW_UI_PORT": "tcp://10.0.0.11:80"}
     assert migrate["command"][0] == worker["command"][0] == "streamfw"
