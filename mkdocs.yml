@@ -176,6 +176,7 @@ nav:
       - migrating/from-aio-pika-or-aiokafka.md
       - migrating/from-procrastinate-or-taskiq.md
       - migrating/from-a-poller.md
+      - migrating/library-versions.md
       - migrating/to-another-broker.md
       - migrating/upgrading.md
   - Reference:

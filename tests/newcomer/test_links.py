@@ -1,6 +1,7 @@
 """The pages lead somewhere: links, anchors and install commands."""
 
 import re
+import tomllib
 
 import pytest
 
@@ -58,3 +59,15 @@ def test_no_install_command_names_a_package_on_pypi():
 def test_every_option_is_listed():
     table = prose(ROOT / "docs/handlers/options.md")
     assert [name for name in SubscriberOptions.__annotations__ if f"`{name}`" not in table] == []
+
+
+def test_the_library_versions_are_those_that_the_package_requires():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    required = {}
+    for extra, requirements in {"always": project["dependencies"], **project["optional-dependencies"]}.items():
+        with_bounds = [requirement for requirement in requirements if ">=" in requirement]
+        if with_bounds and extra != "all":
+            required[extra] = with_bounds
+
+    rows = re.findall(r"^\| `?([\w-]+)`? \| (`.*`) \|$", prose(ROOT / "docs/migrating/library-versions.md"), re.M)
+    assert {extra: re.findall("`(.*?)`", cell) for extra, cell in rows} == required
