@@ -132,7 +132,7 @@ COMMON = {
     "pool_size": "Postgres and MySQL: connections for transactional handlers, 10 by default.",
     "form": "Postgres and MySQL: [how messages are claimed](../brokers/postgres.md#leases-and-locks).",
     "password_refresh": "RabbitMQ and Redis: seconds until an open connection reads the password again, 60 by default.",
-    "routes": "databases: maps queue names or patterns to the `QueueTable` that their messages go into. Not in the URL.",
+    "routes": "databases: maps queues or patterns to the `QueueTable` that their messages go into. Not in the URL.",
 }
 KAFKA_GROUPS = {
     "Connection and login": "sasl sasl_extensions client_id request_timeout metadata_age max_idle",

@@ -21,7 +21,7 @@ _FIRST_CRASH_NOT_COUNTED: Final = Exemption(
 _COMMIT_FULL: Final = Exemption(
     ("many retries",),
     "a commit can store about 1,000 waiting retries per partition if their messages are adjacent, and about 200 if "
-    "they are far apart and their pauses differ; after a restart, any further retries come at once, as attempt 1",
+    "they are far apart and their delays differ; after a restart, any further retries come at once, as attempt 1",
 )
 _PARTITION_IN_SEQUENCE: Final = Exemption(
     ("waiting key", "any backlog"),

@@ -37,7 +37,7 @@ class Topic(msgspec.Struct, frozen=True, repr_omit_defaults=True, metaclass=Rele
     - `truncated`: where to continue if a partition ends before the group's position, because the topic was recreated.
       ``beginning`` misses nothing but may repeat messages. ``end`` repeats nothing. If the partition has only lost its
       last records and the server tells which, the group continues at the first lost offset instead.
-    - `retry_topic`: sends pauses of at least `retry_after` seconds (from ``Retry(after=..)`` or the subscriber's
+    - `retry_topic`: sends delays of at least `retry_after` seconds (from ``Retry(after=..)`` or the subscriber's
       backoff) through a separate topic, so that waiting messages do not stop the partition. True means
       ``<name>.<group>.retry``; a string is the topic's name. The topic must exist, unless the broker has
       ``create_topics``. Waiting messages are kept in memory up to the subscriber's `max_bytes`. Further ones stay in

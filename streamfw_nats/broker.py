@@ -45,7 +45,7 @@ class NatsBroker(Broker):
       others after 4/3 of that time, which becomes the ``ack_wait`` of a new consumer.
     - `declare` ("create"): ``create`` adds missing streams, consumers and the bucket. ``passive`` creates nothing.
     - `replicas` (1): copies of each new stream and of the bucket in a cluster.
-    - `bucket` ("streamfw"): key-value bucket for attempts, pauses and locks. If it is empty, attempts count per
+    - `bucket` ("streamfw"): key-value bucket for attempts, delays and locks. If it is empty, attempts count per
       process, and ``ordered_by=`` is refused.
     - `max_body` (983040): largest body that can be published. Keep it 64 KiB below the server's ``max_payload``.
 

@@ -38,7 +38,7 @@ _SINCE_THE_SLOT: Final = Exemption(
 )
 _NO_REPLY_ADDRESS: Final = Exemption(("requests",), "the write-ahead log has no address for a reply")
 _OWNED_KEYS: Final = Exemption(
-    ("free process",), "with an order or a limit by key, a key belongs to one process, even if others are idle"
+    ("free process",), "with ordered_by= or a limit by key, a key belongs to one process, even if others are idle"
 )
 _WHOLE_HISTORY: Final = Exemption(
     ("new group",),

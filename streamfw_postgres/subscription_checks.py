@@ -169,7 +169,9 @@ def subscription_mistakes(subscription: Subscription, settings: Settings) -> lis
     elif isinstance(source, QueueTable):
         mistakes += source.mistakes(subscription)
     elif source is not None:
-        mistakes.append(f"{type(source).__name__} is not a source of Postgres: use Queue(..), Wal(..) or a plain name")
+        mistakes.append(
+            f"{type(source).__name__} is not a source of Postgres: use Queue(..), Wal(..) or a queue's name"
+        )
     mistakes += _form_mistakes(subscription, settings)
     if subscription.transactional and subscription.workers > settings.pool_size:
         mistakes.append(

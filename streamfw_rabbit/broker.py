@@ -78,8 +78,8 @@ class RabbitBroker(Broker):
     - `priorities` (0): highest AMQP priority to publish with. streamfw's priority 0 becomes the middle of that range.
       Classic queues must be declared with priorities (``RabbitQueue(priorities=..)``). Quorum queues have priorities
       from RabbitMQ 4.3 on. They give priority 4 to a message that has none, so set 8 to make that the middle.
-    - `consumer_timeout` (1800.0): set it to the server's time limit for an unacknowledged message. Without an order,
-      streamfw then lets no message wait in the process for more than half of that time. It warns if messages take
+    - `consumer_timeout` (1800.0): set it to the server's time limit for an unacknowledged message. An unordered
+      subscriber then lets no message wait in the process for more than half of that time. It warns if messages take
       longer.
     - `json_content_type` (false): publishes JSON with the content type ``application/json``, which Kombu and some other
       clients need. A payload of ``bytes`` gets none.

@@ -403,13 +403,13 @@ def subscription_mistakes(subscription: Subscription, settings: Settings) -> lis
         # own.
         if subscription.dead_letter != subscription.listed_at and (source.exclusive or source.auto_delete):
             mistakes.append(
-                "on_dead_letter: its letters would outlive this temporary queue unread: use a lasting queue"
+                "on_dead_letter: its dead letters would outlive this temporary queue unread: use a lasting queue"
             )
         mistakes += source.mistakes(subscription.dead_letter is not None)
     if subscription.ordered_by is not None and not supports_ordering(source, settings):
         options = f"ordered_by={subscription.ordered_by!r} with declare={_declare_mode(source, settings)!r}"
         mistakes.append(
-            f"{options}: an order needs a queue that has a single active consumer, and nobody can see whether this one "
-            "has; say RabbitQueue(.., single_active=True) if so"
+            f"{options}: ordered_by= needs a queue with a single active consumer, and streamfw cannot see whether this "
+            "queue has one; say RabbitQueue(.., single_active=True) if so"
         )
     return mistakes

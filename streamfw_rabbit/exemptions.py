@@ -47,7 +47,7 @@ _CRASHES_COUNT: Final = Exemption(
 )
 # For a queue without an order, whose retries wait in retry queues on the server.
 _RETRIES_NOT_LISTED: Final = Exemption(
-    ("last error",), "retries in a retry queue cannot be listed, because reading the queue would change their pauses"
+    ("last error",), "retries in a retry queue cannot be listed, because reading the queue would change their delays"
 )
 # For ``ordered_by="key"``.
 _ONE_SEQUENCE: Final = Exemption(

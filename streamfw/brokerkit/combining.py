@@ -74,7 +74,7 @@ class Combined(Generic[T, R]):
             self._has_warned = True
             logger.warning(
                 "the app is used from a second event loop, as by asyncio.run(app.publish(..)) in a thread, which can "
-                'hang (logged once). A `def` handler takes a parameter `out: Annotated[SyncPublisher[T], "a name"]`. '
+                'hang (logged once). A `def` handler takes a parameter `out: Annotated[SyncPublisher[T], "a queue"]`. '
                 "Other threads use asyncio.run_coroutine_threadsafe with the loop of the app, or a SyncApp"
             )
 

@@ -25,6 +25,7 @@ from streamfw.engine.assembly.transaction_plan import plan_transaction
 from streamfw.errors import BuildError
 from streamfw.observe.differences import differences
 from streamfw.observe.guarantees import OVERALL, UNKNOWN
+from streamfw.observe.promises import title_of
 from streamfw.util.addresses import same_broker
 
 from .feature_uses import REFUSED, FeatureUses, feature_providers
@@ -142,7 +143,7 @@ def _could_move(
         return "stays", "; ".join([reason, *refused_calls])
     if obstacles:
         if not isinstance(subscriber.declaration.source, str):
-            obstacles.append("a source object is one broker's own; a plain name moves")  # such as a Kafka `Topic`
+            obstacles.append("a source object belongs to one broker; a plain queue can move")  # such as a Kafka `Topic`
         return "no", "; ".join([*obstacles, *refused_calls])
     if is_unknown:
         return "unknown", "the brokers or the store cannot be made"
@@ -235,7 +236,9 @@ def _guarantees_on(subscriber: BuiltSubscriber, broker: Broker, store: str | Non
 
     The guarantee about transactions is left out if the subscriber has none.
     """
-    guarantees = guarantees_of(subscriber, broker, store) | differences(broker, subscriber.subscription)
+    guarantees = guarantees_of(subscriber, broker, store)
+    for subject, phrase in differences(broker, subscriber.subscription).items():
+        guarantees[title_of(subject)] = phrase
     order = subscriber.declaration.ordered_by
     if order is not None and order not in subscriber.capabilities.ordered_by:
         guarantees["order"] = f"lost: messages of one {order} could overtake each other"

@@ -166,7 +166,7 @@ class _DeadLetterTarget(msgspec.Struct, frozen=True):
                 try:
                     store_connection = connection if store is None else await stack.enter_async_context(store.connect())
                 except BrokerError as error:
-                    warn(f"the jobs of these letters stay dead until they begin: {error}")
+                    warn(f"the jobs of these dead letters stay dead until they begin: {error}")
                 return _Result(
                     await work(with_job_reopening(letters_of_group(letters, self.group), store_connection)),
                     correct_name,
@@ -324,7 +324,7 @@ def errors(
             output.add_row(number(count), cell(error.replace("\n", "; ")), *map(cell, other_columns))
         console().print(output)
         if len(letters) == _MAX_LETTERS_INSPECTED:
-            say(f"These are the oldest {_MAX_LETTERS_INSPECTED:,} letters.")
+            say(f"These are the oldest {_MAX_LETTERS_INSPECTED:,} dead letters.")
 
 
 @commands.command("show")
@@ -423,7 +423,7 @@ async def _requeue_matching(dead_letters: DeadLetters, name: str, search: str) -
     _report_result(requeued, "put back", name, chosen_ids, matches)
     if shared_ids := [message_id for message_id in matches.ids.elements() if message_id in unmatched_ids]:
         raise CommandError(
-            f"{len(shared_ids)} left in {name}, because letters that do not match have the same ids, as when two "
+            f"{len(shared_ids)} left in {name}, because dead letters that do not match have the same ids, as when two "
             f"groups fail on one message. --id and --all put those back too. The ids: {join_first_few(shared_ids)}"
         )
 

@@ -39,12 +39,14 @@ from .suggested_commands import complete_commands, suggest_command
 
 @reporting
 def forget(
-    name: Annotated[str | None, typer.Argument(metavar="NAME", help="What the group has subscribed to.")] = None,
+    name: Annotated[str | None, typer.Argument(metavar="NAME", help="The group's queue or topic.")] = None,
     broker: BrokerUrl = None,
     app: AppOption = None,
     group: Annotated[
         str | None,
-        typer.Option("--group", metavar="GROUP", help="The group (default: the only one, or none at a misspelt name)."),
+        typer.Option(
+            "--group", metavar="GROUP", help="The group (default: the only one, or none of a misspelt queue)."
+        ),
     ] = None,
     unread: Annotated[
         float | None,
@@ -54,7 +56,7 @@ def forget(
 ) -> None:
     """Discard what waits for a group that no longer runs, and collect no more messages for it.
 
-    The messages' jobs are cancelled. Without a group, discard the messages that were published to a misspelt name. To
+    The messages' jobs are cancelled. Without a group, discard the messages that were published to a misspelt queue. To
     empty the queue of a group that is still needed, use purge.
     """
     if (name is None) == (unread is None):

@@ -6,7 +6,7 @@ options, its middleware and the app's store, which is a database that supplies t
 
 The texts mention these parts of streamfw:
 
-- An inbox records the ids of handled messages ("marks"), so that duplicates are skipped.
+- An inbox records the ids of handled messages, so that duplicates are skipped.
 - An outbox stores what a handler publishes in its transaction, and a relay forwards it to the broker.
 - `Tracked` is a middleware that publishes a message again if it is not handled.
 """
@@ -100,7 +100,7 @@ def _own_guarantees(subscriber: BuiltSubscriber, broker: Broker, app_store: str 
             or app_store
             or any(limit.store for limit in limits_of(subscriber.declaration.limit))
         )
-        yield "rates", "hold over restarts" if is_stored else "start anew in each process; a store would keep them"
+        yield "rate limits", "survive restarts" if is_stored else "are reset by a restart; a store would keep them"
     if app_store not in (None, subscriber.broker) and not isinstance(subscriber.subscription.source, QueueTable):
         yield "delays", f"never early; they wait in the store {app_store!r}, and a relay passes them on"
     yield from _transaction_guarantees(subscriber, app_store)
@@ -134,7 +134,7 @@ def _transaction_guarantees(subscriber: BuiltSubscriber, app_store: str | None) 
         )
     for orm in subscriber.compiled.components:
         if isinstance(orm, Orm):
-            yield "ORM", f"{orm.describe()}: its connection has the transaction, with marks and publishes"
+            yield "ORM", f"{orm.describe()}: the handler's transaction runs on the ORM's connection"
     for name in sorted(subscriber.compiled.borrows):
         yield f"pool of {name}", "it borrows the pool, outside of any transaction, and may fill it up to pool_size"
 

@@ -180,7 +180,7 @@ def release_sets(url: str | None, app: str | None, purged: Sequence[Message]) ->
         try:
             on_broker(_job_store(url, app), lambda connection: release_purged(connection, purged))
         except StreamError as error:
-            say(f"Some letters were the final messages of sets, whose records stay: {error}")
+            say(f"Some dead letters were the final messages of sets, whose records stay: {error}")
 
 
 def _job_store(url: str | None, app: str | None) -> Broker:

@@ -34,7 +34,7 @@ from .brokers import broker_of_command, build_if_app_or_store, built_of, not_mem
 from .output import AppOption, BrokerUrl, CommandError, reporting, say
 from .suggested_commands import suggest_command
 
-NameArgument: TypeAlias = Annotated[str, typer.Argument(metavar="NAME", help="What the groups subscribe to.")]
+NameArgument: TypeAlias = Annotated[str, typer.Argument(metavar="NAME", help="The queue or topic.")]
 GroupOption: TypeAlias = Annotated[
     str | None, typer.Option("--group", metavar="GROUP", help="Only this group (default: all, or those of --app).")
 ]
@@ -42,17 +42,16 @@ GroupOption: TypeAlias = Annotated[
 
 @reporting
 def pause(name: NameArgument, broker: BrokerUrl = None, app: AppOption = None, group: GroupOption = None) -> None:
-    """Stop handling the messages of a name until it is resumed, in all processes, even those that start later.
+    """Stop handling the messages of a queue until it is resumed, in all processes, even those that start later.
 
     Running handlers finish, and publishing continues. A broker that is no database needs the setting `store`.
-    Processes of releases before 0.6 may go on.
     """
     set_paused(name, broker, app, group, paused=True)
 
 
 @reporting
 def resume(name: NameArgument, broker: BrokerUrl = None, app: AppOption = None, group: GroupOption = None) -> None:
-    """Let the paused groups of a name continue, in all processes."""
+    """Let the paused groups of a queue continue, in all processes."""
     set_paused(name, broker, app, group, paused=False)
 
 
@@ -164,7 +163,7 @@ def _explain_unknown_name(built: Built, name: str) -> str:
         handler = subscriber.declaration.handler_name
         if name in (handler, handler.rpartition(".")[2]):
             return (
-                f"{name!r} is a handler: give the name that it subscribes to, "
+                f"{name!r} is a handler: give the queue that it subscribes to, "
                 f"{shlex.quote(subscriber.subscription.name)}"
             )
     names = sorted({subscription.name for broker in built.brokers for subscription in subscriptions_of(built, broker)})

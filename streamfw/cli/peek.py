@@ -35,7 +35,7 @@ _TASK_SEARCH_LIMITS = (100, 10_000)  # the numbers of messages that --task searc
 
 @reporting
 def peek(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="Where the messages wait.")],
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The queue or topic.")],
     broker: BrokerUrl = None,
     app: AppOption = None,
     group: Annotated[

@@ -54,7 +54,7 @@ _MAX_ERRORS_SHOWN = 10  # refusals that are shown separately
 
 @reporting
 def publish(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="What to publish to.")],
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The queue or topic to publish to.")],
     body: Annotated[
         str,
         typer.Argument(
@@ -76,7 +76,7 @@ def publish(
 ) -> None:
     """Publish a message, and print its id when the broker has accepted it."""
     if not name:
-        raise CommandError("NAME is empty: a message goes to a name")
+        raise CommandError("NAME is empty: give a queue or topic")
     from_file = body == "-" or body.startswith("@")
     _check_combination(from_file, message_id, count, lines, from_line)
     message = Outgoing(

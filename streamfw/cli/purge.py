@@ -27,7 +27,7 @@ from .output import AppOption, AsJson, BrokerUrl, CommandError, confirm, counted
 from .peek import resolve_subscription
 from .suggested_commands import complete_commands, suggest_command
 
-NameArgument: TypeAlias = Annotated[str, typer.Argument(metavar="NAME", help="Where the messages wait.")]
+NameArgument: TypeAlias = Annotated[str, typer.Argument(metavar="NAME", help="The queue or topic.")]
 GroupOption: TypeAlias = Annotated[
     str | None, typer.Option("--group", metavar="GROUP", help="The group (default: the only one).")
 ]
@@ -125,7 +125,7 @@ def _explain_not_removed(queue: _TargetQueue, id: str, claimed: int, force: bool
     if not claimed:
         return f"no message {id!r} waits at {queue.subscription.name!r} for {queue.group_text}."
     advice = "Stop that process first." if force else "Stop that process first, or take the message with --force."
-    return f"a process has message {id!r}: it runs, or waits in that process for its turn or a short pause. {advice}"
+    return f"a process has message {id!r}: it runs, or waits in that process for its turn or a short delay. {advice}"
 
 
 def _jobs_clause(removed: discarding.Removed, past_verb: str) -> str:

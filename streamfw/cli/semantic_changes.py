@@ -7,7 +7,7 @@ For example, `publish_unique` without a delay deduplicates on a broker that has 
 them the call still succeeds through the store, but the message leaves the store at once, so nothing is deduplicated.
 
 The store is a database that supplies the features that the broker lacks. Its outbox holds messages until a relay
-forwards them to the broker. Its inbox records the ids of handled messages ("marks"), so that duplicates are skipped.
+forwards them to the broker. Its inbox records the ids of handled messages, so that duplicates are skipped.
 `FeatureUses` has the places in the app's source that use each feature.
 """
 
@@ -141,7 +141,7 @@ def _transaction_changes(
     ):
         yield SemanticChange(
             "the app's database",
-            f"becomes {target_database.describe()}. Transactional handlers write there, and inbox marks, job records "
+            f"becomes {target_database.describe()}. Transactional handlers write there, and the inbox, job records "
             "and the times of schedules begin empty: set `store` to keep the present one",
             publishers,
         )
@@ -152,7 +152,7 @@ def _routing_changes(current: Broker, target: Broker) -> Iterator[SemanticChange
     # `kept`: messages wait at a name that has no group yet.
     if current.capabilities.kept and not target.capabilities.kept:
         yield SemanticChange(
-            "a name without a group",
+            "a queue without a group",
             "keeps no messages. A plain publish raises Unroutable, and a stored one waits in the outbox: run "
             "`streamfw create-groups` for every app that reads it",
         )
@@ -172,7 +172,7 @@ def _routing_changes(current: Broker, target: Broker) -> Iterator[SemanticChange
     if lost_routes := [name for name in current_routes if name not in target_routes]:
         yield SemanticChange(
             "the option routes",
-            "does not move, so its names become ordinary ones in a program without the table's subscriber: publish "
+            "does not move, so its queues become ordinary ones in a program without the table's subscriber: publish "
             "with Publisher(QueueTable(..))",
             lost_routes,
         )

@@ -51,7 +51,7 @@ class Settings(msgspec.Struct, kw_only=True):
     - `watchdog`: a handler that blocks the event loop for this many seconds is logged; 0 or None: never.
     - `stall_timeout`: health fails if an idle worker starts no due message for this many seconds; 0: never.
     - `wait`: seconds to wait at start for an unreachable server; None: unlimited.
-    - `strict_names`: refuse to publish to a name that no group has subscribed to. RabbitMQ always does.
+    - `strict_names`: refuse to publish to a queue that no group has subscribed to. RabbitMQ always does.
     - `uvloop`: run on uvloop if it is installed.
     - `only`: the names of the handlers that run in this process; None: all.
     - `http`: where the process serves health and metrics, for example ``127.0.0.1:8080``; None: nowhere.

@@ -35,8 +35,8 @@ _NO_PAYLOAD: Final = re.compile(
 )
 _PAYLOAD_HINT: Final = 'the payload is one value, such as Order(id=1) or {"id": 1}, and keywords are options'
 _REMEDY: Final = (
-    "a handler of streamfw is a plain function, so publish to the name that it subscribes to, as in "
-    '`await app.publish("a name", payload)`. Blocking code uses `SyncApp(app, subscribe=False).publish(..)`'
+    "a handler of streamfw is a plain function, so publish to the queue that it subscribes to, as in "
+    '`await app.publish("a queue", payload)`. Blocking code uses `SyncApp(app, subscribe=False).publish(..)`'
 )
 
 

@@ -43,8 +43,8 @@ R = TypeVar("R")
 
 
 class Jobs(Component):
-    """Keeps a record of each message at `names`. Pass it in ``components=`` to every app that publishes these jobs,
-    handles them or queries them.
+    """Keeps a record of each message to the queues `names`. Pass it in ``components=`` to every app that publishes
+    these jobs, handles them or queries them.
 
     - `keep`: how long a record stays after its job has ended, or after the final message of its set has.
     - `store`: the name of the broker that keeps the records, which must be a database or memory. By default, that is
@@ -107,7 +107,7 @@ class Jobs(Component):
         if declared := [declaration for argument in names for declaration in declarations(argument)]:
             handler = declared[0].handler_name
             name = declared[0].name
-            yield f"{handler} is a handler: give the name that its messages are published to, Jobs({name!r})"
+            yield f"{handler} is a handler: give the queue that its messages are published to, Jobs({name!r})"
         elif not all(isinstance(argument, str) and argument and argument.isprintable() for argument in names):
             yield f"{names!r}: its arguments are the names of messages, one by one, as in Jobs('exports', 'pages')"
         keep: object = self.keep
@@ -220,7 +220,7 @@ class Jobs(Component):
         name = enum_value(name)
         then = enum_value(then)
         if name not in self.names:
-            raise ValueError(f"publish_all({name!r}): members need records: add the name to Jobs(..)")
+            raise ValueError(f"publish_all({name!r}): members need records: add the queue to Jobs(..)")
         unique_key = id_text(unique_key)
         # `unique_key` is optional, so the dummy "key" passes the test in its place.
         for option, text in (("then", then), ("unique_key", "key" if unique_key is None else unique_key)):

@@ -189,7 +189,7 @@ class Ledger:
                     raise
             else:
                 if record is None:
-                    causes = "it was not published to a name of Jobs(..), is not committed yet, or is older than keep="
+                    causes = "it was not published to a queue of Jobs(..), is not committed yet, or is older than keep="
                     raise UnknownJob(f"there is no job {id!r}: {causes}")
                 if record.state not in OPEN:
                     break

@@ -32,7 +32,7 @@ from .job import Job, JobFailed, UnknownJob
 from .ledger import Ledger
 from .records import JobRecord
 
-NO_RECORD: Final = "It was not published to a name of Jobs(..), is not committed yet, or is older than keep=."
+NO_RECORD: Final = "It was not published to a queue of Jobs(..), is not committed yet, or is older than keep=."
 _MAX_LISTED_MEMBERS: Final = 100
 # Members with a lower number are listed first.
 _LISTING_ORDER: Final = {"dead": 0, "dropped": 0, "expired": 0, "retrying": 1, "waiting": 2, "cancelled": 3, "done": 4}

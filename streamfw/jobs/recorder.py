@@ -81,7 +81,7 @@ _COPY_WAIT_SECONDS: Final = 5.0  # for how long a copy waits for the outcome of 
 _JSON: Final = JsonCodec()
 _FOREIGN_ID_WARNING: Final = (
     "%s: message %s is handled without a record, because its id is that of a job of %r in group %r: give each job its "
-    "own id, and let only one group of a name have Jobs"
+    "own id, and let only one group of a queue have Jobs"
 )
 _NO_RESULT_WARNING: Final = "%s: firing %s has the result None: %s"
 _UNSTORED_RESULT_WARNING: Final = "%s: job %s is done, and its result was passed on, but %s"

@@ -47,7 +47,7 @@ from .sender import JobSender, add_records
 logger = logging.getLogger("streamfw")
 _UNRECORDED_WARNING: Final = (
     "publish_all(then=%r): its subscriber keeps no records, so the set never ends, and its records stay for 30 days "
-    "more: let the subscriber take Finished, or add the name to Jobs(..)"
+    "more: let the subscriber take Finished, or add the queue to Jobs(..)"
 )
 
 

@@ -407,7 +407,7 @@ class Placed(msgspec.Struct, frozen=True):
 
 
 class Unique(msgspec.Struct):
-    """Makes a message unique: only one with this `key` waits at its name.
+    """Makes a message unique: only one with this `key` waits in its queue.
 
     For `window` seconds after the publish, the message counts as waiting, even if it is done. The broker sets `placed`
     to the result, and `replaced` to the ids of the messages that it has removed. There can be several if one of them

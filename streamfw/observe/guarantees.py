@@ -89,7 +89,7 @@ def _describe_attempts(capabilities: Capabilities, in_memory: bool) -> str:
         return "counted by the broker: a crash does not start the count again"
     if capabilities.retry and not in_memory:
         return (
-            "counted in this process, and kept with a message that is given back for its pause: a crash forgets the "
+            "counted in this process, and kept with a message that is given back for its delay: a crash forgets the "
             "attempts made since then"
         )
     return "counted in this process: a crash starts the count again"
@@ -97,13 +97,13 @@ def _describe_attempts(capabilities: Capabilities, in_memory: bool) -> str:
 
 def _describe_retries(capabilities: Capabilities, is_ordered: bool) -> str:
     given_back = "given back to the broker: any process of the group may do the next attempt"
-    kept = "kept in this process for their pause"
+    kept = "kept in this process for their delay"
     if capabilities.at_most_once:
         return f"{kept}; a stop or a crash meanwhile ends them"
     if is_ordered and not capabilities.overtaking:
         return kept
     if capabilities.retry and capabilities.retry_after > 0:
-        return f"from pauses of {capabilities.retry_after:g} s on {given_back}; shorter ones are {kept}"
+        return f"with a delay of {capabilities.retry_after:g} s or more, {given_back}; shorter ones are {kept}"
     return given_back if capabilities.retry else kept
 
 

@@ -79,7 +79,7 @@ _COUNTERS: Final = (
     ("dead", "messages_dead_lettered", "Messages that went to the dead letter."),
     ("expired", "messages_expired", "Messages whose deadline had passed; also counted as dropped or dead."),
     ("released", "messages_released", "Messages that were given back, or begun again, unsettled."),
-    ("lost", "messages_lost", "Deliveries that turned out to be somebody else's by then."),
+    ("lost", "messages_lost", "Deliveries that no longer belonged to this process."),
     ("reopened", "source_reopens", "How often the source broke and was opened again."),
     ("timeouts", "handler_timeouts", "Handlers that were cancelled by their timeout."),
 )

@@ -41,12 +41,23 @@ __all__ = [
 
 # Programs find the keys of PROMISES in ``App.snapshot()``, so the keys never change. People read these titles instead.
 _TITLES: Final = {
+    "no repeats": "graceful restart",
+    "crash counts": "crash as an attempt",
     "many killers": "many poison messages",
-    "pause lasts": "stored pause",
+    "pause lasts": "stored retry delay",
     "count lasts": "stored attempts",
     "many restarts": "retry survives restarts",
     "many retries": "all retries stored",
+    "last error": "error of a retry",
+    "waiting key": "independent keys",
+    "any backlog": "backlog of one key",
+    "processes share": "competing consumers",
+    "free process": "load balancing",
+    "first publish": "publish before subscribe",
     "requeue renews": "requeue resets expiry",
+    # Subjects of `Broker.differences_of`, which the brokers of other packages use too.
+    "names": "queue names",
+    "long pauses": "long retry delays",
 }
 
 NEW_GROUP_PROMISE: Final = "new group"
@@ -237,6 +248,6 @@ def _reasons_by_promise(exemptions: Iterable[Exemption]) -> dict[str, str]:
     if "poison message" in reasons:
         reasons["many killers"] = "see the promise 'poison message'"
     if "pause lasts" in reasons:
-        reasons.setdefault("many restarts", "a retry's pause is not stored")
-        reasons.setdefault("many retries", "a retry's pause is not stored")
+        reasons.setdefault("many restarts", "a retry's delay is not stored")
+        reasons.setdefault("many retries", "a retry's delay is not stored")
     return reasons

@@ -189,7 +189,7 @@ class Tracked(Sender):
         if self._again < 1:
             yield f"again={self._again!r}: at least 1 second is needed"
         if use.publishes and not self._names:
-            yield "as publish middleware it needs the names to track: Tracked('db', ['orders'])"
+            yield "as publish middleware it needs the queues to track: Tracked('db', ['orders'])"
         for name in filter(is_broadcast, self._names):
             yield f"{name!r} is a broadcast, which nobody acknowledges: remove it from the names"
         yield from (alias_errors := list(alias_mistakes(self._aliases)))

@@ -192,10 +192,10 @@ ErrorRule: TypeAlias = "type[Outcome] | Outcome | Callable[[BaseException], Outc
 
 
 class Backoff(msgspec.Struct, frozen=True, kw_only=True):
-    """The pause before a retry: ``first * factor ** (attempt - 1)`` seconds, at most `max`.
+    """The delay before a retry: ``first * factor ** (attempt - 1)`` seconds, at most `max`.
 
-    `attempt` is the number of the attempt that has failed, from 1. So the default pauses are 1, 2, 4, 8 and so on
-    seconds, up to 300. With `jitter`, each pause is multiplied by a random number from 0.5 to 1, so that messages that
+    `attempt` is the number of the attempt that has failed, from 1. So the default delays are 1, 2, 4, 8 and so on
+    seconds, up to 300. With `jitter`, each delay is multiplied by a random number from 0.5 to 1, so that messages that
     failed together are not retried together.
     """
 

@@ -231,7 +231,7 @@ class CaseOptions(TypedDict, total=False):
 
 
 def subscriber(source: str | object, /, *more: Never, **options: Unpack[SubscriberOptions]) -> Callable[[F], F]:
-    """Mark a function as the handler of `source`: a name, a `Template`, or a broker's own source object.
+    """Mark a function as the handler of `source`: a queue's name, a `Template`, or a broker's own source object.
 
     The function itself is returned. Call it in a unit test, and give it to `App`. To use a method, mark it in its
     class, and give the app the method of an instance: ``App(Shop().ship)``.
@@ -247,8 +247,8 @@ def subscriber(source: str | object, /, *more: Never, **options: Unpack[Subscrib
     - `attempts`: the largest number of deliveries, including the first. Then the message becomes a dead letter. None:
       unlimited.
     - `backoff`: the delays between attempts. `on_error`: outcomes by type of exception. The first match decides.
-    - `dead_letter`: the name for failed messages (default ``<name>.dead``). None: they are discarded.
-    - `on_dead_letter`: a handler for each message of this group that becomes a dead letter, such as a refund. It is
+    - `dead_letter`: the queue for failed messages (default ``<name>.dead``). None: they are discarded.
+    - `on_dead_letter`: the dead-letter handler, for each message of this group that becomes a dead letter. It is
       transactional if the subscriber is. Afterwards the dead letter goes to `dead_letter`.
     - `timeout`: seconds that a handler may take. Then it is cancelled and has failed. A thread cannot be cancelled, so
       the app waits for it to end. Its message has failed, whatever the handler returns.
@@ -303,7 +303,7 @@ def subscriber(source: str | object, /, *more: Never, **options: Unpack[Subscrib
 def refuse_bare_decorator(source: object) -> None:
     """Raise `TypeError` for `@subscriber` without parentheses, which gets the function instead of a source."""
     if isinstance(source, types.FunctionType):
-        raise TypeError(f'@subscriber needs what it subscribes to: @subscriber("a name") above {source.__qualname__}')
+        raise TypeError(f'@subscriber needs what it subscribes to: @subscriber("a queue") above {source.__qualname__}')
 
 
 def refuse_extra_sources(extra: Sequence[object]) -> None:
@@ -312,7 +312,7 @@ def refuse_extra_sources(extra: Sequence[object]) -> None:
         return
     remedy = "put one @subscriber per name above the function, and give options by keyword"
     if type(extra[0]).__name__.endswith("Exchange"):  # the habit of FastStream: ``subscriber(queue, exchange)``
-        remedy = 'write RabbitQueue("a name", exchange=Exchange(..), bind="a key")'
+        remedy = 'write RabbitQueue("a queue", exchange=Exchange(..), bind="a key")'
     raise TypeError(f"@subscriber takes one source, not {1 + len(extra)}: {remedy}")
 
 

@@ -144,11 +144,11 @@ def _wrong_name_text(name: object, payload: object) -> str:
     text = f"the name to publish to is text and not empty, not {shown}"
     if inspect.isfunction(name):
         return (
-            f"{text}: give the name that {name.__qualname__} subscribes to, as in "
+            f"{text}: give the queue that {name.__qualname__} subscribes to, as in "
             f"publish({_example_name_for(name)!r}, ..)"
         )
     if isinstance(payload, str) and not isinstance(name, str):
-        return f'{text}: the name comes first and the payload second, as in publish("orders", order)'
+        return f'{text}: the queue comes first and the payload second, as in publish("orders", order)'
     if isinstance(name, PathLike | bytes) or hasattr(name, "get_secret_value"):
         return text + text_remedy(name)
     return text
@@ -273,6 +273,6 @@ _FOREIGN_OPTION_REMEDIES = {
     "task_id": "here it is called 'message_id'",
     "labels": "here it is called 'headers'",
     "rpc": "to wait for a reply, call request()",
-    **dict.fromkeys(("queue", "topic", "subject", "channel"), "the name is the first argument of app.publish"),
+    **dict.fromkeys(("queue", "topic", "subject", "channel"), "the queue is the first argument of app.publish"),
 }
 """The remedies for options of other frameworks."""

@@ -56,7 +56,7 @@ class Router:
             raise TypeError(
                 f"the first argument of Router is a prefix for names, not {type(unchecked).__name__}: add handlers "
                 "with "
-                '@router.subscriber("a name"), and other routers with router.include(other)'
+                '@router.subscriber("a queue"), and other routers with router.include(other)'
             )
         self.prefix = prefix
         self._options: dict[str, Any] = dict(options)
@@ -87,7 +87,7 @@ class Router:
             if not isinstance(unchecked, Router):
                 raise TypeError(
                     f"include takes routers, not {type(unchecked).__name__}: add a handler with "
-                    '@router.subscriber("a name"), or give it to App(..)'
+                    '@router.subscriber("a queue"), or give it to App(..)'
                 )
             if router is self or router.reaches(self):
                 raise ValueError(f"{router!r} includes {self!r} already: routers cannot contain each other")

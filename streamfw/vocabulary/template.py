@@ -57,7 +57,7 @@ _RESERVED_SUFFIXES: Final = ("dead", "retry", "delay", "kept")
 
 
 class Template(msgspec.Struct, frozen=True):
-    """A name with placeholders, such as ``Template("orders.{tenant}")``. Its subscriber reads nothing until
+    """A queue's name with placeholders, such as ``Template("orders.{tenant}")``. Its subscriber reads nothing until
     `App.subscribe` gives it values. A parameter of the handler with the name of a placeholder gets that value."""
 
     name: str
@@ -130,7 +130,7 @@ def template_mistakes(template: Template) -> Iterator[str]:
     """Yield what is wrong with the text of a template."""
     name: object = template.name
     if not isinstance(name, str):
-        yield f'a Template takes a plain name, not {type(name).__name__}: write Template("orders.{{tenant}}")'
+        yield f'a Template takes a string, not {type(name).__name__}: write Template("orders.{{tenant}}")'
         return
     placeholders = placeholders_in(name)
     fixed_parts = _PLACEHOLDER.split(name)[::2]  # `split` alternates between fixed text and placeholders
@@ -139,7 +139,7 @@ def template_mistakes(template: Template) -> Iterator[str]:
     elif set("{}*#>").intersection("".join(fixed_parts)):
         yield "a Template has no wildcards, and each placeholder is a name in braces, such as {tenant}"
     elif not placeholders:
-        yield "the Template has no placeholder: add one, such as {tenant}, or subscribe to the plain name"
+        yield "the Template has no placeholder: add one, such as {tenant}, or subscribe to a plain queue"
     elif not any(fixed_parts):
         yield 'a value could name any queue of the broker: add a fixed part, as in Template("orders.{tenant}")'
     elif len(set(placeholders)) < len(placeholders):

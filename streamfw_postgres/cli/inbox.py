@@ -36,24 +36,24 @@ def inbox(
     app: AppOption = None,
     prune: Annotated[
         float | None,
-        typer.Option("--prune", metavar="DAYS", min=0, max=1_000_000, help="Remove marks that are older than that."),
+        typer.Option("--prune", metavar="DAYS", min=0, max=1_000_000, help="Forget message ids older than that."),
     ] = None,
     json: AsJson = False,
 ) -> None:
-    """Show how many handled message ids (marks) the inbox has for each subscriber. It removes old ones by itself."""
+    """Show how many handled message ids the inbox has for each subscriber. It removes old ones by itself."""
     target = _broker_of_inbox(broker, app)
     if prune is not None:
         removed = POSTGRES.on(target, lambda connection: connection.prune_inbox(timedelta(days=prune).total_seconds()))
         if json:
             say_json({"removed": removed})
         else:
-            say(f"Marks removed: {number(removed)}.")
+            say(f"Message ids removed: {number(removed)}.")
         return
     statuses = POSTGRES.on(target, lambda connection: connection.inbox())
     if not needs_table(statuses, json, "The inbox is empty."):  # it prints the JSON, or the text for no rows
         return
     output = table(
-        "name", "group", "handled", "in work", "oldest", title="Inbox", right=("handled", "in work", "oldest")
+        "queue", "group", "handled", "in work", "oldest", title="Inbox", right=("handled", "in work", "oldest")
     )
     for status in statuses:
         output.add_row(

@@ -60,12 +60,12 @@ class RabbitQueue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     - `single_active`: only one consumer is active, and the others stand by. Set automatically with ``ordered_by=``.
     - `dead_letter_strategy`: how the server itself moves dead letters of a quorum queue. ``at-least-once`` also sets
       ``overflow="reject-publish"``, because otherwise the server silently uses ``at-most-once``.
-    - `arguments`: other arguments, by their ``x-`` names. ``x-delayed-retry-type`` breaks an order.
+    - `arguments`: other arguments, by their ``x-`` names. ``x-delayed-retry-type`` reorders messages.
     - `declare`: ``declare`` creates what is missing, and refuses what exists with other arguments (`TopologyMismatch`).
       ``passive`` only checks that it exists. ``off`` does nothing. Default: the broker's option.
     - `prefetch`: fixes the highest number of unsettled messages in this process, all of which may be in memory at once.
       By default, the number starts low and grows with the speed of the handlers, up to the subscriber's ``prefetch=``
-      (1,000). With an order or `single_active`, it starts at 512, and grows when the messages of a waiting key fill it.
+      (1,000). If ordered or `single_active`, it starts at 512, and grows when the messages of a waiting key fill it.
       With `exclusive_consumer`, or on a temporary queue (exclusive, not durable, `auto_delete` or `expires`), it is
       100.
     - `consumer_priority`: consumers with a higher priority get messages first. From RabbitMQ 4.0 on, the one with the

@@ -85,7 +85,7 @@ async def test_a_new_listener_has_room_for_the_traffic_of_a_reload():
     async with App(broker="memory://").running() as app, app.listen("prices", int) as witness:
         async with app.listen("prices", int, buffer=3) as prices:
             await traffic([1, 2, 3, 4])
-            with pytest.raises(MessagesMissed, match="listen anew, and then reload"):
+            with pytest.raises(MessagesMissed, match="listen again, and then reload"):
                 await anext(prices)
             assert await anext(prices) == 2
         async with app.listen("prices", int, buffer=3) as prices:

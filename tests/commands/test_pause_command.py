@@ -126,7 +126,7 @@ async def test_a_mistake_pauses_nothing(shop, tmp_path):
         url = "--broker", app.broker().url
         for words, advice in (
             (("order", *APP), "'orders'"),
-            (("ship", *APP), "is a handler: give the name that it subscribes to, orders"),
+            (("ship", *APP), "is a handler: give the queue that it subscribes to, orders"),
             (("orders", "--group", "other", *APP), "leave out --app"),
             (("order", *url), "'orders'"),
             (("orders", "--group", "other", *url), "its groups are shop"),

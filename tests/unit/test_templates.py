@@ -83,8 +83,8 @@ def metric(app, name):
         (Template("orders.{a}.{a}"), {}, "twice"),
         (Template("orders.{a}-{b}"), {}, "put a dot between"),
         (Template(Broadcast("prices")), {}, "app.listen"),
-        (Template(Wal("orders_{tenant}")), {}, "plain name, not Wal"),
-        (Template(QueueTable("orders_{tenant}", id="id")), {}, "plain name, not QueueTable"),
+        (Template(Wal("orders_{tenant}")), {}, "a string, not Wal"),
+        (Template(QueueTable("orders_{tenant}", id="id")), {}, "a string, not QueueTable"),
         (Topic(ORDERS), {}, "Topic cannot have a Template"),
         (Wal(ORDERS), {}, "Wal cannot have a Template"),
         (QueueTable(ORDERS, id="id"), {}, "QueueTable cannot have a Template"),
@@ -116,7 +116,7 @@ def test_the_build_refuses_a_body_with_the_name_of_a_placeholder():
 
 
 def test_the_build_refuses_two_templates_of_one_group_that_give_the_same_names():
-    with pytest.raises(ExceptionGroup, match="same name in the same group"):
+    with pytest.raises(ExceptionGroup, match="same queue in the same group"):
         app_of(marked(ship), marked(other, Template("orders.{customer}"))).build()
 
 

@@ -20,7 +20,7 @@ __all__ = ["GroupPause", "PauseStore"]
 
 
 class GroupPause(msgspec.Struct, frozen=True):
-    """The pause of one group at one name.
+    """The pause of one group of one queue.
 
     `broker` and `address` are the name and the address of the group's broker. Both are empty if that broker is the
     database which keeps the pause.

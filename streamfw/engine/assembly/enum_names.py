@@ -125,7 +125,7 @@ def _source_warnings(converted: Declaration, url: str) -> Iterator[str]:
     elif converted.dead_letter == DEFAULT_DEAD_LETTER:
         yield (
             f"{cause}, so its dead letters go to {converted.listed_at!r}. A StrEnum gives '{value}.dead' instead, but "
-            f"moves no letters and forgets the marks of an inbox. dead_letter={converted.listed_at!r} ends this "
+            f"moves no dead letters, and an inbox forgets its ids. dead_letter={converted.listed_at!r} ends this "
             "warning too"
         )
 

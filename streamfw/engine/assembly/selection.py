@@ -165,7 +165,7 @@ class SubscriberSelection:
                 option = "queue" if isinstance(declaration.source, NamesQueue) else "group="
                 self._findings.add_for_subscriber(
                     declaration,
-                    f"{seen[key].where} subscribes to the same name in the same group {group!r}; each "
+                    f"{seen[key].where} subscribes to the same queue in the same group {group!r}; each "
                     f"message would reach one of them by chance: give one a {option} of its own. Choose the one that "
                     "you have added, because the other one keeps the waiting messages",
                 )

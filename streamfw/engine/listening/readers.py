@@ -40,7 +40,7 @@ class Listener(AsyncIterator[object]):
             raise StopAsyncIteration
         if gap := buffer.gap:
             buffer.gap = None
-            raise MessagesMissed(f"messages of {self._name!r} may be missing: {gap}; listen anew, and then reload")
+            raise MessagesMissed(f"messages of {self._name!r} may be missing: {gap}; listen again, and then reload")
 
         message = buffer.take()
         if self._decode is None:

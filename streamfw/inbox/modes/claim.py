@@ -31,7 +31,7 @@ class ClaimMode(BaseMode):
     The store replies with the ids that are *taken*: 0 for a mark, or the seconds left of another process's claim.
     """
 
-    guarantee = "one process at a time handles a message, and again only if it dies before its mark"
+    guarantee = "one process at a time handles a message, and again only if it dies before the inbox records it"
 
     async def find_new(self, lock: IdLock, ids: Sequence[str], first: Message, unit: UnitOfWork | None) -> set[str]:
         """Claim the ids. If another process works on one, retry the call later without using an attempt."""

@@ -20,7 +20,7 @@ from .base import BaseMode
 class DoneMode(BaseMode):
     """An inbox that uses the store outside of any transaction of the handler."""
 
-    guarantee = "a handled message is not handled again, unless the process dies before its mark"
+    guarantee = "a handled message is not handled again, unless the process dies before the inbox records it"
 
     async def find_new(self, lock: IdLock, ids: Sequence[str], first: Message, unit: UnitOfWork | None) -> set[str]:
         """Return the ids without a mark.

@@ -186,7 +186,7 @@ def test_a_queue_object_cannot_move(run: Run, tmp_path: Path) -> None:
     assert "Queue(name='orders', lease=5" in run("check", "postgres_queue:app")[1]
     code, out, error = run("check", "postgres_queue:app", "--broker", "memory://")
     assert code == 1
-    assert "Queue is not a source of MemoryBroker; a source object is one broker's own; a plain name moves" in out
+    assert "Queue is not a source of MemoryBroker; a source object belongs to one broker; a plain queue can move" in out
     assert "1. ship('orders'): Queue is not a source of MemoryBroker" in error
     sys.modules.pop("postgres_queue")
 
@@ -306,7 +306,7 @@ def test_the_inbox(run: Run, database: Postgres) -> None:
     (found,) = json.loads(run("postgres", "inbox", "--json")[1])
     assert (found["group"], found["name"], found["handled"], found["in_work"]) == ("shop", "orders", 2, 1)
     assert "orders" in run("postgres", "inbox")[1]
-    assert run("postgres", "inbox", "--prune", "2") == (0, "Marks removed: 1.\n", "")
+    assert run("postgres", "inbox", "--prune", "2") == (0, "Message ids removed: 1.\n", "")
     assert json.loads(run("postgres", "inbox", "--json")[1])[0]["handled"] == 1
 
 

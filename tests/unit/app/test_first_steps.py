@@ -35,7 +35,7 @@ def mistakes(app: App) -> str:
         ("max_retries", "the first attempt counts too, so write attempts=4"),
         ("timezone", 'for a time zone, write @cron(.., tz="Europe/Berlin")'),
         ("concurrency", "concurrency: there is no such option; here it is called 'workers'"),
-        ("topic", 'topic: there is no such option; the name is the first argument: @subscriber("orders")'),
+        ("topic", 'topic: there is no such option; the queue is the first argument: @subscriber("orders")'),
         ("atempts", "atempts: there is no such option; did you mean 'attempts'?"),
     ],
 )

@@ -109,7 +109,7 @@ async def test_run_in_an_event_loop_or_a_thread() -> None:
         (every, [], {"seconds": timedelta(1)}, "@every(seconds=60)"),
         (every, [], {"minutes": "5"}, "@every(seconds=60)"),
         (cron, [mistakes], {}, '@cron("0 3 * * *")'),
-        (Router().subscriber, [mistakes], {}, '@subscriber("a name") above mistakes'),
+        (Router().subscriber, [mistakes], {}, '@subscriber("a queue") above mistakes'),
     ],
 )
 def test_a_wrong_mark(mark: Callable[..., object], args: list[object], options: dict[str, Any], said: str) -> None:
@@ -143,7 +143,7 @@ async def test_name_and_payload_in_the_wrong_order() -> None:
     order: Any = {"card": "s3cr3t"}
     async with App(broker="memory://").running() as app:
         for call in (app.publish(order, "a"), app.publish_many(order, "a"), app.request(order, "a", str)):
-            with pytest.raises(ValueError, match="not dict: the name comes first"):
+            with pytest.raises(ValueError, match="not dict: the queue comes first"):
                 await call
 
 

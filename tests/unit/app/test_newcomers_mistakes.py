@@ -17,7 +17,7 @@ from streamfw.integrations.asgi import lifespan
 from streamfw.integrations.sync import SyncApp
 from streamfw.testing import SyncTestApp, TestApp
 
-PUBLISH_INSTEAD = r"has no attribute '\w+': a handler of streamfw is a plain function, so publish to the name"
+PUBLISH_INSTEAD = r"has no attribute '\w+': a handler of streamfw is a plain function, so publish to the queue"
 
 
 def shipping():

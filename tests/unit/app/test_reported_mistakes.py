@@ -186,7 +186,7 @@ async def a_router_as_the_argument_of_a_router() -> None:
     Router(Router())
 
 
-@reported(FASTSTREAM + "issues/1901", "same name in the same group", "give one a group= of its own")
+@reported(FASTSTREAM + "issues/1901", "same queue in the same group", "give one a group= of its own")
 async def two_handlers_of_one_name() -> None:
     @subscriber("orders")
     async def bill(order: Order) -> None: ...
@@ -306,7 +306,7 @@ async def a_publish_from_another_event_loop() -> None:
         await asyncio.to_thread(asyncio.run, app.publish("orders", 1))
 
 
-@reported(CELERY + "issues/2", "give the name that", "ship subscribes to, as in publish('orders', ..)")
+@reported(CELERY + "issues/2", "give the queue that", "ship subscribes to, as in publish('orders', ..)")
 async def a_handler_in_the_place_of_its_name() -> None:
     await publish(shipping())
 

@@ -238,7 +238,7 @@ def test_check_shows_the_subscribers(run: Run, module: str) -> None:
 def test_check_says_what_is_guaranteed(run: Run, module: str) -> None:
     text = run("check", f"{module}:app", "--all")[1]
     of_ordered, of_unordered = text.split("Guarantees on memory:// for ")[1:]
-    assert of_ordered.startswith("ship\n") and ["retries", "kept in this process for their pause"] in rows(of_ordered)
+    assert of_ordered.startswith("ship\n") and ["retries", "kept in this process for their delay"] in rows(of_ordered)
     assert of_unordered.startswith("bill\n") and "given back to the broker" in of_unordered
     assert "messages are in memory and die with it" in text
     assert "over all processes of a group, by key" in text
@@ -496,7 +496,7 @@ def test_attempts_of_ordered_subscribers_on_postgres(run: Run, module: str) -> N
     of_ship, of_others = text.split("Guarantees on postgres://localhost/x for ")[1:]
     assert of_ship.startswith("ship\n")
     assert "counted by the broker: a crash does not start the count again" in of_ship
-    assert "kept in this process for their pause" in of_ship
+    assert "kept in this process for their delay" in of_ship
     assert of_others.startswith("bill, pay\n")
     assert "counted by the broker: a crash does not start the count again" in of_others
 
@@ -534,9 +534,9 @@ def test_guarantees_follow_the_capabilities() -> None:
     assert "does not start the count again" in words[1]["attempts"]
     assert "kept in this process" in words[0]["retries"]
     assert "given back" in words[1]["retries"]
-    assert words[4]["retries"].startswith("from pauses of 300 s on given back to the broker: any process")
+    assert words[4]["retries"].startswith("with a delay of 300 s or more, given back to the broker: any process")
     assert "; shorter ones are kept in this process" in words[4]["retries"]
-    assert "kept with a message that is given back for its pause" in words[4]["attempts"]
+    assert "kept with a message that is given back for its delay" in words[4]["attempts"]
     assert dict(guarantees(_KINDS[4], in_memory=True))["attempts"] == words[0]["attempts"]
     assert words[0]["order"] == "none over the processes of a group"
     assert "by key or partition" in words[2]["order"]

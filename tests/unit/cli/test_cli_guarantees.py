@@ -44,7 +44,7 @@ def module(tmp_path, monkeypatch):
         ),
         ("QueueTable('job', **LEASED, done='done'), dead_letter=None", ["none: such a row is marked in done"]),
         ("QueueTable('job', **LEASED, on_dead='delete from job where id = :id')", ["`streamfw dlq` does not find"]),
-        ("'orders', limit=Limit(5, per=60)", ["hold over restarts"]),
+        ("'orders', limit=Limit(5, per=60)", ["rate limits", "survive restarts"]),
         ("'orders', transactional=True, commit=SharedCommit(10, 0.1)", ["shared by up to 10 messages or 0.1 s"]),
     ],
 )

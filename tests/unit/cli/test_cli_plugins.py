@@ -49,7 +49,7 @@ def test_a_package_adds_a_command_and_a_group(run):
     assert run("ping", "--broker", "memory://") == (0, "memory://: ok\n", "")
     assert "shop_group" not in sys.modules
     assert run("group", "twice", "21") == (0, "42\n", "")
-    assert "Show each name and group" in run("status", "--help")[1]
+    assert "Show each queue and group" in run("status", "--help")[1]
     assert "Show what waits" in run("--help", "run")[1]
 
 

@@ -191,7 +191,7 @@ async def test_mistakes():
     jobs = Jobs("pages", store="db")
     async with App(brokers={"default": "memory://", "db": "memory://"}, components=[jobs]).running():
         for kind, error, name, options in [
-            (ValueError, "add the name", "other", {}),
+            (ValueError, "add the queue", "other", {}),
             (ValueError, "then=''", "pages", {"then": ""}),
             (ValueError, "unique_key= instead", "pages", {"message_id": "x"}),
             (Unsupported, "a store supplies that", "pages", {}),

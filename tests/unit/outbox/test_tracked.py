@@ -133,7 +133,7 @@ def test_mistakes() -> None:
 
     nameless, unstored, twice = Tracked(), Tracked("db", ["orders"]), Tracked(names=["orders"], again=0.1)
     for handlers, options, said in (
-        ([handle], {"publish_middleware": [nameless]}, "it needs the names to track"),
+        ([handle], {"publish_middleware": [nameless]}, "it needs the queues to track"),
         ([handle], {"publish_middleware": [unstored]}, "there is no broker 'db'"),
         ([handle, also], {"middleware": [twice]}, "several groups of 'orders' have it"),
         ([handle], {"middleware": [twice]}, "at least 1 second is needed"),

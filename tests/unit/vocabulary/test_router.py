@@ -79,7 +79,7 @@ def test_twins_over_router_and_app_are_found() -> None:
     @subscriber("a.b")
     async def other(number: int) -> None: ...
 
-    with pytest.raises(ExceptionGroup, match=r"same name in the same group"):
+    with pytest.raises(ExceptionGroup, match=r"same queue in the same group"):
         App(router, other, brokers={"default": MemoryBroker()}).build()
 
 

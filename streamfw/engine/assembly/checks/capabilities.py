@@ -82,12 +82,12 @@ def _long_delay_mistakes(declaration: Declaration, max_delay: float) -> list[str
     ]
     delay = declaration.backoff.longest(declaration.attempts)  # the longest single delay
     if delay > max_delay:
-        mistakes.append(f"backoff: a pause may be {delay:g} s; {reason}: a Backoff(max={max_delay:g}) fits")
+        mistakes.append(f"backoff: a delay may be {delay:g} s; {reason}: a Backoff(max={max_delay:g}) fits")
     # The sum of all delays.
     elif declaration.attempts is not None and declaration.backoff.together(declaration.attempts, max_delay) > max_delay:
         mistakes.append(
-            f"attempts={declaration.attempts}: their pauses are more than {max_delay:g} s together; {reason}, and "
-            "counted anew: have fewer attempts, or shorter pauses"
+            f"attempts={declaration.attempts}: their delays are more than {max_delay:g} s together; {reason}, and "
+            "counted again: have fewer attempts, or shorter delays"
         )
     return mistakes
 

@@ -58,10 +58,10 @@ FOREIGN_NAME_OPTIONS = frozenset({"name", "queue", "topic", "subject", "channel"
 FOREIGN_ACK_OPTIONS = frozenset({"no_ack", "auto_ack", "auto_commit", "ack_policy", "acks_late"})
 FOREIGN_OPTION_REMEDIES = {
     "bind": "for the facts of a delivery, the handler takes a parameter `message: Message`",
-    "filter": 'give each type of message a case of Switch("a name", by=Header("type"), otherwise=Drop)',
-    "auto_offset_reset": 'on Kafka, subscribe to Topic("a name", start="latest"); the default is "earliest"',
-    "pattern": 'on Kafka, subscribe to Topic("a name", pattern=a regular expression)',
-    "partitions": 'on Kafka, subscribe to Topic("a name", partitions=[0, 1])',
+    "filter": 'give each type of message a case of Switch("a queue", by=Header("type"), otherwise=Drop)',
+    "auto_offset_reset": 'on Kafka, subscribe to Topic("a topic", start="latest"); the default is "earliest"',
+    "pattern": 'on Kafka, subscribe to Topic("a topic", pattern=a regular expression)',
+    "partitions": 'on Kafka, subscribe to Topic("a topic", partitions=[0, 1])',
     "durable": 'each group is durable; to join a consumer of NATS, subscribe to NatsConsumer(.., durable="its name")',
     "description": "AsyncAPI shows the handler's docstring",
     "schedule": 'mark periodic work with @cron("0 3 * * *") or @every(minutes=5)',
@@ -77,7 +77,7 @@ def _unknown_option_advice(option: str) -> str:
     if option in FOREIGN_OPTION_REMEDIES:
         return f"; {FOREIGN_OPTION_REMEDIES[option]}"
     if option in FOREIGN_NAME_OPTIONS:
-        return '; the name is the first argument: @subscriber("orders")'
+        return '; the queue is the first argument: @subscriber("orders")'
     if option in FOREIGN_OPTIONS:
         return f"; here it is called {' and '.join(map(repr, FOREIGN_OPTIONS[option].split()))}"
     return near(option, SubscriberOptions.__annotations__)
@@ -217,7 +217,7 @@ def _combination_mistakes(declaration: Declaration) -> Iterator[tuple[str, str]]
     if declaration.commit is not None and declaration.limit is not None:
         yield "commit", "a shared transaction would keep its locks while it waits for limit=: remove one of the two"
     if declaration.retries_hold_key is False and declaration.ordered_by != "key":
-        yield "retries_hold_key", 'False goes with ordered_by="key"; without an order, a retry delays no other message'
+        yield "retries_hold_key", 'False goes with ordered_by="key"; without it, a retry delays no other message'
     if (
         isinstance(declaration.batch, Batch)
         and isinstance(declaration.prefetch, int)

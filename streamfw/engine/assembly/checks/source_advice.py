@@ -105,7 +105,7 @@ def _has_wildcard(declaration: Declaration, broker: Broker) -> bool:
 
 def _wildcard_remedy(broker: Broker) -> str:
     pattern = f", or subscribe to {broker.pattern_example}" if broker.pattern_example else ""
-    return f"put one @subscriber(..) above the handler for each name{pattern}"
+    return f"put one @subscriber(..) above the handler for each queue{pattern}"
 
 
 def with_source_advice(source: object, mistakes: Iterable[str]) -> list[str]:

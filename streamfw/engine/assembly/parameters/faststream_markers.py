@@ -13,7 +13,7 @@ from typing import Any, Final, get_args
 
 _MESSAGE_ADVICE: Final = "take streamfw's Message instead"
 _STATE_ADVICE: Final = "yield the value in the app's lifespan, and take Annotated[<its type>, State]"
-_PUBLISHER_ADVICE: Final = 'take Annotated[Publisher[...], "a name"] instead'
+_PUBLISHER_ADVICE: Final = 'take Annotated[Publisher[...], "a queue"] instead'
 _CONTEXT_ADVICE: Final = {  # by the first part of a name in FastStream's context
     "message": _MESSAGE_ADVICE,
     "logger": "use logging.getLogger(__name__) instead",

@@ -66,9 +66,9 @@ BODY_VARIABLE: Final = "_body"
 ALL_MESSAGES_ADVICE: Final = "take list[Message], whose elements have the headers, key and attempt of each message"
 # By the handler's place.
 _PUBLISH_ADVICE: Final = {
-    "loop": 'take Annotated[Publisher[T], "a name"]',
-    "thread": 'take Annotated[SyncPublisher[T], "a name"]',
-    "process": 'return the payload, and give the subscriber publishes="a name"',
+    "loop": 'take Annotated[Publisher[T], "a queue"]',
+    "thread": 'take Annotated[SyncPublisher[T], "a queue"]',
+    "process": 'return the payload, and give the subscriber publishes="a queue"',
 }
 
 
@@ -373,7 +373,7 @@ class ParameterReader:
                 # The name of a provider's parameter is an `_ArgumentName`, whose ``written`` is the name in the user's
                 # code.
                 f"parameter {name!r} is an unbound publisher: say where it publishes, "
-                f'{getattr(name, "written", name)}: Annotated[Publisher[...], "a name"]'
+                f'{getattr(name, "written", name)}: Annotated[Publisher[...], "a queue"]'
             )
         else:
             return False

@@ -110,7 +110,7 @@ class JobSetup:
         This also records the groups of each name, which the checks of single subscribers need later.
         """
         if self._jobs_components[1:]:
-            yield "an app has one Jobs(..): give it all names"
+            yield "an app has one Jobs(..): give it all queues"
         if self.keeper is None:
             return
         for declaration in declared:
@@ -142,7 +142,7 @@ class JobSetup:
             ):
                 yield (
                     f"Jobs({name!r}) names a handler, so the messages of {declaration.where} get no records: give the "
-                    "name that "
+                    "queue that "
                     f"they are published to, Jobs({declaration.name!r})"
                 )
         if (group := self._jobs.group) is None:
@@ -203,7 +203,7 @@ class JobSetup:
     ) -> Iterator[str]:
         """Yield why a subscriber cannot have the records that it asks for."""
         if declaration.case is not None and is_finished_type(compiled.body):
-            yield "the message that follows a set of jobs has no type: give it a name and a @subscriber of its own"
+            yield "the message that follows a set of jobs has no type: give it a queue and a @subscriber of its own"
         if (
             self.keeper is not None
             and self._job_name(declaration) not in self._jobs.names

@@ -97,7 +97,7 @@ class PublisherBuilder:
         keeper = self._services.jobs.keeper  # None unless the app has `Jobs`
         if publisher.allow_unroutable and keeper is not None and publisher.name in keeper.sender.names:
             self._findings.add_mistake(
-                where, "allow_unroutable=True: the name is one of Jobs, and a discarded job never ends"
+                where, "allow_unroutable=True: the queue is listed in Jobs, and a discarded job never ends"
             )
         declared = with_plain_fields(publisher._declared)  # replaces the members of enums by their values
         if declared and isinstance(broker, DeclaresTargets) and (target_mistake := broker._add_target(declared)):

@@ -79,7 +79,7 @@ def make_services(
     if not isinstance(app_name, str):
         findings.warn(
             f"the name of the app is a {type(app_name).__name__}, but a default group needs "
-            f"text{text_remedy(app_name)}. The marks of an inbox change with the name"
+            f"text{text_remedy(app_name)}. An inbox forgets its message ids if the name changes"
         )
     # The brokers, then the store, and then the tables and the outbox, which depend on the store.
     brokers = make_brokers(settings, original_app.brokers, findings.errors)

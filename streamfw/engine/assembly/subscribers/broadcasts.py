@@ -33,14 +33,14 @@ def adjust_for_broadcast(
     """
     if isinstance(declaration.dead_letter, str) and is_broadcast(declaration.dead_letter):
         findings.add_for_subscriber(
-            declaration, "dead_letter=: a broadcast would lose the dead letters: use a plain name"
+            declaration, "dead_letter=: a broadcast would lose the dead letters: use a plain queue"
         )
     if not is_broadcast(declaration.name):
         return declaration, broker
     if unsupported := broadcast_refusal(broker):
         findings.add_for_subscriber(declaration, unsupported)
     reason = (
-        "a broadcast reaches each process at most once, and keeps no state: remove it, or subscribe to a plain name"
+        "a broadcast reaches each process at most once, and keeps no state: remove it, or subscribe to a plain queue"
     )
     findings.add_for_subscriber(
         declaration, *(f"{option}: {reason}" for option in _queue_only_options(declaration, is_transactional))

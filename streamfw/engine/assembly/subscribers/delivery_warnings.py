@@ -22,13 +22,13 @@ from streamfw.vocabulary.declaration import Declaration
 logger = logging.getLogger("streamfw")
 _MAX_KEYLESS_MESSAGES: Final = 10  # warn after this many first messages without a key
 _NO_KEYS_WARNING: Final = (
-    '%s has ordered_by="key", but its first %d messages came without a key, so they have no order: let their publisher '
+    '%s has ordered_by="key", but its first %d messages came without a key, so they are unordered: let their publisher '
     "give one, as in publish(.., key=order.id). For the changes of a table, give that table a primary key"
 )
 _FOREIGN_LETTER_WARNING: Final = (
-    "%s has got a dead letter of group %.200r: it gets the letters of all groups, and most brokers then remove them "
+    "%s has got a dead letter of group %.200r: it gets those of all groups, and most brokers then remove them "
     "from `dlq list`. To act on one group's failures, give that group's subscriber on_dead_letter=. To collect all "
-    "letters on purpose, give this subscriber a group= that does not read the originals"
+    "dead letters on purpose, give this subscriber a group= that does not read the originals"
 )
 
 

@@ -77,4 +77,4 @@ def model_mistakes(model: BuiltSubscriber, template: Template, services: Service
     if (keeper := services.jobs.keeper) is not None:
         is_job_name = any(name == declaration.name or values_in(name, template) for name in keeper.sender.names)
         if is_job_name or is_finished_type(model.compiled.body):
-            yield "the messages of a Template cannot be jobs: give the jobs one name, and publish them with key="
+            yield "the messages of a Template cannot be jobs: give the jobs one queue, and publish them with key="

@@ -114,12 +114,12 @@ def test_all_mistakes_come_together(monkeypatch: pytest.MonkeyPatch) -> None:
         f"{where}wrong_type('orders'): workers: '8' is not a whole number",
         f"{where}wrong_type('orders'): timeout: -1 is not a number of seconds above zero",
         f"{where}wrong_type('orders'): parameters 'order' and 'other' both look like the body",
-        f"{where}wrong_type('orders'): {where}misspelt('orders') subscribes to the same name in the same group",
+        f"{where}wrong_type('orders'): {where}misspelt('orders') subscribes to the same queue in the same group",
         f"{where}not_honoured('a'): ordered_by='key': the broker keeps no order over a group of processes",
         f"{where}not_honoured('a'): transactional=True: the broker has no transactions",
         f"{where}unknown_broker('b'): there is no broker 'nowhere'",
         f"{where}unknown_broker('b'): parameter 'out' is an unbound publisher: say where it publishes, "
-        'out: Annotated[Publisher[...], "a name"]',
+        'out: Annotated[Publisher[...], "a queue"]',
         f"{where}stateful('c'): parameter 'pool' takes Pool from the lifespan, and the app has none",
         f"{where}plain('d'): parameter 'out': a `def` handler cannot await a Publisher; take a SyncPublisher",
         f"{where}unmarked: is not marked with @subscriber, so nobody knows what it handles",
@@ -292,7 +292,7 @@ def test_twins() -> None:
 
     found = mistake(App(marked(), marked(other)))
     assert "other('orders'):" in found
-    assert "ship('orders') subscribes to the same name in the same group 'default'" in found
+    assert "ship('orders') subscribes to the same queue in the same group 'default'" in found
     assert "give one a group= of its own. Choose the one that you have added" in found
     App(marked(), marked(audit, group="audit")).build()
 
@@ -454,11 +454,11 @@ def test_a_broker_that_cannot_is_asked_for_nothing_more() -> None:
 @pytest.mark.parametrize(
     ("options", "mistake"),
     [
-        ({}, "backoff: a pause may be 300 s"),
+        ({}, "backoff: a delay may be 300 s"),
         ({"attempts": 1}, None),
-        ({"attempts": 7}, "attempts=7: their pauses are more than 60 s together"),
+        ({"attempts": 7}, "attempts=7: their delays are more than 60 s together"),
         ({"attempts": 6}, None),
-        ({"attempts": 8}, "backoff: a pause may be 64 s"),
+        ({"attempts": 8}, "backoff: a delay may be 64 s"),
         ({"backoff": Backoff(max=60)}, None),
         ({"backoff": Backoff(first=0, factor=1)}, None),
         ({"backoff": Backoff(max=60), "on_error": {ValueError: Retry(after=61)}}, "on_error: Retry(after=61)"),

@@ -41,7 +41,7 @@ MISTAKES: dict[str, tuple[str, tuple[str, ...], dict[str, str], tuple[str, ...]]
         "@subscriber\nasync def ship(order: Order): ...",
         CHECK,
         {},
-        ('@subscriber needs what it subscribes to: @subscriber("a name") above ship',),
+        ('@subscriber needs what it subscribes to: @subscriber("a queue") above ship',),
     ),
     "a generator": (
         '@subscriber("orders")\ndef ship(order: Order):\n    yield 1\napp = App(ship)',
