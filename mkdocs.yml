@@ -179,6 +179,7 @@ nav:
       - migrating/library-versions.md
       - migrating/to-another-broker.md
       - migrating/upgrading.md
+      - migrating/upgrading-older-releases.md
   - Reference:
       - reference/configuration.md
       - reference/cli.md
@@ -205,6 +206,7 @@ nav:
   - Project:
       - project/demo.md
       - project/benchmarks.md
+      - project/measurements.md
       - project/reliability/README.md
       - project/stability.md
       - project/architecture.md

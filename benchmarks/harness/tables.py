@@ -12,6 +12,7 @@ from .document import Run
 from .quiet import ALLOWED
 from .stats import indistinguishable, median, ratios
 
+ORIGIN = "[Benchmarks](../project/benchmarks.md) names the machine."  # for the other pages of the manual
 SAME, BOUND = "≈", "†"
 CPU = "CPU µs"
 MARKS = {SAME: "that the ranges of the two cases overlap", BOUND: "server-bound"}
@@ -148,11 +149,6 @@ def disturbed(*runs: Run) -> str:
     if unknown := sum(share < -ALLOWED for share in shares):
         sentences.append(f"For {unknown} of the {len(shares)} samples, the load of other processes is not known.")
     return " ".join(sentences)
-
-
-def origin(run: Run) -> str:
-    """Return where a run comes from, for a page that shows it alone."""
-    return f"Measured at commit {commit(run)}, on one machine: {setting(run)}."
 
 
 def versions(run: Run) -> set[str]:

@@ -80,8 +80,8 @@ def lifespan(
     waits for the broker. If the app cannot start, the lifespan raises the error of `App.running`, and the web server
     does not start.
 
-    At shutdown, the app drains for at most its ``drain_timeout``, so give the web server a longer limit. If a
-    subscriber has ended with an error, the lifespan raises that error after the drain.
+    At shutdown, the app drains for at most its ``drain_timeout``, so give the process the grace period of
+    docs/operating/stopping.md. If a subscriber has ended with an error, the lifespan raises that error after the drain.
 
     If a `TestApp` runs the app already, the lifespan uses it and does not run it again.
     """

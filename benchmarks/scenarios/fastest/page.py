@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from benchmarks.harness import CaseResult, Run
 from benchmarks.harness.render import DOCS, with_figures
 from benchmarks.harness.stats import indistinguishable, median, ratios
-from benchmarks.harness.tables import CPU, SAME, figure, filled, legend, number, origin, ratio, wrapped
+from benchmarks.harness.tables import CPU, ORIGIN, SAME, figure, filled, legend, number, ratio, wrapped
 from benchmarks.sides.work import AT_ONCE, AWAITED, CLAIM, PREFETCH, TRANSACTIONS
 
 from .grid import ASYNCIO, COMPARISONS, EMPTY, IDLE, IDLE_CPU, KAFKA, ONE_WORKER, QUIX, REAL, STRUCT, Comparison, Side
@@ -109,7 +109,7 @@ def pages(runs: Mapping[str, Run]) -> dict[str, str]:
     table = filled(rows)
     text = (
         f"One process empties a Kafka topic. Unless a row changes it, the handler {_HANDLER}, with `workers={AT_ONCE}` "
-        f"on {run.loop}. The CPU includes the server. {origin(run)} {legend(table)}"
+        f"on {run.loop}. The CPU includes the server. {ORIGIN} {legend(table)}"
     )
     return {SIZING: with_figures(DOCS / SIZING, f"{table}\n{wrapped(text)}")}
 

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 
 from benchmarks.harness import CaseResult, Run, charts
 from benchmarks.harness.stats import indistinguishable, median
-from benchmarks.harness.tables import figure, filled, legend, origin, ratio, wrapped
+from benchmarks.harness.tables import ORIGIN, figure, filled, legend, ratio, wrapped
 
 from .grid import BROKERS, CHANGE_RATE, DECODING, FROM_A_TABLE, GROUPS, RATE, RECEIVERS, Readers, Transport
 
@@ -83,7 +83,7 @@ def pages(runs: Mapping[str, Run]) -> dict[str, str]:
         f"messages commit with your data, the queue table needs {times} times the CPU of an outbox with Kafka. "
         f"{legend(times)} In the table below, the service publishes without a transaction. Kafka and NATS do not wait "
         "for the disk, and the other servers do. Figures are medians, with the range of the rounds. "
-        f"{origin(run)}"
+        f"{ORIGIN}"
     )
     measured = f"{wrapped(' '.join(answer.split()))}\n![CPU per message of each transport](../{CHART})\n\n"
     return {
@@ -135,7 +135,7 @@ def _readers(run: Run) -> str:
     answer = (
         f"**For Postgres, a broker {verdict(DECODING)}. Counting `capture`, Redis and the receivers too, it "
         f"{verdict('client')}.** The table has the µs of CPU that deliver one change, at {CHANGE_RATE} transactions of "
-        f"one row per second. Inserting the row costs Postgres {inserting} µs. {origin(run)}"
+        f"one row per second. Inserting the row costs Postgres {inserting} µs. {ORIGIN}"
     )
     return f"\n{wrapped(answer)}\n{filled(rows)}"
 

@@ -52,7 +52,7 @@ def test_the_page_says_what_was_measured():
     run = run_of({"queue table": [2.5, 3, 3.5], "Redis": [1.04, 1.26, 2], "Kafka with zstd": [10, 12, 14]})
     page = page_of({"transports": run})
     assert "the queue table needs 0.50 times the CPU of an outbox with Kafka. In the table" in page
-    assert f"Measured at commit `{run.commit[:8]}`" in page
+    assert "[Benchmarks](../project/benchmarks.md) names the machine." in page
     assert "the last writes | 1.3 (1.0–2.0) | 4.0 | 12 |" in page
     assert page.count("![") == page.count("| broker |") == 1 and page.count(".md) |") == 8
     assert "Kafka needs 2.0 times as much CPU" in " ".join(section(run).split())
