@@ -17,7 +17,7 @@ import logging
 import math
 import random
 import time
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Mapping
 from typing import Protocol
 
 from aiokafka import TopicPartition
@@ -37,7 +37,7 @@ from streamfw_kafka.protocol.group_consumer import GroupConsumer
 from streamfw_kafka.settings import Settings
 
 from .commit_limits import CommitLimits
-from .partition import OwnedPartition
+from .partition import OwnedPartition, PartitionCommit
 
 log = logging.getLogger("streamfw.kafka")
 
@@ -60,6 +60,7 @@ class _CommittingMember(Protocol):
     consumer: GroupConsumer
     partitions: dict[TopicPartition, OwnedPartition]
     tasks: Supervisor
+    background_tasks: Supervisor
     is_manual: bool
     closed: bool
     failure: BrokerError | None
@@ -70,7 +71,7 @@ class _CommittingMember(Protocol):
     @property
     def owns_partitions(self) -> bool: ...
 
-    def fail(self, error: BaseException, action: str) -> None: ...
+    def fail(self, error: BaseException, action: str = "") -> None: ...
 
     def halt_handlers(self) -> None: ...
 
@@ -81,8 +82,8 @@ class Committer:
     A background task runs `commit_periodically`. `Membership` and the source also commit directly: before a rebalance,
     in `flush`, and before leaving.
 
-    The task is either busy or idle. A busy task commits at intervals, or earlier after `commit_after` settled messages.
-    An idle task checks only once a second, and the first settled message wakes it: `_wake_threshold` is then 1.
+    The task is either busy or idle. A busy task commits every `commit_every` seconds, or earlier if a commit is
+    *urgent*. An idle task checks only once a second, and the first settled message makes it busy.
     """
 
     def __init__(self, member: _CommittingMember, subscription: Subscription, settings: Settings) -> None:
@@ -90,14 +91,19 @@ class Committer:
         self._subscription = subscription
         self._settings = settings
         self.limits = CommitLimits(subscription)
-        self.settled_count = 0  # messages settled since the last commit
-        self._wake_threshold = settings.commit_after  # the number of settled messages that wakes the committing task
+
+        # When to commit.
+        self.settled_count = 0  # messages settled since the last commit began
+        self._is_requested = False  # `commit_soon` was called since then
+        self._is_idle = False
         self._wakeup = Signal()  # wakes the committing task early
-        self.progress = asyncio.Event()  # set by each settlement and commit
-        self._commit_in_flight: asyncio.Task[bool] | None = None  # a rebalance waits for it
-        # The task of `LongDelayRewriter`, which copies waiting retries to the end of the retry topic and settles their
-        # old offsets.
-        self.rewrite_task: asyncio.Task[None] | None = None
+
+        # The tasks that a rebalance waits for.
+        self._commit_in_flight: asyncio.Task[bool] | None = None
+        self._rewrite_task: asyncio.Task[None] | None = None
+
+        # The results.
+        self.progress = asyncio.Event()  # wakes `CrashRecovery`, which waits for commits and settlements
         self.accepted_count = 0  # commits that the server has accepted
         self.refused_count = 0  # commits that were refused or not answered
         self.trouble: BrokerError | None = None  # why the last commit failed, unless the group was rebalancing
@@ -108,16 +114,22 @@ class Committer:
         """Whether the server stores our facts beside an offset."""
         return self.limits.max_text_length > 0
 
+    # -- when to commit
+
     def record_settled(self, count: int) -> None:
-        """Count settled messages or recorded attempts. Enough of them wake the committing task."""
+        """Count settled messages or recorded attempts. Wake the committing task if it is idle, or enough have come."""
         self.settled_count += count
-        if self.settled_count >= self._wake_threshold:
+        if (self._is_idle and self.settled_count) or self._is_urgent():
             self._wakeup.set()
 
     def commit_soon(self) -> None:
         """Wake the committing task, so that it commits at once."""
-        self.settled_count += self._settings.commit_after  # pretend that enough messages are settled
+        self._is_requested = True
         self._wakeup.set()
+
+    def _is_urgent(self) -> bool:
+        """Return whether the next commit must not wait for its interval."""
+        return self._is_requested or self.settled_count >= self._settings.commit_after
 
     async def commit_periodically(self) -> None:
         """Commit regularly until cancelled: every `commit_every` seconds, or after `commit_after` settled messages.
@@ -125,44 +137,49 @@ class Committer:
         New partitions are committed at once. Otherwise ``start="latest"`` would mean a later offset after a crash, and
         messages would be skipped.
         """
-        settings = self._settings
+        member = self._member
+        longest_delay = self._settings.max_poll_interval / 3  # because of `mark_polled`
+        busy_interval = min(self._settings.commit_every, longest_delay)
+        idle_interval = min(IDLE_CHECK_SECONDS, longest_delay)
         delay = 0.0
-        interval = min(settings.commit_every, settings.max_poll_interval / 3)
         while True:
             await self._wakeup.wait_for(delay)
-            delay = interval * random.uniform(0.8, 1.2)  # so that not all members commit at the same time
-            # The first message after an idle time has woken the task. Become busy, and wait one interval before
-            # committing.
-            if self._wake_threshold == 1 and 0 < self.settled_count < settings.commit_after:
-                self._wake_threshold = settings.commit_after
-                continue
+            delay = busy_interval * random.uniform(0.8, 1.2)  # so that not all members commit at the same time
+            if self._is_idle and self.settled_count and not self._is_urgent():
+                self._is_idle = False
+                continue  # More messages may follow the first, so wait one interval.
+
             # Keeps aiokafka from leaving the group for `max_poll_interval`, also while the member has no valid
             # assignment.
-            self._member.consumer.mark_polled()
-            if not self._member.is_assigned:
+            member.consumer.mark_polled()
+            if not member.is_assigned:
                 continue
-            if not self._member.owns_partitions:  # a heartbeat was answered with an error
-                self._member.halt_handlers()
+            if not member.owns_partitions:  # a heartbeat was answered with an error
+                member.halt_handlers()
                 continue
+
             accepted_before = self.accepted_count
-            commit = self._member.tasks.call("sending a commit", self.commit())
-            self._commit_in_flight = commit
-            try:
-                # A rebalance may cancel the commit. asyncio.wait keeps this task running.
-                await asyncio.wait([commit])
-            finally:
-                self._commit_in_flight = None
-            if not commit.cancelled():
-                commit.result()
-            # Choose the next wait. If enough messages were settled during the commit, go on at once. If anything has
-            # happened, stay busy. Otherwise become idle.
-            if self.settled_count >= settings.commit_after:
+            await self._run_periodic_commit()
+            if self._is_urgent():
                 delay = 0.0
             elif self.settled_count or self.accepted_count != accepted_before or self.trouble is not None:
-                self._wake_threshold = settings.commit_after
+                self._is_idle = False
             else:
-                self._wake_threshold = 1  # idle: the next settled message wakes this task
-                delay = max(delay, min(IDLE_CHECK_SECONDS, settings.max_poll_interval / 3))
+                self._is_idle = True
+                delay = max(delay, idle_interval)
+
+    async def _run_periodic_commit(self) -> None:
+        """Commit in a task of its own, which a rebalance can cancel without ending `commit_periodically`."""
+        task = self._member.tasks.call("sending a commit", self.commit())
+        self._commit_in_flight = task
+        try:
+            await asyncio.wait([task])
+        finally:
+            self._commit_in_flight = None
+        if not task.cancelled():
+            task.result()
+
+    # -- one commit
 
     async def commit(self, seconds: float = math.inf) -> bool:
         """Try once to commit, for at most `seconds`. Return True if everything is committed, and False if the
@@ -170,50 +187,48 @@ class Committer:
         deadline = time.monotonic() + seconds
         await self.limits.wait()
         self.settled_count = 0
+        self._is_requested = False
+        # Nothing may suspend between this check and the request, or a rebalance could come between them.
         if not self._member.owns_partitions:
             return False
-        offsets = self._offsets_to_commit()
-        if not offsets:
+        max_text_length = self.limits.max_text_length
+        commits = {
+            partition: partition.prepare_commit(offset, max_text_length)
+            for partition, offset in self._offsets_to_commit().items()
+        }
+        if not commits:
             self.trouble = None
             return True
-        # Remember what this commit contains, because the state may change during the request. Even a partition's object
-        # may be replaced.
-        partitions = {tp: self._member.partitions[tp] for tp in offsets}
-        finished_counts = {tp: partition.finished_count for tp, partition in partitions.items()}
-        changes = {tp: partition.attempts.changes for tp, partition in partitions.items()}
-        epochs = {tp: partition.last_batch.epoch for tp, partition in partitions.items()}
-        max_text_length = self.limits.max_text_length
-        facts = {tp: partition.commit_text(max_length=max_text_length) for tp, partition in partitions.items()}
-        for partition in partitions.values():
-            partition.commits_in_flight += 1
-        self.limits.record_sent()
+
+        for partition, commit in commits.items():
+            partition.record_commit_sent(commit)
         try:
-            seconds = min(deadline - time.monotonic(), self._settings.commit_timeout)
-            await self._member.consumer.commit_once(offsets, seconds, facts)
+            await self._send(commits, deadline)
         except (KafkaError, TimeoutError) as error:
-            # True if the server has a lower limit, which the next try respects.
-            if self.limits.adapt(error, max_text_length):
+            if self.limits.adapt(error, max_text_length):  # The server has a lower limit, which the next try respects.
                 return await self.commit(deadline - time.monotonic())
             self._record_refusal(error)
             return False
         finally:
-            for partition in partitions.values():
-                partition.commits_in_flight -= 1
+            for partition in commits:
+                partition.record_commit_ended()
+        self._record_acceptance(commits)
+        return True
+
+    async def _send(self, commits: Mapping[OwnedPartition, PartitionCommit], deadline: float) -> None:
+        offsets = {partition.tp: commit.offset for partition, commit in commits.items()}
+        texts = {partition.tp: commit.text for partition, commit in commits.items()}
+        self.limits.record_sent()
+        seconds = min(deadline - time.monotonic(), self._settings.commit_timeout)
+        await self._member.consumer.commit_once(offsets, seconds, texts)
+
+    def _record_acceptance(self, commits: Mapping[OwnedPartition, PartitionCommit]) -> None:
         self.accepted_count += 1
         self._logged_errors.clear()
         self.trouble = None
-        now = time.monotonic()
-        for tp, offset in offsets.items():
-            partition = partitions[tp]
-            partition.committed = offset
-            partition.committed_text = facts[tp]
-            partition.committed_at = now
-            partition.committed_finished_count = finished_counts[tp]
-            partition.attempts.committed_changes = changes[tp]
-            partition.attempts.is_armed = True  # a crash would now be noticed, so messages may be delivered
-            partition.committed_leader_epoch = epochs[tp]
+        for partition, commit in commits.items():
+            partition.record_commit_accepted(commit)
         self.progress.set()
-        return True
 
     def _record_refusal(self, error: KafkaError | TimeoutError) -> None:
         """Record a failed commit. A permanent error fails the member, and a lost membership stops new handlers."""
@@ -225,7 +240,7 @@ class Committer:
                 "partitions to, and takes commits from them only; give it a group= of its own"
             )
         if not broker_error.transient:
-            self._member.fail(broker_error, "")
+            self._member.fail(broker_error)
         if not isinstance(error, _REBALANCE_ERRORS):
             self.trouble = broker_error
         if type(error) not in self._logged_errors:
@@ -234,45 +249,48 @@ class Committer:
         if self._member.is_assigned and not self._member.owns_partitions:
             self._member.halt_handlers()
 
-    def _offsets_to_commit(self) -> dict[TopicPartition, int]:
+    def _offsets_to_commit(self) -> dict[OwnedPartition, int]:
         """Return the offset of each partition that needs a commit now."""
-        offsets: dict[TopicPartition, int] = {}
-        now = time.time()
-        clock = time.monotonic()
-        for tp, partition in self._member.partitions.items():
+        member = self._member
+        offsets: dict[OwnedPartition, int] = {}
+        wall_time = time.time()
+        now = time.monotonic()
+        for tp, partition in member.partitions.items():
             if partition.is_in_transaction:
                 continue
             # Without a valid assignment, aiokafka's position may include discarded records. It counts again after our
             # seek.
-            position = partition.offset_to_commit(
-                self._member.consumer.next_offset(tp) if self._member.is_assigned else None
-            )
-            partition.update_blocking(now)
+            read_to = member.consumer.next_offset(tp) if member.is_assigned else None
+            position = partition.offset_to_commit(read_to)
+            partition.update_blocking(wall_time)
             # A transaction may have committed that offset, and a lower commit would undo it.
             if position < partition.offset_in_doubt:
                 continue
-            if position > partition.committed:
-                offsets[tp] = position
-                partition.highest_sent = max(partition.highest_sent, position)
-            elif position < partition.committed:
-                # The partition is being read again from an earlier offset. Deliveries must not wait for a commit.
-                partition.attempts.committed_changes = partition.attempts.changes
-                partition.attempts.is_armed = True
-            elif self._should_recommit(partition, clock):
-                offsets[tp] = position
+            if position < partition.committed:
+                # The partition is being read again from an earlier offset, which is not committed. So the deliveries
+                # must not wait for a commit of their attempts.
+                partition.attempts.record_committed(partition.attempts.changes)
+            elif position > partition.committed or self._should_recommit(partition, now):
+                offsets[partition] = position
         return offsets
 
-    def _should_recommit(self, partition: OwnedPartition, clock: float) -> bool:
-        """Return whether a position that has not moved is committed again. `clock`: the monotonic time."""
-        if _has_news_for_next_owner(partition) and self.stores_facts:
+    def _should_recommit(self, partition: OwnedPartition, now: float) -> bool:
+        """Return whether a position that has not moved is committed again. `now`: the monotonic time."""
+        if partition.has_news_for_next_owner() and self.stores_facts:
             return True
-        if self._member.is_manual and partition.committed_at < clock - RENEW_INTERVAL_SECONDS:
+        if self._member.is_manual and partition.committed_at < now - RENEW_INTERVAL_SECONDS:
             return True
         # Let `status` show what is open, and until when it waits.
         return (
-            partition.committed_at < clock - FACTS_INTERVAL_SECONDS
-            and partition.commit_text(max_length=self.limits.max_text_length) != partition.committed_text
+            partition.committed_at < now - FACTS_INTERVAL_SECONDS
+            and partition.commit_text(max_length=self.limits.max_text_length) != partition.last_commit.text
         )
+
+    # -- rebalances, seeks and the end
+
+    def record_take_over(self) -> None:
+        """Forget the last failure, because the member has just read the committed offsets."""
+        self.trouble = None
 
     async def flush(self, deadline: float) -> None:
         """Commit until everything is accepted, or the deadline has passed."""
@@ -280,18 +298,19 @@ class Committer:
         member = self._member
         await self.wait_for_rewrite(max(0.0, deadline - loop.time()))
         while (seconds_left := deadline - loop.time()) > 0 and not member.closed and member.failure is None:
-            if not member.is_assigned and all(
-                partition.offset_to_commit(None) <= partition.committed for partition in member.partitions.values()
-            ):
-                return
             if member.is_assigned:
                 if self._commit_in_flight is not None:
                     await asyncio.wait([self._commit_in_flight], timeout=seconds_left)
                 if await self.commit(deadline - loop.time()):
                     return
-            # Poll. A wait for `Membership.assigned_event` would not do, because `stop` sets it even without an
-            # assignment.
+            elif self._are_positions_committed():
+                return
+            # Poll. `Membership.wait_for_assignment` would not do, because after a stop it returns at once.
             await asyncio.sleep(min(0.05, seconds_left))
+
+    def _are_positions_committed(self) -> bool:
+        partitions = self._member.partitions.values()
+        return all(partition.offset_to_commit(None) <= partition.committed for partition in partitions)
 
     def mark_clean_release(self) -> None:
         """Make the next commit show the next owners that this member has not crashed.
@@ -304,22 +323,8 @@ class Committer:
     async def commit_before_leaving(self, seconds: float) -> None:
         """Store the attempts and the orderly end, before leaving the group."""
         self.mark_clean_release()
-        partitions = self._member.partitions.values()
-        if any(
-            partition.attempts.changes != partition.attempts.committed_changes
-            or partition.committed_leader_epoch != partition.last_batch.epoch
-            for partition in partitions
-        ):
+        if any(partition.has_new_attempts_or_leader() for partition in self._member.partitions.values()):
             await self.commit(seconds)
-
-    async def wait_for_rewrite(self, seconds: float) -> None:
-        """Wait at most `seconds` for `rewrite_task`.
-
-        If the old offsets of the copied retries were not committed, the next owner of the partition would get these
-        retries twice.
-        """
-        if self.rewrite_task is not None:
-            await asyncio.wait([self.rewrite_task], timeout=seconds)
 
     async def run_seek_commit(self, commit: Coroutine[object, object, bool]) -> None:
         """Run the commit of a seek as the one in flight, so that a rebalance waits for it. Raises `TimeoutError` if
@@ -343,11 +348,23 @@ class Committer:
             for task in late:
                 task.cancel()
 
+    # -- rewrites in the retry topic
 
-def _has_news_for_next_owner(partition: OwnedPartition) -> bool:
-    """Return whether the attempts, the finished later messages or the leader epoch differ from the last commit."""
-    return (
-        partition.attempts.changes != partition.attempts.committed_changes
-        or partition.committed_finished_count != partition.finished_count
-        or partition.committed_leader_epoch != partition.last_batch.epoch
-    )
+    @property
+    def is_rewriting(self) -> bool:
+        """Whether the work of `start_rewrite` still runs."""
+        return self._rewrite_task is not None and not self._rewrite_task.done()
+
+    def start_rewrite(self, rewrite: Coroutine[object, None, None]) -> None:
+        """Run the work of `LongDelayRewriter`, which copies waiting retries and then settles their old offsets."""
+        self._rewrite_task = self._member.background_tasks.spawn("rewriting long pauses", rewrite)
+
+    async def wait_for_rewrite(self, seconds: float) -> None:
+        """Wait at most `seconds` for the end of a rewrite.
+
+        If the old offsets of the copied retries were not committed, the next owner of the partition would get these
+        retries twice.
+        """
+        task = self._rewrite_task
+        if task is not None and not task.done():
+            await asyncio.wait([task], timeout=seconds)

@@ -129,8 +129,7 @@ class CrashRecovery:
                 is_past_old_messages
                 or self._careful_commits >= max(MAX_CAREFUL_COMMITS, CAREFUL_COMMITS_PER_PARTITION * len(partitions))
             ):
-                notes.is_careful = False
-                notes.changes += 1  # asks for a commit
+                notes.end_careful_mode()
             # Such suspects were deleted from the log.
             notes.forget([offset for offset in notes.suspects if offset < position])
         return True
@@ -305,7 +304,7 @@ class CrashRecovery:
         for delivery in suspects:
             if survived:
                 delivery.owned_partition.attempts.record_survival(delivery.offset)
-            delivery.owned_partition.attempts.changes += 1  # asks for a commit
+            delivery.owned_partition.attempts.mark_changed()
         # Wait for the commit, so that the next crash does not count for these messages.
         await self._wait_until_committed({delivery.owned_partition for delivery in suspects})
         self._membership.committer.progress.set()
@@ -318,7 +317,7 @@ class CrashRecovery:
             lambda: _is_open(delivery) and not self._is_interrupted(),
             self.wait_for_progress,
         )
-        delivery.owned_partition.attempts.changes += 1
+        delivery.owned_partition.attempts.mark_changed()
         await self._wait_until_committed({delivery.owned_partition})
 
 

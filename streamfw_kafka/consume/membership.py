@@ -59,7 +59,7 @@ from streamfw_kafka.protocol.leader_epochs import FetchGuard, LastBatch
 from streamfw_kafka.settings import Settings
 
 from .commits import Committer
-from .partition import UNKNOWN, OwnedPartition
+from .partition import UNKNOWN, OwnedPartition, holds_back, is_of_ended_epoch
 from .session import SAFE_FRACTION, GroupSession, has_limit_by_key
 
 log = logging.getLogger("streamfw.kafka")
@@ -190,8 +190,8 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         # A rebalance gives the consumer another generation.
         return self.generation > 0 and self.consumer.generation == self.generation
 
-    def fail(self, error: BaseException, action: str) -> None:
-        """Let the next fetch raise this error."""
+    def fail(self, error: BaseException, action: str = "") -> None:
+        """Let the next fetch raise this error. For an error of aiokafka, `action` says what has failed."""
         if self.failure is None:
             self.failure = error if isinstance(error, BrokerError) else translate_error(error, action)
         self.assigned_event.set()
@@ -295,7 +295,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         )
         self.drop_all()
         if (duplicate_error := self._session.record_removal()) is not None:
-            self.fail(duplicate_error, "")
+            self.fail(duplicate_error)
 
     async def on_partitions_assigned(self, assigned: set[TopicPartition]) -> None:
         """Called by aiokafka after it has joined. No heartbeats are sent until it returns."""
@@ -327,15 +327,12 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
             partition = previous.get(tp)
             # No other member has committed meanwhile.
             if partition is not None and partition.is_still_owned(offset, committed_before[tp]):
-                partition.committed = max(partition.committed, offset)
-                partition.attempts.set_claimed(True)  # commits name this member again
+                partition.continue_epoch(offset)
                 self.counts.kept += 1
                 previous.pop(tp)
             else:
                 partition = self._new_partition(tp, start_offsets.get(tp, offset), offset, text)
-            if partition.pattern_word != pattern_word:
-                partition.pattern_word = pattern_word
-                partition.attempts.changes += 1  # asks for a commit
+            partition.set_pattern_word(pattern_word)
             self.partitions[tp] = partition
             consumer.seek(tp, partition.watermark.end)  # the next offset to read
         for partition in previous.values():  # those that were not kept
@@ -358,7 +355,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
             text = "group %r: other members read all partitions of %r"
             log.info(text, self._subscription.group, self._subscription.name)
         self.rebalance_count += 1
-        self.committer.trouble = None  # reading the committed offsets has just worked
+        self.committer.record_take_over()
         self.phase = MemberPhase.READING
         # The join has restarted the session, as a heartbeat does.
         self._record_heartbeat(self.consumer.assignment_requested_at)
@@ -416,7 +413,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
             if self.phase is MemberPhase.HALTED and not self.closed:
                 self.phase = MemberPhase.READING
                 self.rewind()
-                pump.release(drop=_is_lost)
+                pump.release(drop=is_of_ended_epoch)
                 self.assigned_event.set()
                 # The seek's commit lacks this member's name, and no message is delivered until a commit has it.
                 if self._holder:
@@ -450,7 +447,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         except BaseException:
             # The request may have arrived, so the old offset is committed again.
             for tp in offsets.keys() & self.partitions.keys():
-                self.partitions[tp].committed = UNKNOWN
+                self.partitions[tp].forget_committed()
             raise
         if not self.closed:
             for tp, offset in offsets.items():
@@ -458,7 +455,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         return True
 
     def _end_epoch(self, partition: OwnedPartition) -> None:
-        partition.is_live = False
+        partition.end_epoch()
 
     def start_leaving(self) -> None:
         """Stop delivering, and wake a fetch that waits for the assignment."""
@@ -482,7 +479,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         The pump is paused first, because only a paused pump checks its queue when it is resumed.
         """
         self._subscription.pump.hold()
-        self._subscription.pump.release(drop=_is_lost)
+        self._subscription.pump.release(drop=is_of_ended_epoch)
 
     async def wait_for_assignment(self) -> None:
         """Wait a moment for the assignment. Raises a `BrokerError` if an error prevents it."""
@@ -508,16 +505,5 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
             raise BrokerUnavailable(f"{self._subscription!r}: the client's group task has ended in silence")
 
 
-def holds_back(delivery: object) -> bool:
-    """Return whether a queued delivery keeps finished later messages from being committed; see `Source.holds_back`."""
-    partition: OwnedPartition = delivery.owned_partition  # type: ignore[attr-defined]
-    return partition.is_live and partition.watermark.behind(delivery.offset)  # type: ignore[attr-defined]
-
-
 def _format_partition(tp: TopicPartition) -> str:
     return f"{tp.topic}-{tp.partition}"
-
-
-def _is_lost(delivery: object) -> bool:
-    partition: OwnedPartition = delivery.owned_partition  # type: ignore[attr-defined]
-    return not partition.is_live

@@ -275,7 +275,7 @@ class SourceMonitor:
 
     def _fail(self, reason: str) -> None:
         """Let the runtime open the source again."""
-        self._membership.fail(BrokerUnavailable(f"{self._subscription!r}: {reason}"), "")
+        self._membership.fail(BrokerUnavailable(f"{self._subscription!r}: {reason}"))
 
     def _check_throttle(self) -> None:
         """Report that the server throttles this client for a quota.

@@ -13,8 +13,10 @@ offset to read.
 
 from __future__ import annotations
 
+import asyncio
+import time
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from aiokafka import TopicPartition
 
@@ -39,34 +41,29 @@ DeliveryFactory = Callable[["OwnedPartition", Iterable[Any]], "list[KafkaDeliver
 UNKNOWN = -1
 
 
+class PartitionCommit(NamedTuple):
+    """One partition's part of a commit.
+
+    The server gets `offset` and `text`. The other fields are the state from which the text was made, because that state
+    may change before the server responds.
+    """
+
+    offset: int
+    text: str
+    finished_count: int
+    attempt_changes: int
+    leader_epoch: int
+
+
+_NO_COMMIT = PartitionCommit(UNKNOWN, "", finished_count=0, attempt_changes=0, leader_epoch=NO_EPOCH)
+
+
 class OwnedPartition:
     """A partition that this member owns, for one epoch. Each delivery refers to it, so a late settlement sees at once
-    whether the epoch is over (`is_live`).
+    whether the epoch is over.
 
-    - `start`: the offset at which this epoch started to read. `epoch`: its number within the membership.
-    - `watermark`: which offsets are open.
-    - `committed`: the offset that the group has committed, as far as we know (-1: none). `highest_sent`: the highest
-      offset that we tried to commit, because a commit that timed out may have arrived.
-    - `gaps`: how many offsets had no message (transaction markers, compacted records).
-    - `cached_position`: the position when it was last computed.
-    - `blocking_offset`: the oldest open offset when it was last checked (-1: none). `blocking_since`: when it became
-      the oldest (seconds since 1970).
-    - `commits_in_flight`: how many commits of it are under way. `is_in_transaction`: a transaction is committing it, so
-      nothing else may.
-    - `is_paused`: it must not be read further, whatever its limits say.
-    - `committed_text`, `committed_at`, `committed_finished_count`: the text of the last commit, its monotonic time, and
-      `finished_count` at that time.
-    - `finished_earlier`: which offsets were finished before this epoch, as a digit per offset from `start` on (0:
-      finished).
-    - `due_times`: in a retry topic, when the waiting messages may run (milliseconds since 1970), as a heap.
-    - `has_requeued`: the deliveries that were just made include a requeued dead letter.
-    - `attempts`: the attempts of its unfinished messages.
-    - `last_batch`: the leader epoch of its last fetched batch. `committed_leader_epoch`: that epoch at the last commit.
-    - `offset_in_doubt`: the offset of a transaction that may have been committed (-1: none). A lower commit would undo
-      it.
-    - `topic_id`: shows whether the topic was recreated. `pattern_word`: the part of the commit's text by which a group
-      recognises new topics of its pattern; see `new_topics`. Both may be empty.
-    - `first_record_time`: when the record at offset 0 was published, if this epoch has read it.
+    - `text`: what the former owner has committed beside the offset `committed`.
+    - `holder`: this member's name in commits, by which the next owner detects a crash.
     """
 
     __slots__ = (
@@ -77,9 +74,6 @@ class OwnedPartition:
         "commits_in_flight",
         "committed",
         "committed_at",
-        "committed_finished_count",
-        "committed_leader_epoch",
-        "committed_text",
         "due_times",
         "epoch",
         "finished_earlier",
@@ -91,6 +85,7 @@ class OwnedPartition:
         "is_live",
         "is_paused",
         "last_batch",
+        "last_commit",
         "offset_in_doubt",
         "pattern_word",
         "start",
@@ -103,33 +98,64 @@ class OwnedPartition:
         self, tp: TopicPartition, start: int, committed: int, epoch: int, text: str = "", holder: str = ""
     ) -> None:
         self.tp = tp
-        self.start = start
-        self.epoch = epoch
+        self.start = start  # the offset at which this epoch started to read
+        self.epoch = epoch  # its number within the membership
+        self.is_live = True  # until `end_epoch`
+
+        # The messages.
         self.watermark = Watermark(start)
-        self.committed = committed
-        self.highest_sent = committed
-        self.cached_position = start
-        self.blocking_offset = UNKNOWN
-        self.blocking_since = 0.0
-        self.committed_text = ""
-        self.committed_at = 0.0
-        self.committed_finished_count = 0
-        # `text` was committed by the former owner. `holder` is this member's name in commits, for detecting crashes.
+        self.cached_position = start  # the position when it was last computed
+        self.attempts = AttemptNotes(text, start, holder)  # of the unfinished messages
+        # Which offsets were finished before this epoch, as a digit per offset from `start` on (0: finished).
         self.finished_earlier = finished_in(text, start)
-        self.attempts = AttemptNotes(text, start, holder)
-        self.last_batch = LastBatch(text, start)
-        self.committed_leader_epoch = NO_EPOCH
-        self.offset_in_doubt = UNKNOWN
-        self.topic_id = text.partition(" topic=")[2].partition(" ")[0]
-        self.pattern_word = ""
-        self.first_record_time: int | None = None
-        self.gaps = 0
-        self.is_live = True
-        self.is_paused = False
-        self.is_in_transaction = False
-        self.has_requeued = False
+        self.has_requeued = False  # the deliveries that were just made include a requeued dead letter
+        self.gaps = 0  # how many offsets had no message (transaction markers, compacted records)
+        self.blocking_offset = UNKNOWN  # the oldest open offset at the last `update_blocking`
+        self.blocking_since = 0.0  # when it became the oldest, in seconds since 1970
+
+        # The commits.
+        self.committed = committed  # the group's offset, as far as this member knows
+        self.highest_sent = committed  # the group may have this offset, because a commit without a response may arrive
         self.commits_in_flight = 0
-        self.due_times: list[int] = []
+        self.last_commit = _NO_COMMIT  # the last accepted commit of the `Committer` in this epoch
+        self.committed_at = 0.0  # its monotonic time
+        self.pattern_word = ""  # the part of the text by which a group recognises new topics; see `new_topics`
+
+        # Only `transactions` changes these.
+        self.is_in_transaction = False  # a transaction is committing the partition, so nothing else may
+        self.offset_in_doubt = UNKNOWN  # a transaction may have committed this offset, and a lower one would undo it
+
+        # Only `retry_topic` changes these, in a partition of the retry topic.
+        self.due_times: list[int] = []  # a heap of when the waiting retries may run, in milliseconds since 1970
+        self.is_paused = False  # too many bytes of retries wait in memory, so the partition is not read further
+
+        # The evidence that the server has lost records (`FetchGuard`), or has a new topic (`recreated_topics`).
+        self.last_batch = LastBatch(text, start)
+        self.topic_id = text.partition(" topic=")[2].partition(" ")[0]  # empty while it is unknown
+        self.first_record_time: int | None = None  # when offset 0 was published, if this epoch has read it
+
+    def __repr__(self) -> str:
+        return f"Part({self.tp.topic}-{self.tp.partition}, epoch {self.epoch}, from {self.start})"
+
+    # -- the epoch
+
+    def is_still_owned(self, committed: int, committed_before: int) -> bool:
+        """Return whether no other member has committed since we lost this partition.
+
+        `committed` is the offset that the group has now. It must be one that this member has sent. `committed_before`
+        is the value of `self.committed` when the group was queried, because a transaction may have committed more
+        since.
+        """
+        return self.is_live and committed_before <= committed <= self.highest_sent
+
+    def continue_epoch(self, committed: int) -> None:
+        """Go on after a rebalance that has given the partition back. `committed` is the group's offset."""
+        self.committed = max(self.committed, committed)
+        self.attempts.set_claimed(True)  # commits name this member again
+
+    def end_epoch(self) -> None:
+        """Make the deliveries of this epoch count as lost. They can no longer be settled."""
+        self.is_live = False
 
     def continue_from(self, previous: OwnedPartition, first_lost: int) -> None:
         """Keep what `previous` knew about the offsets before `first_lost`.
@@ -138,26 +164,26 @@ class OwnedPartition:
         """
         if self.start < first_lost:
             self.finished_earlier = previous.finished_digits()[: first_lost - self.start]
-            self.attempts.by_offset = {
-                offset: note for offset, note in previous.attempts.by_offset.items() if offset < first_lost
-            }
-            self.attempts.suspects = {offset for offset in previous.attempts.suspects if offset < first_lost}
-            self.attempts.changes += 1
+            self.attempts.keep_before(first_lost, previous.attempts)
         self.offset_in_doubt = min(previous.offset_in_doubt, first_lost)
 
-    def mark_open(self, records: Sequence[Any]) -> None:
-        """Mark the offsets of these records as open."""
+    # -- reading
+
+    def mark_open(self, deliveries: Sequence[KafkaDelivery]) -> None:
+        """Mark the offsets of these deliveries as open, so that no commit passes them until they are settled."""
         watermark = self.watermark
-        first = records[0].offset
-        count = len(records)
-        gap = first - watermark.end  # offsets without a record
-        if records[-1].offset - first == count - 1:  # no gaps between the records
-            watermark.hold(first, count)
+        first = deliveries[0].offset
+        count = len(deliveries)
+        gap_before = first - watermark.end
+        gaps_between = deliveries[-1].offset - first + 1 - count
+        if gaps_between:
+            for delivery in deliveries:
+                watermark.hold(delivery.offset)
         else:
-            for record in records:
-                watermark.hold(record.offset)
-            gap += records[-1].offset - first - count + 1
-        self.gaps += gap
+            watermark.hold(first, count)
+        self.gaps += gap_before + gaps_between
+        if first == 0:
+            self.first_record_time = deliveries[0].published
 
     def was_finished(self, offset: int) -> bool:
         """Return whether a message was finished before this epoch."""
@@ -195,6 +221,19 @@ class OwnedPartition:
                 delivery.attempt = max(delivery.attempt, note.used + 1)
                 delivery.last_error = note.error or delivery.last_error
 
+    def is_full(self, open_limit: int, window_limit: int) -> bool:
+        """Return whether the partition must not be read further for now."""
+        watermark = self.watermark
+        if watermark.open >= open_limit or self.is_paused:
+            return True
+        # The cached position can only be too low, so the real one is computed only if the limit seems reached.
+        if watermark.end - self.cached_position < window_limit:
+            return False
+        self.cached_position = watermark.position
+        return watermark.end - self.cached_position >= window_limit
+
+    # -- the content of a commit
+
     @property
     def finished_count(self) -> int:
         """The number of finished offsets after the position."""
@@ -226,23 +265,18 @@ class OwnedPartition:
         self.cached_position = watermark.position
         return self.cached_position
 
-    def is_full(self, open_limit: int, window_limit: int) -> bool:
-        """Return whether the partition must not be read further for now."""
-        watermark = self.watermark
-        if watermark.open >= open_limit or self.is_paused:
-            return True
-        # The cached position can only be too low, so the real one is computed only if the limit seems reached.
-        if watermark.end - self.cached_position < window_limit:
-            return False
-        self.cached_position = watermark.position
-        return watermark.end - self.cached_position >= window_limit
-
     def update_blocking(self, now: float) -> None:
         """Record the oldest open offset, and since when it has been that."""
         oldest_open = self.watermark.position if self.watermark.open else UNKNOWN
         if oldest_open != self.blocking_offset:
             self.blocking_offset = oldest_open
             self.blocking_since = now
+
+    def set_pattern_word(self, word: str) -> None:
+        """Make the next commit store this word about the topic pattern, if it differs from the present one."""
+        if word != self.pattern_word:
+            self.pattern_word = word
+            self.attempts.mark_changed()
 
     def commit_text(self, settling: int = 0, position: int = UNKNOWN, max_length: int = TEXT_LENGTH_LIMITS[0]) -> str:
         """Return the text that is stored beside a committed offset; `CommitFacts` in `admin/group_status.py` reads it.
@@ -278,17 +312,58 @@ class OwnedPartition:
             text += f" {word}"
         return text
 
-    def is_still_owned(self, committed: int, committed_before: int) -> bool:
-        """Return whether no other member has committed since we lost this partition.
+    def prepare_commit(self, offset: int, max_text_length: int) -> PartitionCommit:
+        """Return the commit of `offset` with the present state."""
+        return PartitionCommit(
+            offset=offset,
+            text=self.commit_text(max_length=max_text_length),
+            finished_count=self.finished_count,
+            attempt_changes=self.attempts.changes,
+            leader_epoch=self.last_batch.epoch,
+        )
 
-        `committed` is the offset that the group has now. It must be one that this member has sent. `committed_before`
-        is the value of `self.committed` when the group was queried, because a transaction may have committed more
-        since.
-        """
-        return self.is_live and committed_before <= committed <= self.highest_sent
+    def has_new_attempts_or_leader(self) -> bool:
+        """Return whether the attempts or the leader epoch differ from the last commit."""
+        return self.attempts.has_uncommitted_changes or self.last_commit.leader_epoch != self.last_batch.epoch
 
-    def __repr__(self) -> str:
-        return f"Part({self.tp.topic}-{self.tp.partition}, epoch {self.epoch}, from {self.start})"
+    def has_news_for_next_owner(self) -> bool:
+        """Return whether the attempts, the leader epoch or the finished later messages differ from the last commit."""
+        return self.has_new_attempts_or_leader() or self.last_commit.finished_count != self.finished_count
+
+    # -- the course of a commit
+
+    def record_commit_sent(self, commit: PartitionCommit) -> None:
+        """Record that a commit is under way, until `record_commit_ended`."""
+        self.commits_in_flight += 1
+        self.highest_sent = max(self.highest_sent, commit.offset)
+
+    def record_commit_ended(self) -> None:
+        """Record that a commit was accepted, refused or given up."""
+        self.commits_in_flight -= 1
+
+    def record_commit_accepted(self, commit: PartitionCommit) -> None:
+        """Record that the server has stored a commit."""
+        self.committed = commit.offset
+        self.committed_at = time.monotonic()
+        self.last_commit = commit
+        self.attempts.record_committed(commit.attempt_changes)
+
+    def record_transaction(self, position: int, offsets: Sequence[int]) -> None:
+        """Record that a transaction has committed `position`, and settle the `offsets` of its messages."""
+        self.committed = max(self.committed, position)
+        self.highest_sent = self.committed
+        for offset in offsets:
+            self.watermark.resolve(offset)
+        self.attempts.forget(offsets)
+
+    def forget_committed(self) -> None:
+        """Record that the group's offset is unknown, so that the position is committed again."""
+        self.committed = UNKNOWN
+
+    async def wait_for_commits(self) -> None:
+        """Wait until no commit or transaction is under way. A late one would undo a restart at a lower offset."""
+        while self.is_in_transaction or self.commits_in_flight:  # noqa: ASYNC110 - rarely, and for a moment
+            await asyncio.sleep(0.01)
 
 
 class KafkaDelivery(Delivery, gc=False):
@@ -365,6 +440,19 @@ class KafkaDelivery(Delivery, gc=False):
         if self.place is not None:  # it came through the retry topic
             return self.place
         return {ORIGIN_PARTITION: str(self.partition), ORIGIN_OFFSET: str(self.offset)}
+
+
+def is_of_ended_epoch(delivery: Delivery) -> bool:
+    """Return whether the delivery's partition was lost or seeked since the delivery was read."""
+    assert isinstance(delivery, KafkaDelivery)
+    return not delivery.owned_partition.is_live
+
+
+def holds_back(delivery: Delivery) -> bool:
+    """Return whether a queued delivery keeps finished later messages from being committed; see `Source.holds_back`."""
+    assert isinstance(delivery, KafkaDelivery)
+    partition = delivery.owned_partition
+    return partition.is_live and partition.watermark.behind(delivery.offset)
 
 
 def delivery_factory(ordered_by: str | None, bundled: bool) -> DeliveryFactory:

@@ -36,8 +36,7 @@ async def restart_recreated(membership: Membership, cluster: Cluster, from_begin
             if not may_have_skipped or await _has_skipped_nothing(cluster, partition):
                 partition.topic_id = current_id or partition.topic_id
                 continue
-            while partition.is_in_transaction or partition.commits_in_flight:  # noqa: ASYNC110 - a late commit would undo ours
-                await asyncio.sleep(0.01)
+            await partition.wait_for_commits()
             if partition.is_live and membership.is_assigned:
                 log.error("%s-%d was created again; reading it from its beginning", *partition.tp)
                 membership.restart(partition.tp, 0)

@@ -330,7 +330,7 @@ class LongDelayRewriter:
             partition.is_paused = is_over_budget
             if (
                 partition.is_full(settings.open_limit, settings.window_limit)
-                and membership.committer.rewrite_task is None
+                and not membership.committer.is_rewriting
                 and time.monotonic() >= self._cooldown_until
                 and membership.consumer.has_buffered(tp)
             ):
@@ -342,7 +342,7 @@ class LongDelayRewriter:
                     waiting.pop_long_delays(partition, 2 * MAX_REWRITES_PER_SECOND, lowest_offsets=is_window_full),
                 )
         # Second reason: records are older than half the retention. This is checked once a second.
-        if waiting and membership.committer.rewrite_task is None and time.monotonic() >= self._next_age_check_at:
+        if waiting and not membership.committer.is_rewriting and time.monotonic() >= self._next_age_check_at:
             self._next_age_check_at = time.monotonic() + 1.0
             retention = self._joiner.retry_retention
             half_retention = (ASSUMED_RETENTION_SECONDS if retention is None else retention) / 2
@@ -353,11 +353,9 @@ class LongDelayRewriter:
     def _start_rewrite(self, membership: Membership, taken: Sequence[tuple[KafkaDelivery, int]]) -> None:
         if taken:
             self._cooldown_until = max(self._cooldown_until, time.monotonic()) + len(taken) / MAX_REWRITES_PER_SECOND
-            membership.committer.rewrite_task = membership.background_tasks.spawn(
-                "rewriting long pauses", self._rewrite(membership, taken)
-            )
+            membership.committer.start_rewrite(self._rewrite(taken))
 
-    async def _rewrite(self, membership: Membership, taken: Sequence[tuple[KafkaDelivery, int]]) -> None:
+    async def _rewrite(self, taken: Sequence[tuple[KafkaDelivery, int]]) -> None:
         """Write these messages again. Those that cannot be written keep waiting at their old offsets."""
         copies = [
             _copy_for_retry_topic(delivery, delivery.owned_partition.tp.topic, delivery.attempt, due_ms)
@@ -368,8 +366,6 @@ class LongDelayRewriter:
             results = await self._joiner.publish(copies) or [None] * len(copies)
         except BrokerError as error:
             results = [error] * len(copies)
-        finally:
-            membership.committer.rewrite_task = None
         for (delivery, due_ms), result in zip(taken, results, strict=True):
             if result is None:
                 delivery.owned_partition.watermark.resolve(delivery.offset)  # settles the old offset

@@ -45,9 +45,9 @@ from streamfw_kafka.protocol.undecodable_headers import tolerate_undecodable_hea
 from .crash_recovery import MAX_READ_AHEAD, CrashRecovery
 from .damaged_partitions import DamagedPartitions
 from .group_joiner import GroupJoiner
-from .membership import Membership, holds_back
+from .membership import Membership
 from .monitor import SourceMonitor
-from .partition import KafkaDelivery, OwnedPartition, delivery_factory
+from .partition import KafkaDelivery, OwnedPartition, delivery_factory, holds_back
 from .polling import MAX_RECORDS_PER_POLL, POLL_SECONDS, PartitionPoller, ReadAhead, Records
 from .retry_topic import RetryWriter, WaitingRetries
 from .transactions import KafkaTransaction
@@ -248,8 +248,6 @@ class KafkaSource(Source):
         for tp, batch in records.items():
             partition = membership.partitions[tp]
             partition.mark_open(batch)
-            if batch[0].offset == 0:
-                partition.first_record_time = batch[0].published  # for the detection of a recreated topic
             if self._damaged:
                 self._damaged.record_success(tp)
             # Leave out what a former owner has finished, dead letters that were requeued for other groups, and the dead
@@ -306,8 +304,7 @@ class KafkaSource(Source):
 
         Reading continues at the first lost offset, or at an unfinished message before it.
         """
-        while partition.is_in_transaction or partition.commits_in_flight:  # noqa: ASYNC110 - a late commit would undo ours; rarely, and for a moment
-            await asyncio.sleep(0.01)
+        await partition.wait_for_commits()
         if not (partition.is_live and self.group.is_assigned):
             return  # the next fetch notices it again
         text = "%r: the server has lost offsets %d to %d of %s-%d; reading the records that have these offsets now"

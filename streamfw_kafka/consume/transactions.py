@@ -359,7 +359,7 @@ class KafkaTransaction(UnitOfWork):
             raise self._break_off(error, "beginning a transaction") from error
         except BrokerUnavailable as error:
             self._check_still_owned()
-            self._source.group.fail(error, "")  # joining the group again shows who owns the partition
+            self._source.group.fail(error)  # joining the group again shows who owns the partition
             raise
         self.connection.forget_sends()  # a task may have sent a record during the last abort
         self._is_open = True
@@ -492,11 +492,7 @@ class KafkaTransaction(UnitOfWork):
                 raise self._break_off(error, "committing a transaction") from error
         self._is_open = False
         self._discard_if_refused()
-        partition.committed = max(partition.committed, position)
-        partition.highest_sent = partition.committed
-        for delivery in self._deliveries:
-            partition.watermark.resolve(delivery.offset)
-        partition.attempts.forget(delivery.offset for delivery in self._deliveries)
+        partition.record_transaction(position, [delivery.offset for delivery in self._deliveries])
         self._source.group.committer.progress.set()
 
     async def _wait_for_earlier(self, position: int) -> None:

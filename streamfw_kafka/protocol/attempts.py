@@ -148,6 +148,31 @@ class AttemptNotes:
             self.is_claimed = is_claimed
             self.changes += 1
 
+    def mark_changed(self) -> None:
+        """Make the next commit include this partition, even if its position has not moved."""
+        self.changes += 1
+
+    @property
+    def has_uncommitted_changes(self) -> bool:
+        """Whether the notes have changed since the last accepted commit was made."""
+        return self.changes != self.committed_changes
+
+    def record_committed(self, changes: int) -> None:
+        """Record that the server has the notes as they were after this number of `changes`."""
+        self.committed_changes = changes
+        self.is_armed = True
+
+    def end_careful_mode(self) -> None:
+        """Remove the word ``care`` with the next commit."""
+        self.is_careful = False
+        self.changes += 1
+
+    def keep_before(self, end: int, previous: AttemptNotes) -> None:
+        """Replace the notes by those that `previous` has for the offsets before `end`."""
+        self.by_offset = {offset: note for offset, note in previous.by_offset.items() if offset < end}
+        self.suspects = {offset for offset in previous.suspects if offset < end}
+        self.changes += 1
+
     def crashes(self, offset: int) -> int:
         """Return the number of crashes during the handler of a message."""
         return self.by_offset[offset].crashes if offset in self.by_offset else 0

@@ -318,7 +318,7 @@ async def test_a_partition_that_comes_back_with_the_commit_of_another_begins_the
             await eventually(lambda: before.committed == 5)
             reader.group.consumer._coordinator.request_rejoin()
             # Our last commit; the group waits for the other.
-            await eventually(lambda: "held=" not in before.committed_text)
+            await eventually(lambda: "held=" not in before.last_commit.text)
             # Nobody but us may say so of our partition; but the server takes it from any member of the group.
             await other._coordinator._do_commit_offsets(None, {stays: OffsetAndMetadata(12, "")})
         await eventually(lambda: len(reader.group.partitions) == 2 and reader.group.is_assigned)

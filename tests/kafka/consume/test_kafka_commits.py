@@ -1,6 +1,5 @@
 """Commits against a model of one partition and its successive owners, without a server."""
 
-import asyncio
 import random
 import time
 from types import SimpleNamespace
@@ -18,6 +17,7 @@ from streamfw_kafka.consume.partition import OwnedPartition, delivery_factory
 from streamfw_kafka.consume.retry_topic import ATTEMPT, NOT_BEFORE, LongDelayRewriter, WaitingRetries
 from streamfw_kafka.protocol.attempts import AttemptState
 from streamfw_kafka.settings import parse_settings
+from tests.helpers import PATIENCE
 
 TP = TopicPartition("orders", 0)
 SETTINGS = parse_settings("kafka://127.0.0.1:1")
@@ -164,7 +164,7 @@ async def test_a_long_pause_leaves_its_offset_only_with_an_equal_copy(failure):
     opening = SimpleNamespace(settings=settings, subscription=SUBSCRIPTION, retry_topic_name=TP.topic, publish=publish)
     owner.rebalance_count, owner.consumer.has_buffered = 0, lambda tp: True
     LongDelayRewriter(waiting, opening).check(owner)
-    await asyncio.gather(owner.committer.rewrite_task)
+    await owner.committer.wait_for_rewrite(PATIENCE)
     assert [(copy.headers[ATTEMPT], copy.headers[NOT_BEFORE]) for copy in copies] == [("3", due)] * 2
     stay = [0, 1, 2, 3] if failure == "all copies" else [0, 2, 3]
     assert await owner.committer.commit()
