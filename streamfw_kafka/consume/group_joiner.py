@@ -45,7 +45,7 @@ from streamfw_kafka.publish.publisher import MAX_MESSAGE_BYTES_KEY
 from streamfw_kafka.settings import Settings, client_arguments
 from streamfw_kafka.topic import Topic, name_mistake, topic_of, whole_name_pattern
 
-from .membership import Membership
+from .membership import GroupCommits, Membership
 from .new_topics import EarlierReaders, pattern_word
 from .recreated_topics import restart_recreated
 from .retention import check_retention
@@ -255,12 +255,8 @@ class GroupJoiner:
             consumer.subscribe(pattern=self._whole_pattern(), listener=membership)
         else:
             consumer.subscribe(topics=self._topic_names(), listener=membership)
-        deadline = asyncio.get_running_loop().time() + self.settings.connect_timeout
-        while not membership.assigned_event.is_set():
-            if asyncio.get_running_loop().time() > deadline:
-                log.warning("%r: the group is still busy with its members; joining goes on", self.subscription)
-                return
-            await membership.wait_for_assignment()
+        if not await membership.wait_for_join(self.settings.connect_timeout):
+            log.warning("%r: the group is still busy with its members; joining goes on", self.subscription)
 
     def _topic_names(self) -> list[str]:
         return [self.topic.name, *([self.retry_topic_name] if self.retry_topic_name else [])]
@@ -367,7 +363,7 @@ class GroupJoiner:
         self,
         consumer: GroupConsumer,
         assigned: Collection[TopicPartition],
-        commits: dict[TopicPartition, tuple[int, str]],
+        commits: GroupCommits,
     ) -> None:
         """Commit what the shared group of this name has finished, and update `commits` in place.
 

@@ -39,16 +39,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import NamedTuple
+from typing import Any
 
 from aiokafka import ConsumerRebalanceListener, TopicPartition
-from aiokafka.errors import (
-    IllegalStateError,
-    KafkaError,
-)
+from aiokafka.errors import IllegalStateError, KafkaError
 
 from streamfw.broker import Subscription
 from streamfw.contracts.supervisor import Supervisor
@@ -57,9 +54,10 @@ from streamfw_kafka.errors import translate_error
 from streamfw_kafka.protocol.group_consumer import GroupConsumer
 from streamfw_kafka.protocol.leader_epochs import FetchGuard, LastBatch
 from streamfw_kafka.settings import Settings
+from streamfw_kafka.topic import topic_of
 
 from .commits import Committer
-from .partition import UNKNOWN, OwnedPartition, holds_back, is_of_ended_epoch
+from .partition import UNKNOWN, DeliveryFactory, OwnedPartition, delivery_factory, holds_back, is_of_ended_epoch
 from .session import SAFE_FRACTION, GroupSession, has_limit_by_key
 
 log = logging.getLogger("streamfw.kafka")
@@ -67,34 +65,23 @@ log = logging.getLogger("streamfw.kafka")
 ERROR_CHECK_SECONDS = 0.2  # time between two checks for errors that prevent an assignment
 SETTLE_SECONDS = 0.2  # time to settle the messages of threads that a handover has waited for
 TAKE_OVER_TIMEOUT_SECONDS = 20.0  # no heartbeats are sent during a take-over, so this is well below the session timeout
+LAST_COMMIT_SECONDS = 1.5  # time for the last commit
+LEAVE_GROUP_SECONDS = 3.0  # with `LAST_COMMIT_SECONDS`, this is less than a drain waits
+
+GroupCommits = dict[TopicPartition, tuple[int, str]]  # the offset and the text that the group has committed
 FindStartOffsets = Callable[[Collection[TopicPartition]], Awaitable[dict[TopicPartition, int]]]
 FencePartitions = Callable[[Collection[TopicPartition]], Awaitable[None]]
-InheritProgress = Callable[
-    [GroupConsumer, Collection[TopicPartition], dict[TopicPartition, tuple[int, str]]], Awaitable[None]
-]
+InheritProgress = Callable[[GroupConsumer, Collection[TopicPartition], GroupCommits], Awaitable[None]]
 
 
 class MemberPhase(Enum):
     """Whether the member may read its partitions, and why not."""
 
+    JOINING = auto()  # until the first rebalance or take-over
     READING = auto()
     REBALANCING = auto()  # from the revocation until the partitions are taken over
-    HALTED = auto()  # by the member itself: before it joins, during a seek, and when it leaves
-
-
-class _TakeOverSteps(NamedTuple):
-    """The steps that `GroupJoiner` adds to a take-over, in this order.
-
-    - `fence`: stops the transactional producers of the former owners. It is awaited with all partitions before their
-      committed offsets are read.
-    - `inherit`: is given the partitions and their commits, and advances the commits to the progress of an earlier
-      shared group (`Shared`) of the same name.
-    - `start_offsets`: returns where partitions without a committed offset start.
-    """
-
-    fence: FencePartitions | None
-    inherit: InheritProgress | None
-    start_offsets: FindStartOffsets
+    SEEKING = auto()
+    LEAVING = auto()  # it was reading when it began to leave
 
 
 @dataclass
@@ -105,15 +92,24 @@ class _RebalanceCounts:
 
 
 class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore]  # aiokafka has no types
-    """The partitions of one consumer, and its reaction to rebalances. Its `Committer` sends the commits, and its
-    `GroupSession` tracks whether the group may have removed the member. `phase` says whether it may read. The
-    arguments:
+    """The partitions of one consumer, and its reaction to rebalances.
 
-    - `start_offsets`, `inherit`, `fence`: see `_TakeOverSteps`.
+    Only this class changes `phase` and the set of `partitions`. Its `Committer` sends the commits, and its
+    `GroupSession` tracks whether the group may have removed the member.
+
+    `GroupJoiner` adds up to three steps to a take-over, which run in this order:
+
+    - `fence`: stops the transactional producers of the former owners, before the committed offsets are read.
+    - `inherit`: advances the commits, in place, to the progress of an earlier shared group (`Shared`) of the same name.
+    - `start_offsets`: returns where partitions without a committed offset start.
+
+    The other arguments:
+
     - `is_manual`: the subscriber names its partitions itself, and the group assigns none.
     - `expulsion_times`: the times at which the group removed this member or its predecessors.
     - `holder`: the name under which commits say that this member has the partition; see `AttemptNotes`.
     - `pattern_word`: returns the word that commits store about a topic pattern; see `new_topics`.
+    - `owner`: the supervisor that learns of the errors of this member's tasks.
     """
 
     def __init__(
@@ -128,15 +124,18 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         is_manual: bool = False,
         expulsion_times: list[float] | None = None,
         holder: str = "",
-        pattern_word: Callable[[], str] = str,
+        pattern_word: Callable[[], str] = lambda: "",
         owner: Supervisor | None = None,
     ) -> None:
         self.consumer = consumer
         self._subscription = subscription
         self._settings = settings
-        self._steps = _TakeOverSteps(fence, inherit, start_offsets)
+        self._fence = fence
+        self._inherit = inherit
+        self._start_offsets = start_offsets
         self._holder = holder
         self._pattern_word = pattern_word
+        self._make_deliveries = _delivery_factory_for(subscription)
         self.is_manual = is_manual
 
         # The partitions that the member owns, or owned before the current rebalance.
@@ -145,12 +144,13 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         self.rebalance_count = 0  # completed take-overs
         self.counts = _RebalanceCounts()
 
-        self.phase = MemberPhase.HALTED  # see `is_assigned` and `is_rebalancing`
+        self.phase = MemberPhase.JOINING
         self.closed = False  # Not a `MemberPhase`, because aiokafka may still rebalance while the member leaves.
-        # Wakes a fetch that waits for the assignment, also for a failure or a stop.
-        self.assigned_event = asyncio.Event()
         self.failure: BrokerError | None = None  # an error from the background, which the next fetch raises
-        self.unassigned: str | None = None  # for health: the partitions that a rebalance has left without an owner
+        self.unassigned_problem: str | None = None  # what `watch_unassigned` has found, for health
+        self._is_session_in_doubt = False  # the handlers are halted until a heartbeat is accepted
+        # Ends `wait_for_assignment`. It is set when reading resumes, and also by a failure or a stop.
+        self._wakeup = asyncio.Event()
 
         self.tasks = Supervisor(owner)
         self.background_tasks = self.tasks.child()  # these tasks end before the last commit
@@ -158,22 +158,38 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         self._session = GroupSession(
             subscription, settings, self._on_session_in_doubt, [] if expulsion_times is None else expulsion_times
         )
-        # Patches the client, so that it notices records that the server has lost.
-        FetchGuard(consumer._client, self._last_batch_at)
+
+        # The consumer exists before its membership, so its hooks are attached here.
+        FetchGuard(consumer._client, self._last_batch_at)  # notices records that the server has lost
         consumer.on_heartbeat = self._record_heartbeat
+        consumer.convert_records = self._to_deliveries
+
+    def _to_deliveries(self, tp: TopicPartition, records: Iterable[Any]) -> list[Any]:
+        """Return what ``getmany`` returns instead of records.
+
+        During a rebalance, the partition may be unknown. The result of such a read is discarded.
+        """
+        partition = self.partitions.get(tp)
+        if partition is None:
+            return [*records]
+        return self._make_deliveries(partition, records)
 
     def _last_batch_at(self, tp: TopicPartition, offset: int) -> LastBatch | None:
         """Return the last fetched batch of a partition for `FetchGuard`, if its next offset to read is
         still `offset`.
         """
         partition = self.partitions.get(tp)
-        return partition.last_batch if partition is not None and self.consumer.next_offset(tp) == offset else None
+        if partition is None or self.consumer.next_offset(tp) != offset:
+            return None
+        return partition.last_batch
+
+    # -- the state
 
     @property
     def is_assigned(self) -> bool:
         """Whether the member has its assignment and may deliver records.
 
-        False during a rebalance, a seek and a stop.
+        False while it joins, rebalances, seeks or leaves.
         """
         return self.phase is MemberPhase.READING
 
@@ -190,12 +206,51 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         # A rebalance gives the consumer another generation.
         return self.generation > 0 and self.consumer.generation == self.generation
 
+    # -- errors and waits
+
     def fail(self, error: BaseException, action: str = "") -> None:
         """Let the next fetch raise this error. For an error of aiokafka, `action` says what has failed."""
         if self.failure is None:
             self.failure = error if isinstance(error, BrokerError) else translate_error(error, action)
-        self.assigned_event.set()
+        self._wakeup.set()
         self.consumer.interrupt()
+
+    def check(self) -> None:
+        """Raise an error that happened in the background."""
+        if self.failure is not None:
+            raise self.failure
+        if not self.consumer.is_coordinating and not self.closed and not self.is_manual:
+            raise BrokerUnavailable(f"{self._subscription!r}: the client's group task has ended in silence")
+
+    def raise_group_errors(self) -> None:
+        """Raise an error of the group that aiokafka keeps for the next read."""
+        try:
+            self.consumer.raise_errors()
+        except KafkaError as error:
+            raise translate_error(error, f"joining group {self._subscription.group!r}") from error
+
+    async def wait_for_assignment(self) -> None:
+        """Wait a moment for the assignment. Raises a `BrokerError` if an error prevents it."""
+        try:
+            async with asyncio.timeout(ERROR_CHECK_SECONDS):
+                await self._wakeup.wait()
+        except TimeoutError:
+            pass
+        self.raise_group_errors()
+
+    async def wait_for_join(self, seconds: float) -> bool:
+        """Wait until the member has its first assignment, or has failed. Return False after `seconds`."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + seconds
+        while not self._wakeup.is_set():
+            if loop.time() > deadline:
+                return False
+            await self.wait_for_assignment()
+        return True
+
+    def wake_fetch(self) -> None:
+        """End the wait of a fetch in `wait_for_assignment`, because the source stops."""
+        self._wakeup.set()
 
     # -- the session
 
@@ -204,17 +259,17 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         if self.is_manual or self.closed:
             return
         is_alive = self._session.extend(sent_at)
-        if is_alive and self._session.in_doubt and self.is_assigned and self.owns_partitions:
-            self._session.in_doubt = False
+        if is_alive and self._is_session_in_doubt and self.is_assigned and self.owns_partitions:
+            self._is_session_in_doubt = False
             self._resume_without_lost()
 
     def _on_session_in_doubt(self) -> None:
         """Stop the handlers, because no heartbeat was accepted for so long that the session may end."""
         if not self.partitions:
             return
-        if self.is_assigned and not self._session.in_doubt:
+        if self.is_assigned and not self._is_session_in_doubt:
             log.warning("%r: its session may end, so no handler runs until the server answers", self._subscription)
-        self._session.in_doubt = True
+        self._is_session_in_doubt = True
         self.halt_handlers()
 
     def halt_handlers(self) -> None:
@@ -225,7 +280,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         self._subscription.pump.hold()
         self._subscription.pump.cancel_ordered(lambda _: True)
 
-    async def hand_over(self, since: float) -> None:
+    async def _hand_over(self, since: float) -> None:
         """Cancel the ordered handlers and wait for their end, so that another member can take their keys.
 
         `since`: the monotonic time from which the group waits for this member.
@@ -242,7 +297,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
     async def on_partitions_revoked(self, revoked: set[TopicPartition]) -> None:
         """Called by aiokafka before it joins again. Heartbeats continue."""
         self.phase = MemberPhase.REBALANCING
-        self.assigned_event.clear()
+        self._wakeup.clear()
         if not self.partitions:
             return
         try:
@@ -278,10 +333,10 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
             if not is_idle:
                 text = "%r: ordered handlers outlast rebalance_drain=%g s, so a rebalance may cancel them; raise it"
                 log.warning(text, self._subscription, self._settings.rebalance_drain)
-            await self.hand_over(started_at)
+            await self._hand_over(started_at)
             await pump.quiesce(SETTLE_SECONDS)
         elif has_limit_by_key(self._subscription) and not is_idle:  # such a limit also relies on one owner per key
-            await self.hand_over(started_at)
+            await self._hand_over(started_at)
 
     def _accept_removal(self) -> None:
         """Drop all partitions after the group has removed this member.
@@ -307,67 +362,83 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
 
     async def take_over(self, assigned: Collection[TopicPartition]) -> None:
         """Start with exactly these partitions, or continue with those that were kept."""
-        consumer = self.consumer
-        # First the steps that wait for the server.
-        if self._steps.fence is not None:
-            await self._steps.fence(assigned)
-        stable = self._steps.fence is not None  # with transactions, wait for those that are still committing offsets
+        if self._fence is not None:
+            await self._fence(assigned)
         committed_before = {tp: partition.committed for tp, partition in self.partitions.items()}
-        committed = await consumer.committed_offsets(assigned, stable=stable) if assigned else {}
-        if self._steps.inherit is not None:
-            await self._steps.inherit(consumer, assigned, committed)
-        uncommitted = [tp for tp in assigned if tp not in committed and not self._keeps_state(tp, UNKNOWN)]
-        start_offsets = await self._steps.start_offsets(uncommitted) if uncommitted else {}
+        commits = await self._read_commits(assigned)
+        unstarted = [tp for tp in assigned if tp not in commits and not self._may_keep_without_commit(tp)]
+        start_offsets = await self._start_offsets(unstarted) if unstarted else {}
+
+        # From here on nothing is awaited.
+        self._replace_partitions(assigned, commits, committed_before, start_offsets)
+        self.generation = self.consumer.generation
+        self.consumer.set_assignor_generation(self.generation)
+        self._resume_reading()
+
+    async def _read_commits(self, assigned: Collection[TopicPartition]) -> GroupCommits:
+        """Return the commits of those partitions that have one."""
+        commits: GroupCommits = {}
+        if assigned:
+            has_transactions = self._fence is not None  # then wait for those that are still committing offsets
+            commits = await self.consumer.committed_offsets(assigned, stable=has_transactions)
+        if self._inherit is not None:
+            await self._inherit(self.consumer, assigned, commits)
+        return commits
+
+    def _may_keep_without_commit(self, tp: TopicPartition) -> bool:
+        """Return whether the member had this partition before, and keeps its state if the group has no offset of it."""
+        partition = self.partitions.get(tp)
+        return partition is not None and partition.is_still_owned(UNKNOWN, partition.committed)
+
+    def _replace_partitions(
+        self,
+        assigned: Collection[TopicPartition],
+        commits: GroupCommits,
+        committed_before: Mapping[TopicPartition, int],
+        start_offsets: Mapping[TopicPartition, int],
+    ) -> None:
+        """Let each assigned partition keep its state or start a new epoch, and seek it. End all other epochs.
+
+        `committed_before` has `OwnedPartition.committed` of each partition, from before `commits` was requested.
+        """
         pattern_word = self._pattern_word()
-        # From here on nothing is awaited. Each partition either keeps its state, or starts a new epoch.
-        previous = self.partitions
+        not_kept = self.partitions
         self.partitions = {}
         for tp in sorted(assigned):
-            offset, text = committed.get(tp, (UNKNOWN, ""))
-            partition = previous.get(tp)
-            # No other member has committed meanwhile.
-            if partition is not None and partition.is_still_owned(offset, committed_before[tp]):
+            offset, text = commits.get(tp, (UNKNOWN, ""))
+            if tp in not_kept and not_kept[tp].is_still_owned(offset, committed_before[tp]):
+                partition = not_kept.pop(tp)
                 partition.continue_epoch(offset)
                 self.counts.kept += 1
-                previous.pop(tp)
             else:
                 partition = self._new_partition(tp, start_offsets.get(tp, offset), offset, text)
             partition.set_pattern_word(pattern_word)
             self.partitions[tp] = partition
-            consumer.seek(tp, partition.watermark.end)  # the next offset to read
-        for partition in previous.values():  # those that were not kept
+            self.consumer.seek(tp, partition.watermark.end)  # the next offset to read
+        for partition in not_kept.values():
             self._end_epoch(partition)
-        self.generation = consumer.generation
-        consumer.set_assignor_generation(self.generation)
-        self._resume_reading()
 
     def _resume_reading(self) -> None:
         # This also drops the deliveries of lost partitions. A member that was fenced during a join gets no call of
         # `on_partitions_revoked`.
         self._resume_without_lost()
-        if self.partitions:
-            log.info(
-                "group %r reads %s",
-                self._subscription.group,
-                ", ".join(map(_format_partition, sorted(self.partitions))),
-            )
-        else:
-            text = "group %r: other members read all partitions of %r"
-            log.info(text, self._subscription.group, self._subscription.name)
+        self._log_assignment()
         self.rebalance_count += 1
         self.committer.record_take_over()
         self.phase = MemberPhase.READING
         # The join has restarted the session, as a heartbeat does.
         self._record_heartbeat(self.consumer.assignment_requested_at)
-        self.assigned_event.set()
+        self._wakeup.set()
         self.committer.commit_soon()
 
-    def _keeps_state(self, tp: TopicPartition, committed: int) -> bool:
-        """Return whether the member had this partition before, and may go on with its state if the group's offset is
-        `committed`.
-        """
-        partition = self.partitions.get(tp)
-        return partition is not None and partition.is_still_owned(committed, partition.committed)
+    def _log_assignment(self) -> None:
+        group = self._subscription.group
+        if self.partitions:
+            log.info("group %r reads %s", group, ", ".join(map(_format_partition, sorted(self.partitions))))
+        else:
+            log.info("group %r: other members read all partitions of %r", group, self._subscription.name)
+
+    # -- epochs
 
     def _new_partition(self, tp: TopicPartition, start: int, committed: int, text: str = "") -> OwnedPartition:
         self.counts.epochs += 1
@@ -387,37 +458,16 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         self.partitions[tp] = self._new_partition(tp, position, committed)
         self.partitions[tp].pattern_word = self._pattern_word()
 
-    async def seek(self, offsets: Mapping[TopicPartition, int], rebalances: int) -> None:
-        """Read these partitions from other offsets, and commit those offsets.
+    def _end_epoch(self, partition: OwnedPartition) -> None:
+        partition.end_epoch()
 
-        This works like a rebalance. No new handlers start, and running ones may finish. Then all partitions are seeked,
-        because the records of a read that is under way are discarded. `rebalances` is the `rebalance_count` at which
-        the caller chose the partitions.
+    def _resume_without_lost(self) -> None:
+        """Resume the pump without the deliveries of lost partitions.
 
-        Raises a `BrokerError`; then nothing has moved.
+        The pump is paused first, because only a paused pump checks its queue when it is resumed.
         """
-        self.check_not_rebalanced(rebalances)
-        pump = self._subscription.pump
-        self.phase = MemberPhase.HALTED
-        self.assigned_event.clear()
-        pump.hold()
-        try:
-            await pump.quiesce(self._settings.rebalance_drain)
-            await self.committer.finish_commit_in_flight()
-            self.check_not_rebalanced(rebalances, MemberPhase.HALTED)
-            await self.committer.run_seek_commit(self._commit_seek(offsets))
-        except (KafkaError, TimeoutError) as error:
-            raise translate_error(error, f"moving group {self._subscription.group!r}") from error
-        finally:
-            # In any other phase, a rebalance has begun and will resume reading. A closed member is leaving.
-            if self.phase is MemberPhase.HALTED and not self.closed:
-                self.phase = MemberPhase.READING
-                self.rewind()
-                pump.release(drop=is_of_ended_epoch)
-                self.assigned_event.set()
-                # The seek's commit lacks this member's name, and no message is delivered until a commit has it.
-                if self._holder:
-                    self.committer.commit_soon()
+        self._subscription.pump.hold()
+        self._subscription.pump.release(drop=is_of_ended_epoch)
 
     def rewind(self) -> None:
         """Seek each partition back to the next offset that this member has not marked as open.
@@ -432,6 +482,43 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
                 self.consumer.seek(tp, partition.watermark.end)
             except IllegalStateError:  # the pattern now matches other topics, and a rebalance follows
                 return
+
+    # -- seeks
+
+    async def seek(self, offsets: Mapping[TopicPartition, int], rebalances: int) -> None:
+        """Read these partitions from other offsets, and commit those offsets.
+
+        This works like a rebalance. No new handlers start, and running ones may finish. Then all partitions are seeked,
+        because the records of a read that is under way are discarded. `rebalances` is the `rebalance_count` at which
+        the caller chose the partitions.
+
+        Raises a `BrokerError`; then nothing has moved.
+        """
+        self.check_not_rebalanced(rebalances)
+        pump = self._subscription.pump
+        self.phase = MemberPhase.SEEKING
+        self._wakeup.clear()
+        pump.hold()
+        try:
+            await pump.quiesce(self._settings.rebalance_drain)
+            await self.committer.finish_commit_in_flight()
+            self.check_not_rebalanced(rebalances, MemberPhase.SEEKING)
+            await self.committer.run_seek_commit(self._commit_seek(offsets))
+        except (KafkaError, TimeoutError) as error:
+            raise translate_error(error, f"moving group {self._subscription.group!r}") from error
+        finally:
+            # In any other phase, a rebalance has begun and will resume reading. A closed member is leaving.
+            if self.phase is MemberPhase.SEEKING and not self.closed:
+                self._resume_after_seek()
+
+    def _resume_after_seek(self) -> None:
+        self.phase = MemberPhase.READING
+        self.rewind()
+        self._subscription.pump.release(drop=is_of_ended_epoch)
+        self._wakeup.set()
+        # The seek's commit lacks this member's name, and no message is delivered until a commit has it.
+        if self._holder:
+            self.committer.commit_soon()
 
     def check_not_rebalanced(self, rebalances: int, phase: MemberPhase = MemberPhase.READING) -> None:
         """Raise `BrokerUnavailable` if the member has left `phase`, has lost its partitions, or its `rebalance_count`
@@ -454,15 +541,29 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
                 self._start_new_epoch(tp, offset, offset)
         return True
 
-    def _end_epoch(self, partition: OwnedPartition) -> None:
-        partition.end_epoch()
+    # -- leaving, in the order in which `KafkaSource` calls these
 
-    def start_leaving(self) -> None:
-        """Stop delivering, and wake a fetch that waits for the assignment."""
+    async def commit_before_rejoining(self) -> None:
+        """If the partitions are still ours, end the ordered handlers and commit, so that settled messages do not come
+        again to the next membership."""
+        if self.owns_partitions and self.is_assigned:
+            self._subscription.pump.hold()
+            await self._hand_over(time.monotonic())
+            await self.committer.commit()
+
+    async def start_leaving(self) -> None:
+        """Stop delivering, wake a fetch that waits for the assignment, and end the background tasks."""
         self.closed = True
         if self.is_assigned:
-            self.phase = MemberPhase.HALTED
-        self.assigned_event.set()
+            self.phase = MemberPhase.LEAVING
+        self._wakeup.set()
+        await self.background_tasks.close()
+
+    async def commit_and_drop_all(self) -> None:
+        """Commit that this member has ended in good order, and give up all partitions."""
+        if not self.is_rebalancing:  # otherwise the revocation commits
+            await self.committer.commit_before_leaving(LAST_COMMIT_SECONDS)
+        self.drop_all()
 
     def drop_all(self) -> None:
         """Give up all partitions and drop their queued messages."""
@@ -473,36 +574,17 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         self._resume_without_lost()  # only to drop the queued messages
         self._subscription.pump.hold()
 
-    def _resume_without_lost(self) -> None:
-        """Resume the pump without the deliveries of lost partitions.
+    async def leave_group(self) -> None:
+        """Tell the group that this member leaves, close the consumer, and end the remaining tasks."""
+        await self.consumer.leave_and_close(LEAVE_GROUP_SECONDS)
+        await self.tasks.close()
 
-        The pump is paused first, because only a paused pump checks its queue when it is resumed.
-        """
-        self._subscription.pump.hold()
-        self._subscription.pump.release(drop=is_of_ended_epoch)
 
-    async def wait_for_assignment(self) -> None:
-        """Wait a moment for the assignment. Raises a `BrokerError` if an error prevents it."""
-        try:
-            async with asyncio.timeout(ERROR_CHECK_SECONDS):
-                await self.assigned_event.wait()
-        except TimeoutError:
-            pass
-        self.raise_group_errors()
-
-    def raise_group_errors(self) -> None:
-        """Raise an error of the group that aiokafka keeps for the next read."""
-        try:
-            self.consumer.raise_errors()
-        except KafkaError as error:
-            raise translate_error(error, f"joining group {self._subscription.group!r}") from error
-
-    def check(self) -> None:
-        """Raise an error that happened in the background."""
-        if self.failure is not None:
-            raise self.failure
-        if not self.consumer.is_coordinating and not self.closed and not self.is_manual:
-            raise BrokerUnavailable(f"{self._subscription!r}: the client's group task has ended in silence")
+def _delivery_factory_for(subscription: Subscription) -> DeliveryFactory:
+    # A transaction commits a partition's offset, so the messages of a partition must run in order.
+    ordered_by = "partition" if subscription.transactional else subscription.ordered_by
+    bundled = subscription.batch is not None and not topic_of(subscription).mixed_batches
+    return delivery_factory(ordered_by, bundled)
 
 
 def _format_partition(tp: TopicPartition) -> str:

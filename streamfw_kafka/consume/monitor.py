@@ -157,8 +157,8 @@ class SourceMonitor:
         problems = list(self._problems)
         if membership.committer.trouble is not None:
             problems.insert(0, ("blocked", f"commits are not accepted: {membership.committer.trouble}"))
-        if membership.unassigned is not None:
-            problems.append(("blocked", membership.unassigned))
+        if membership.unassigned_problem is not None:
+            problems.append(("blocked", membership.unassigned_problem))
         if self._query_failure:
             problems.append(("away", self._query_failure))
         if problems:

@@ -26,7 +26,6 @@ class GroupSession:
 
     - `on_doubt` is called when the session may end.
     - `removals`: the monotonic times at which the group removed the member or its predecessors.
-    - `in_doubt`: the member has paused its handlers because the session may end.
     """
 
     def __init__(
@@ -38,7 +37,6 @@ class GroupSession:
         self._removals = removals
         self._timer: asyncio.TimerHandle | None = None
         self._safe_until = math.inf
-        self.in_doubt = False
 
     def extend(self, alive_at: float) -> bool:
         """Record that the session was alive at this monotonic time. Return whether it surely still is."""

@@ -18,9 +18,8 @@ import logging
 import re
 import sys
 import time
-from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Collection, Hashable, Mapping, Sequence
 from enum import Enum, auto
-from typing import Any
 
 from aiokafka import TopicPartition
 from aiokafka.errors import KafkaError, NoOffsetForPartitionError, OffsetOutOfRangeError
@@ -47,7 +46,7 @@ from .damaged_partitions import DamagedPartitions
 from .group_joiner import GroupJoiner
 from .membership import Membership
 from .monitor import SourceMonitor
-from .partition import KafkaDelivery, OwnedPartition, delivery_factory, holds_back
+from .partition import KafkaDelivery, OwnedPartition, holds_back
 from .polling import MAX_RECORDS_PER_POLL, POLL_SECONDS, PartitionPoller, ReadAhead, Records
 from .retry_topic import RetryWriter, WaitingRetries
 from .transactions import KafkaTransaction
@@ -55,8 +54,6 @@ from .transactions import KafkaTransaction
 log = logging.getLogger("streamfw.kafka")
 
 CAREFUL_POLL_RECORDS = 50  # records per getmany after a crash, so that all partitions are served
-LAST_COMMIT_SECONDS = 1.5  # time for the last commit
-LEAVE_GROUP_SECONDS = 3.0  # with `LAST_COMMIT_SECONDS`, this is less than a drain waits
 
 
 class _SourceStage(Enum):
@@ -86,11 +83,6 @@ class KafkaSource(Source):
         subscription = joiner.subscription
         self._subscription = subscription
         settings = joiner.settings
-        bundled = subscription.batch is not None and not joiner.topic.mixed_batches
-        # A transaction commits a partition's offset, so the messages of a partition must run in order.
-        self._make_deliveries = delivery_factory(
-            "partition" if subscription.transactional else subscription.ordered_by, bundled
-        )
         joiner.tasks = supervisor_of(self)
         self._damaged = DamagedPartitions(
             subscription, MAX_RECORDS_PER_POLL, (settings.open_limit, settings.window_limit)
@@ -115,14 +107,11 @@ class KafkaSource(Source):
         """
         self._require_open()
         # `group` is unset at the first opening.
-        if hasattr(self, "group") and self.group.owns_partitions and self.group.is_assigned:
-            self._subscription.pump.hold()
-            await self.group.hand_over(time.monotonic())  # cancels ordered handlers, and waits for their end
-            await self.group.committer.commit()  # so that settled messages do not come again
+        if hasattr(self, "group"):
+            await self.group.commit_before_rejoining()
         await self._leave()
         self.group = await self._joiner.join()
         self._recovery = CrashRecovery(self._subscription, self.group, self._is_stopped)
-        self.group.consumer.convert_records = self._to_deliveries  # from now on, ``getmany`` returns deliveries
         try:
             self._require_open()  # it may have been closed during the join
         except BrokerClosed:
@@ -285,11 +274,6 @@ class KafkaSource(Source):
         partition.watermark.resolve_all(sorted(copies))
         return [delivery for delivery in deliveries if delivery.offset not in copies]
 
-    def _to_deliveries(self, tp: TopicPartition, records: Iterable[Any]) -> list[Any]:
-        """Return what ``getmany`` returns instead of records. During a rebalance, the partition may be unknown."""
-        partition = self.group.partitions.get(tp)
-        return [*records] if partition is None else self._make_deliveries(partition, records)
-
     async def _handle_out_of_range(self, error: KafkaError) -> None:
         """Decide where to continue if the next offset does not exist, and log it."""
         # aiokafka's first argument has the affected partitions.
@@ -451,7 +435,7 @@ class KafkaSource(Source):
         if self._stage is _SourceStage.RUNNING:
             self._stage = _SourceStage.STOPPED
         if hasattr(self, "group"):  # otherwise the first opening failed
-            self.group.assigned_event.set()
+            self.group.wake_fetch()
             await self._interrupt_fetch()
 
     async def _interrupt_fetch(self) -> None:
@@ -479,16 +463,12 @@ class KafkaSource(Source):
         membership: Membership | None = getattr(self, "group", None)
         if membership is None or membership.closed:
             return
-        membership.start_leaving()
-        await membership.background_tasks.close()
+        await membership.start_leaving()
         await self._recovery.close()
-        if not membership.is_rebalancing:  # otherwise the revocation has committed already
-            await membership.committer.commit_before_leaving(LAST_COMMIT_SECONDS)
-        membership.drop_all()
+        await membership.commit_and_drop_all()
         self._read_ahead.queue.clear()
         self._waiting_retries.clear()
-        await membership.consumer.leave_and_close(LEAVE_GROUP_SECONDS)
-        await membership.tasks.close()
+        await membership.leave_group()
         if self._joiner.transactions is not None:  # last, because a rebalance that is under way may start producers
             await self._joiner.transactions.close()
 

@@ -47,7 +47,7 @@ async def watch_unassigned(membership: Membership, subscription: Subscription, c
         subscribed_before = subscribed
         subscribed = consumer.subscribed_partitions()
         if subscribed <= known_assigned:
-            membership.unassigned = None
+            membership.unassigned_problem = None
             continue
         # Wait until the partitions have stayed the same for one interval, and no rebalance is under way.
         if subscribed != subscribed_before or not membership.is_assigned:
@@ -65,16 +65,16 @@ async def watch_unassigned(membership: Membership, subscription: Subscription, c
             known_assigned = subscribed
             backoff = 0.0
             rejoin_at = 0.0
-            membership.unassigned = None
+            membership.unassigned_problem = None
             continue
         names = ", ".join(f"{tp.topic}-{tp.partition}" for tp in sorted(subscribed - owned)[:10])
         # A rebalance has not helped, so health reports the problem.
         if backoff:
             question = "may the user of every member describe that topic?"
-            membership.unassigned = f"no member reads {names} even after a rebalance; {question}"
+            membership.unassigned_problem = f"no member reads {names} even after a rebalance; {question}"
         if time.monotonic() >= rejoin_at:
             if backoff:
-                log.warning("%r: %s", subscription, membership.unassigned)
+                log.warning("%r: %s", subscription, membership.unassigned_problem)
             else:
                 log.info("%r: no member reads %s, so the group rebalances", subscription, names)
             consumer.rejoin()
