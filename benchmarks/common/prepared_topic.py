@@ -13,6 +13,7 @@ from aiokafka import TopicPartition
 from aiokafka.structs import ConsumerRecord
 
 from streamfw.broker import Broker, Connection, Health, Source, Subscription
+from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import PublishError
 from streamfw.message import Outgoing
 from streamfw_kafka.admin.cluster import Cluster
@@ -92,7 +93,7 @@ class _Opening(GroupJoiner):
         super().__init__(subscription, SETTINGS, Cluster(SETTINGS), _publish)
         self._prepared = consumer
 
-    async def join(self) -> Membership:
+    async def join(self, owner: Supervisor) -> Membership:
         membership = Membership(self._prepared, self.subscription, self.settings, start_offsets=self._start_offsets)
         await membership.take_over(self._prepared.partitions)
         return membership

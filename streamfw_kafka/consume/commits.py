@@ -99,7 +99,7 @@ class Committer:
         self._wakeup = Signal()  # wakes the committing task early
 
         # The tasks that a rebalance waits for.
-        self._commit_in_flight: asyncio.Task[bool] | None = None
+        self._commit_in_flight: asyncio.Task[object] | None = None
         self._rewrite_task: asyncio.Task[None] | None = None
 
         # The results.
@@ -326,7 +326,7 @@ class Committer:
         if any(partition.has_new_attempts_or_leader() for partition in self._member.partitions.values()):
             await self.commit(seconds)
 
-    async def run_seek_commit(self, commit: Coroutine[object, object, bool]) -> None:
+    async def run_seek_commit(self, commit: Coroutine[object, None, None]) -> None:
         """Run the commit of a seek as the one in flight, so that a rebalance waits for it. Raises `TimeoutError` if
         the rebalance cancels it."""
         task = self._member.tasks.call("committing a seek", commit)

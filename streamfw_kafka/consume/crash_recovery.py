@@ -35,10 +35,13 @@ from streamfw_kafka.protocol.attempts import AttemptState
 
 from .membership import Membership
 from .partition import KafkaDelivery, OwnedPartition
+from .polling import MAX_RECORDS_PER_POLL
+from .read_ahead import ReadAhead
 
 log = logging.getLogger("streamfw.kafka")
 
 MAX_READ_AHEAD: Final = 2000  # messages that are read ahead, or named by one commit
+CAREFUL_POLL_RECORDS: Final = 50  # records per getmany after a crash, so that all partitions are served
 MAX_CAREFUL_COMMITS: Final = 2000  # commits after which a source stops being careful
 CAREFUL_COMMITS_PER_PARTITION: Final = 200  # raises that limit for a source with many partitions
 ANNOUNCE_TIMEOUT_SECONDS: Final = 30.0  # how long messages wait for the commit that announces them
@@ -47,13 +50,11 @@ ANNOUNCE_TIMEOUT_SECONDS: Final = 30.0  # how long messages wait for the commit 
 class CrashRecovery:
     """Decides which messages of one membership may be delivered.
 
-    Before each fetch, `KafkaSource` asks `must_wait` and `is_careful`. In careful mode, it passes its queue of read
-    messages to `take`. An `Isolator` runs the suspects, and calls back `rests`, `note_begin` and `note_end` to have the
-    evidence committed.
+    Before each fetch, `KafkaSource` asks `must_wait` and `check_careful_mode`. In careful mode, it reads as much as
+    `records_to_read` says, and passes its queue of read messages to `take`. An `Isolator` runs the suspects, and calls
+    back `rests`, `note_begin` and `note_end` to have the evidence committed.
 
-    - `is_stopped`: returns whether the source has stopped.
-    - `capacity`: how many messages the workers can take at once.
-    - `is_starved`: workers are idle, and none of the queued messages can start. The source then reads further ahead.
+    `is_stopped` returns whether the source has stopped.
     """
 
     def __init__(self, subscription: Subscription, membership: Membership, is_stopped: Callable[[], bool]) -> None:
@@ -61,8 +62,9 @@ class CrashRecovery:
         self._membership = membership
         self._is_stopped = is_stopped
         self._pump = subscription.pump
-        self.capacity = min(subscription.workers * (subscription.batch or 1), MAX_READ_AHEAD)
-        self.is_starved = False
+        # How many messages the workers can take at once.
+        self._capacity = min(subscription.workers * (subscription.batch or 1), MAX_READ_AHEAD)
+        self._is_starved = False  # workers are idle, and none of the queued messages can start
         self._in_flight: list[KafkaDelivery] = []  # delivered in careful mode, and not settled
         self._careful_commits = 0  # rounds in careful mode so far
         self._isolator = Isolator(subscription, self, log)
@@ -103,7 +105,7 @@ class CrashRecovery:
                     # The same attempt, in another state.
                     partition.attempts.record_attempt(offset, note.used + 1, AttemptState.WAITING)
 
-    def is_careful(self) -> bool:
+    def check_careful_mode(self) -> bool:
         """Return whether messages have to go through `take`.
 
         Also end the careful mode of each partition whose messages from before the crash are finished.
@@ -148,13 +150,26 @@ class CrashRecovery:
 
     # -- careful deliveries
 
+    def records_to_read(self, read_ahead: ReadAhead, max_bytes: int) -> int:
+        """Return how many records the source should read before it calls `take`, or 0.
+
+        It reads past the queued messages, because those of other keys may be able to start.
+        """
+        if read_ahead.queue:
+            has_enough = len(read_ahead.queue) >= MAX_READ_AHEAD and not self._is_starved
+            if has_enough or read_ahead.estimated_bytes() >= max_bytes:
+                return 0
+        if self._is_starved:
+            return MAX_RECORDS_PER_POLL
+        return max(CAREFUL_POLL_RECORDS, self._capacity)
+
     async def take(self, queue: deque[KafkaDelivery], limit: int) -> list[KafkaDelivery]:
         """Remove and return the next deliveries of `queue`, after a commit has announced them.
 
         Return an empty list if none can start now, usually after a short wait.
         """
         self._in_flight = [delivery for delivery in self._in_flight if _is_open(delivery)]
-        self.is_starved = False
+        self._is_starved = False
         # A message whose retry is not due needs no announcement, because it only waits in the pump.
         if delayed := self._delayed_deliveries(queue, limit):
             _remove_from_queue(queue, delayed)
@@ -164,15 +179,15 @@ class CrashRecovery:
         delayed_count = sum(
             delivery.owned_partition.attempts.by_offset[delivery.offset].due > 0 for delivery in self._in_flight
         )
-        chosen = self._choose_startable(queue, min(limit, self.capacity - len(self._in_flight) + delayed_count))
+        chosen = self._choose_startable(queue, min(limit, self._capacity - len(self._in_flight) + delayed_count))
         if not chosen:
             if await self.wait_for_progress():
                 return []
             # Messages that wait for a limit leave their workers idle.
-            idle = self.capacity - len(self._pump.at_work())
+            idle = self._capacity - len(self._pump.at_work())
             if not (chosen := self._choose_startable(queue, min(limit, idle))):
-                self.is_starved = idle > 0
-                self._careful_commits += self.is_starved  # a starved round counts too, so that careful mode ends
+                self._is_starved = idle > 0
+                self._careful_commits += self._is_starved  # a starved round counts too, so that careful mode ends
                 return []
         # All chosen messages have the same crash count, so the first one decides: condemned, suspect, or ordinary.
         first = chosen[0]
@@ -243,7 +258,7 @@ class CrashRecovery:
                 crash_count != _crash_count(chosen[0]) or delivery.owned_partition.attempts.delay_left(delivery.offset)
             ):
                 break
-            max_count = min(max_count, together(crash_count, self.capacity))  # the group gets smaller with each crash
+            max_count = min(max_count, together(crash_count, self._capacity))  # the group gets smaller with each crash
             lanes[delivery.lane] += 1
             chosen.append(delivery)
         return chosen

@@ -28,6 +28,7 @@ from aiokafka import TopicPartition
 from aiokafka.errors import KafkaError, RebalanceInProgressError, UnknownMemberIdError
 
 from streamfw.broker import Position, Subscription
+from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError, BrokerRefused, PublishError
 from streamfw.features.shared.handover import merge_progress
 from streamfw.message import Outgoing
@@ -78,7 +79,6 @@ class GroupJoiner:
         self.cluster = cluster
         self.transactions = transactions
         self.publish = publish
-        self.tasks = cluster.tasks  # a source puts its own supervisor here
         self.topic: Topic = topic_of(subscription)
         self.retry_topic_name = self.topic.retry_name(subscription.group)
         # The largest batch that the retry topic accepts, in bytes; None: unknown.
@@ -117,9 +117,12 @@ class GroupJoiner:
             window_limit + max_held if window_limit == DEFAULT_SETTINGS["window_limit"] else window_limit,
         )
 
-    async def join(self) -> Membership:
+    async def join(self, owner: Supervisor) -> Membership:
         """Connect and join. Returns when this member has its partitions. If the group is still busy after
-        `connect_timeout`, it returns without them and they come later. Raises a `BrokerError`."""
+        `connect_timeout`, it returns without them and they come later. Raises a `BrokerError`.
+
+        `owner` supervises the tasks of the membership.
+        """
         await self._check_topics()
         await self._record_initial_partitions()
         await self._fetch_retry_max_bytes()
@@ -139,7 +142,7 @@ class GroupJoiner:
             expulsion_times=self._expulsion_times,
             holder=self._holder,
             pattern_word=lambda: self._pattern_word(consumer.subscription()),
-            owner=self.tasks,
+            owner=owner,
         )
         try:
             await self._start_consumer(consumer)

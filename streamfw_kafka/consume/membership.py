@@ -459,6 +459,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         self.partitions[tp].pattern_word = self._pattern_word()
 
     def _end_epoch(self, partition: OwnedPartition) -> None:
+        """End an epoch. All of them end here, where the fault suites record it."""
         partition.end_epoch()
 
     def _resume_without_lost(self) -> None:
@@ -527,7 +528,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         if self.phase is not phase or self.rebalance_count != rebalances or not self.owns_partitions:
             raise BrokerUnavailable(f"{self._subscription!r}: its partitions are just moving; seek again")
 
-    async def _commit_seek(self, offsets: Mapping[TopicPartition, int]) -> bool:
+    async def _commit_seek(self, offsets: Mapping[TopicPartition, int]) -> None:
         """Commit the offsets of a seek, and start a new epoch at each of them."""
         try:
             await self.consumer.commit_once(offsets, self._settings.commit_timeout)
@@ -539,7 +540,6 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         if not self.closed:
             for tp, offset in offsets.items():
                 self._start_new_epoch(tp, offset, offset)
-        return True
 
     # -- leaving, in the order in which `KafkaSource` calls these
 
@@ -575,7 +575,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         self._subscription.pump.hold()
 
     async def leave_group(self) -> None:
-        """Tell the group that this member leaves, close the consumer, and end the remaining tasks."""
+        """Close the consumer, which leaves the group unless the member is static. End the remaining tasks."""
         await self.consumer.leave_and_close(LEAVE_GROUP_SECONDS)
         await self.tasks.close()
 

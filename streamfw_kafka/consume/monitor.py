@@ -30,6 +30,7 @@ import logging
 import time
 from collections.abc import Callable, Collection, Mapping
 from datetime import UTC, datetime
+from typing import NamedTuple, TypeAlias
 
 from aiokafka import TopicPartition
 
@@ -92,34 +93,44 @@ class _PartitionProgress:
         self.lagging_since = None
 
 
-class SourceMonitor:
-    """Monitors one source, also after it was opened again.
+class _Stall(NamedTuple):
+    """A stall for which the source was opened again."""
 
-    `is_fetching` returns whether a fetch is waiting. `is_damaged` returns whether a partition has stopped at damaged
-    records, which is reported elsewhere.
+    position: int
+    factor: int  # another stall at this position must last so many times longer than the first one
+
+
+StallHistory: TypeAlias = dict[TopicPartition, _Stall]
+
+
+class MemberMonitor:
+    """Monitors one membership of a source.
+
+    - `is_reading`: returns whether a fetch is waiting for records.
+    - `is_damaged`: returns whether a partition has stopped at damaged records, which is reported elsewhere.
+    - `earlier_stalls`: the last stall of each partition. The monitors of a source pass it on to each other.
     """
 
     def __init__(
-        self, joiner: GroupJoiner, is_fetching: Callable[[], bool], is_damaged: Callable[[OwnedPartition], bool]
+        self,
+        joiner: GroupJoiner,
+        membership: Membership,
+        is_reading: Callable[[], bool],
+        is_damaged: Callable[[OwnedPartition], bool],
+        earlier_stalls: StallHistory,
     ) -> None:
         self._joiner = joiner
         self._settings = joiner.settings
         self._cluster = joiner.cluster
         self._subscription = joiner.subscription
-        self._is_fetching = is_fetching
-        self._is_damaged = is_damaged
-        self._is_manual = joiner.topic.partitions is not None
-        self._earlier_stalls: dict[
-            TopicPartition, tuple[int, int]
-        ] = {}  # by partition: the offset at which it last stalled, and the factor of the next delay
-        self.clock = 0.0  # the monitor's own, in seconds
-        self._checked_at = 0.0  # loop time
-
-    def start(self, membership: Membership, now: float) -> None:
-        """Monitor a new membership, from `now` on (loop time)."""
         self._membership = membership
         self._consumer = membership.consumer
-        self._checked_at = now
+        self._is_reading = is_reading
+        self._is_damaged = is_damaged
+        self._earlier_stalls = earlier_stalls
+
+        self.clock = 0.0  # the monitor's own, in seconds
+        self._checked_at = asyncio.get_running_loop().time()
         self._progress: dict[TopicPartition, _PartitionProgress] = {}  # of each partition that the member owns
         self._unassigned_since: float | None = None  # since when the member waits for its assignment
         self._fenced_since: float | None = None  # since when this is no member, without joining again
@@ -247,7 +258,7 @@ class SourceMonitor:
             self._subscription.pump.fetch_failure()  # makes the pump fetch, so that it gets the error
         if membership.failure is not None or membership.closed:
             return
-        if not self._consumer.is_coordinating and not self._is_manual:
+        if not self._consumer.is_coordinating and not membership.is_manual:
             self._fail("the client's group task has ended in silence")
         elif not self._consumer.is_fetching:
             self._fail("the client's reading task has ended in silence")
@@ -264,7 +275,7 @@ class SourceMonitor:
                 self._unowned_count = 0
                 self._unowned_since = None
                 self._owners_detail = ""
-            elif not self._is_manual:
+            elif not membership.is_manual:
                 self._check_no_partitions()
 
     def _report(self, state: SourceState, text: str, fails_health: bool = True) -> None:
@@ -307,7 +318,7 @@ class SourceMonitor:
     def _check_membership(self) -> None:
         """Check the membership. aiokafka sends heartbeats while it is a member, and joins again as soon as the group
         has removed it."""
-        if self._is_manual:
+        if self._membership.is_manual:
             return
         consumer = self._consumer
         now = self.clock
@@ -365,7 +376,7 @@ class SourceMonitor:
         position = partition.watermark.end if position is None else position
         is_full = partition.is_full(*self._joiner.partition_limits())
         # Standing still is no stall if the partition is full or damaged, or if the source does not fetch.
-        if position != progress.position or is_full or not self._is_fetching() or self._is_damaged(partition):
+        if position != progress.position or is_full or not self._is_reading() or self._is_damaged(partition):
             progress.position = position
             progress.reset_stall(self.clock)
         if is_full:
@@ -400,12 +411,14 @@ class SourceMonitor:
             f"nothing is read of {_format_partition(tp)} for {elapsed:.0f} s, from {progress.position} on, "
             f"though it ends at {progress.end}"
         )
-        position, factor = self._earlier_stalls.get(tp, (-1, 1))
-        factor = factor if position == progress.position else 1
+        factor = 1
+        earlier = self._earlier_stalls.get(tp)
+        if earlier is not None and earlier.position == progress.position:
+            factor = earlier.factor
         if elapsed < 2 * STALL_AFTER * factor:
             self._report("stalled", text)
             return
-        self._earlier_stalls[tp] = progress.position, min(2 * factor, MAX_STALL_FACTOR)
+        self._earlier_stalls[tp] = _Stall(progress.position, min(2 * factor, MAX_STALL_FACTOR))
         self._fail(text)
 
     # -- blocked partitions

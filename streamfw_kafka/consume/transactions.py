@@ -81,9 +81,11 @@ _TRANSACTION_TIMEOUT_MS = 60_000
 
 
 class GroupSource(Protocol):
-    """What a transaction needs from its source. `group` is replaced when the source joins its group again."""
+    """What a transaction needs from its source. `membership` is replaced when the source joins its group again."""
 
-    group: Membership
+    @property
+    def membership(self) -> Membership:
+        """The membership of the last join."""
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:
         """See `Source.settle`."""
@@ -195,7 +197,7 @@ class TransactionalProducers:
 
         Call it after the producer has started, because then no other process can change it.
         """
-        commits = await source.group.consumer.committed_offsets([partition.tp], stable=True)
+        commits = await source.membership.consumer.committed_offsets([partition.tp], stable=True)
         return commits[partition.tp][0] if partition.tp in commits else UNKNOWN
 
     def discard(self, tp: TopicPartition) -> None:
@@ -359,7 +361,7 @@ class KafkaTransaction(UnitOfWork):
             raise self._break_off(error, "beginning a transaction") from error
         except BrokerUnavailable as error:
             self._check_still_owned()
-            self._source.group.fail(error)  # joining the group again shows who owns the partition
+            self._source.membership.fail(error)  # joining the group again shows who owns the partition
             raise
         self.connection.forget_sends()  # a task may have sent a record during the last abort
         self._is_open = True
@@ -481,7 +483,7 @@ class KafkaTransaction(UnitOfWork):
             text = partition.commit_text(
                 len(self._deliveries),
                 position,
-                min(self._source.group.committer.limits.max_text_length, TEXT_LENGTH_LIMITS[1]),
+                min(self._source.membership.committer.limits.max_text_length, TEXT_LENGTH_LIMITS[1]),
             )
             offsets = {partition.tp: OffsetAndMetadata(position, text)}
             await self.connection.send_offsets_to_transaction(offsets, self._transactions.group)
@@ -493,7 +495,7 @@ class KafkaTransaction(UnitOfWork):
         self._is_open = False
         self._discard_if_refused()
         partition.record_transaction(position, [delivery.offset for delivery in self._deliveries])
-        self._source.group.committer.progress.set()
+        self._source.membership.committer.progress.set()
 
     async def _wait_for_earlier(self, position: int) -> None:
         """Wait for earlier messages that are not part of this unit, for example dead letters that are being published.

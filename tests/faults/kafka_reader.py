@@ -44,7 +44,7 @@ class Reader:
 
     @property
     def group(self) -> Membership:
-        return self.source.group
+        return self.source.membership
 
     @property
     def bodies(self) -> list[bytes]:

@@ -222,7 +222,7 @@ async def test_what_retention_took_while_we_were_away_is_said_and_passed_over(
         await reader.has_seen(*numbered(30, 50))
         await eventually(lambda: no_lag(kafka, topic, group))
         assert reader.bodies == numbered(30, 50)
-        assert reader.source.jump_count == 1
+        assert reader.source._reader._out_of_range.jump_count == 1
         assert reader.app.health().ok
     assert f"offsets 10 to 29 of {topic}-0 are gone" in caplog.text
 
@@ -347,7 +347,7 @@ async def test_two_subscribers_of_one_process_share_a_group_by_topic(kafka: Kafk
 
     def parts(number: int) -> int:
         source: Any = pumps_of(app)[number].source
-        return len(source.group.partitions)
+        return len(source.membership.partitions)
 
     async with app.running():
         await eventually(lambda: parts(0) == parts(1) == 3)

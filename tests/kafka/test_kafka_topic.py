@@ -188,7 +188,7 @@ async def test_a_pattern_never_reads_its_own_dead_letters(kafka: Kafka) -> None:
         await app.publish(f"{prefix}.orders", 1)
         await all_committed(kafka, f"{prefix}.orders")
         assert len(await read(kafka, f"{prefix}.dead")) == 1
-        assert {tp.topic for tp in source_of(app).group.partitions} == {f"{prefix}.orders"}
+        assert {tp.topic for tp in source_of(app).membership.partitions} == {f"{prefix}.orders"}
     assert handled == {"all": 1}
     letter = (await read(kafka, f"{prefix}.dead"))[0]
     assert dict(letter.headers)["streamfw-origin"] == f"{prefix}.orders".encode()
@@ -379,7 +379,7 @@ async def test_a_compacted_topic_has_gaps_and_they_are_nobodys(kafka: Kafka) -> 
         pending = asyncio.create_task(one.poll(30.0))
         await all_committed(kafka, name, group)
         source: Any = one.source
-        assert sum(part.gaps for part in source.group.partitions.values()) >= 120 - len(kept)
+        assert sum(part.gaps for part in source.membership.partitions.values()) >= 120 - len(kept)
         await fill(kafka, name, [b"end"], key=b"end")
         assert [d.body for d in await pending] == [b"end"]
 
@@ -416,7 +416,7 @@ async def test_what_was_deleted_before_it_was_read_is_told_and_skipped(
         await fill(kafka, name, [bytes(900_000)] * 3, partition=0)  # nor are they read ahead by the client
         await one.acknowledge(taken)
         source: Any = one.source
-        assert source.jump_count == 1
+        assert source._reader._out_of_range.jump_count == 1
     assert "offsets 2 to 4 of" in caplog.text and "are gone" in caplog.text
 
 

@@ -58,7 +58,7 @@ async def app(bootstrap: str, pid: int, count: int, handler: Any = noop, **optio
             source = pump.source
             assert isinstance(source, KafkaSource)
             gate = Gate(source)
-            await all_buffered(source.group.consumer)
+            await all_buffered(source.membership.consumer)
             with Window(pid) as window:
                 gate.open()
                 await all_settled(made, count)

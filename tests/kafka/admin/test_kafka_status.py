@@ -95,9 +95,9 @@ async def test_what_is_open_is_told_again_when_it_has_changed(kafka: Kafka, monk
         await source.settle([Settlement(each, ACK) for each in [taken[0], *more]])
         await eventually(lambda: tells(8, 0, 8))
         assert (await told()) == (8, CommitFacts(0, 8))
-        commits, looked = source.group.committer.accepted_count, source.monitor.clock + 1.0
+        commits, looked = source.membership.committer.accepted_count, source.monitor.clock + 1.0
         await eventually(lambda: source.monitor.clock > looked)
-        assert source.group.committer.accepted_count == commits
+        assert source.membership.committer.accepted_count == commits
 
 
 async def test_what_waits_in_a_retry_topic_is_told_apart(kafka: Kafka) -> None:
@@ -199,7 +199,7 @@ async def test_the_gauges_of_an_app(kafka: Kafka) -> None:
         return {metric.name.removeprefix(begin): metric.value for metric in found}
 
     async with app.running():
-        await eventually(lambda: source_of(app).group.is_assigned)
+        await eventually(lambda: source_of(app).membership.is_assigned)
         await fill(kafka, name, numbers(range(3, 10)), partition=0)
         await fill(kafka, name, numbers(range(10, 15)), partition=1)
         await eventually(lambda: app.snapshot().subscribers[0].counters["acked"] == 11)  # both partitions were read

@@ -216,7 +216,7 @@ async def test_care_is_limited_and_passes_messages_that_wait(kafka, monkeypatch,
     app = app_of(kafka, handle, name=name, commit_every=30)
     async with app.running():
         await eventually(lambda: len(seen) == 2000)
-        assert 3 < source_of(app).group.committer.accepted_count < 50
+        assert 3 < source_of(app).membership.committer.accepted_count < 50
     assert seen == list(range(2000))
 
 

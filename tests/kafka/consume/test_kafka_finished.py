@@ -90,7 +90,9 @@ async def test_a_server_that_keeps_little_text_gets_none(
     async with app_of(kafka, handle).running() as app:
         await eventually(lambda: len(done) == 9)
         await eventually(
-            lambda: source_of(app).group.partitions[next(iter(source_of(app).group.partitions))].committed == 5
+            lambda: (
+                source_of(app).membership.partitions[next(iter(source_of(app).membership.partitions))].committed == 5
+            )
         )
         assert app.health().ok
         await eventually(lambda: len(done) == 10)

@@ -153,7 +153,7 @@ async def test_large_records_are_held_within_the_budget(kafka: Kafka) -> None:
         nonlocal most, handled
         handled += 1
         source, pump = source_of(app), pumps_of(app)[0]
-        held = sum(part.watermark.open for part in source.group.partitions.values())
+        held = sum(part.watermark.open for part in source.membership.partitions.values())
         assert held >= pump.in_flight
         most = max(most, held)
         await asyncio.sleep(0.01)
@@ -204,7 +204,9 @@ async def test_a_backlog_of_one_partition_does_not_starve_others(kafka: Kafka) -
         await fill(kafka, name, numbers(range(20)), partition=partition)
     async with member(kafka, name, new_name("group")) as one:
         source: Any = one.source
-        await eventually(lambda: sum(source.group.consumer.has_buffered(tp) for tp in source.group.partitions) == 4)
+        await eventually(
+            lambda: sum(source.membership.consumer.has_buffered(tp) for tp in source.membership.partitions) == 4
+        )
         first: list[int] = []
         for _ in range(8):
             chunk = await one.take(100)
@@ -249,7 +251,7 @@ async def test_one_commit_for_many_partitions_and_none_when_nothing_moved(
         assert calls.commits[before:] == [dict.fromkeys(calls.commits[before], 20)]
         assert len(calls.commits[before]) == 12
         source: Any = one.source
-        commit, ticks = source.group.committer.commit, 0
+        commit, ticks = source.membership.committer.commit, 0
 
         async def counted(*arguments: float) -> bool:
             nonlocal ticks
@@ -257,7 +259,7 @@ async def test_one_commit_for_many_partitions_and_none_when_nothing_moved(
             done: bool = await commit(*arguments)
             return done
 
-        source.group.committer.commit = counted
+        source.membership.committer.commit = counted
         await eventually(lambda: ticks >= 5)
         assert len(calls.commits) == before + 1
 
@@ -274,7 +276,7 @@ async def test_10_000_messages_cost_few_fetches_and_commits(kafka: Kafka, monkey
 
     async with app_of(kafka, handle, commit_every=60.0, commit_after=2500).running() as app:
         await eventually(lambda: seen == 10_000 and pumps_of(app)[0].counters.settled == 10_000)
-        await eventually(lambda: source_of(app).group.committer.settled_count < 2500)
+        await eventually(lambda: source_of(app).membership.committer.settled_count < 2500)
         assert len(calls.commits) <= 1 + 10_000 // 2500 + 1
         busy = calls.fetches
     assert busy <= 10_000 / 100  # mostly of 500; a round of partitions ends with a smaller one

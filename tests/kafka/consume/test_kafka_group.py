@@ -41,7 +41,7 @@ from tests.services.kafka import Kafka, OwnKafka
 
 def group_of(one: Member) -> Membership:
     source: Any = one.source
-    group: Membership = source.group
+    group: Membership = source.membership
     return group
 
 
@@ -71,12 +71,12 @@ async def test_two_subscribers_of_an_app_in_one_group(kafka: Kafka) -> None:
     async with app.running():
         await all_committed(kafka, one)
         await all_committed(kafka, two)
-        assert {tp.topic for tp in source_of(app, 0).group.partitions} == {one}
-        assert {tp.topic for tp in source_of(app, 1).group.partitions} == {two}
+        assert {tp.topic for tp in source_of(app, 0).membership.partitions} == {one}
+        assert {tp.topic for tp in source_of(app, 1).membership.partitions} == {two}
         async with member(kafka, one, GROUP) as other:
             await eventually(lambda: len(parts_of(other)) in (1, 2))
             await eventually(
-                lambda: source_of(app, 1).group.is_assigned and len(source_of(app, 1).group.partitions) == 2
+                lambda: source_of(app, 1).membership.is_assigned and len(source_of(app, 1).membership.partitions) == 2
             )
         await fill(kafka, one, numbers(range(60, 90)))
         await fill(kafka, two, numbers(range(40, 60)))
@@ -132,7 +132,9 @@ async def test_who_leaves_while_partitions_move_is_not_waited_for(kafka: Kafka) 
         async with member(kafka, name, group, broker=joining) as two:  # which waits for the handler
             assert not group_of(two).is_assigned
         let_go.set()
-        await eventually(lambda: source_of(app).group.is_assigned and len(source_of(app).group.partitions) == 4)
+        await eventually(
+            lambda: source_of(app).membership.is_assigned and len(source_of(app).membership.partitions) == 4
+        )
         async with desk(kafka.url) as asked:
             assert len((await asked.cluster.describe_group(group)).members) == 1
 

@@ -65,7 +65,7 @@ class Running:
 
     @property
     def coordinator(self) -> Any:
-        return self.source.group.consumer._coordinator
+        return self.source.membership.consumer._coordinator
 
     async def unhealthy(self, what: str, deadline: float = 60.0) -> None:
         await eventually(lambda: not self.health.ok and what in self.health.detail, deadline, f"not told: {what!r}")
@@ -75,7 +75,7 @@ class Running:
 
     async def handled(self, count: int) -> None:
         """So many are, and committed: a source that is opened again would repeat what is not."""
-        parts = self.source.group.partitions
+        parts = self.source.membership.partitions
         await eventually(
             lambda: len(self.done) == count and all(p.committed == p.watermark.end for p in parts.values())
         )
@@ -112,7 +112,7 @@ async def running(
     app = app_of(kafka, handle, name=group or new_name("group"), drain_timeout=0.5, **(broker or {}))
     async with app.running():
         found = Running(app, done)
-        await eventually(lambda: found.source.group.is_assigned)
+        await eventually(lambda: found.source.membership.is_assigned)
         yield found
 
 
@@ -195,7 +195,7 @@ async def test_a_process_that_was_stopped_has_not_waited(kafka: Kafka) -> None:
         before = seen.clock
         seen.check(asyncio.get_running_loop().time() + 3600)  # as after an hour of SIGSTOP
         assert seen.clock - before < 2.1 * watch.CHECK_INTERVAL
-        assert one.health.ok and one.source.group.failure is None
+        assert one.health.ok and one.source.membership.failure is None
         seen._checked_at = asyncio.get_running_loop().time()
         await one.stays_healthy(0.2)
 
@@ -227,7 +227,7 @@ async def never_fetch(one: Running) -> None:
             pass
         return False
 
-    one.source.group.consumer._fetcher._proc_fetch_request = nothing
+    one.source.membership.consumer._fetcher._proc_fetch_request = nothing
     await begun.wait()
 
 
@@ -252,7 +252,8 @@ async def test_one_that_stands_at_the_same_offset_again_is_waited_for_longer(kaf
         await never_fetch(one)
         await fill(kafka, name, numbers([1]))
         seen = one.source.monitor
-        seen._earlier_stalls = dict.fromkeys(one.source.group.partitions, (1, 4))  # as if it had been in vain twice
+        (tp,) = one.source.membership.partitions
+        seen._earlier_stalls[tp] = watch._Stall(position=1, factor=4)  # as if it had been in vain twice
         await one.unhealthy("nothing is read of ")
         (since,) = [each.lagging_since for each in seen._progress.values()]
         assert since is not None
@@ -260,7 +261,7 @@ async def test_one_that_stands_at_the_same_offset_again_is_waited_for_longer(kaf
             assert one.reopened == 0
             await asyncio.sleep(0.005)
         await eventually(lambda: one.reopened == 1)
-        assert [*seen._earlier_stalls.values()] == [(1, 8)]
+        assert [*one.source.monitor._earlier_stalls.values()] == [(1, 8)]
         await eventually(lambda: one.done == [0, 1])
 
 
@@ -270,7 +271,7 @@ async def test_a_task_of_the_client_that_ended_is_noticed_at_once(kafka: Kafka, 
     async with running(kafka, name) as one:
         await one.handled(4)
         part, attribute = task.split(".")
-        getattr(getattr(one.source.group.consumer, part), attribute).cancel()
+        getattr(getattr(one.source.membership.consumer, part), attribute).cancel()
         await eventually(lambda: one.reopened == 1)
         await fill(kafka, name, numbers([4]))
         await eventually(lambda: one.done[4:] == [4])
@@ -328,9 +329,9 @@ async def test_a_rebalance_longer_than_the_poll_interval_ends_all_the_same(kafka
 
         one.coordinator._do_rejoin_group = late
         one.coordinator.request_rejoin()
-        await eventually(lambda: not one.source.group.is_assigned)
-        await eventually(lambda: one.source.group.is_assigned)
-        assert loop.time() > end and one.source.group.rebalance_count == 2
+        await eventually(lambda: not one.source.membership.is_assigned)
+        await eventually(lambda: one.source.membership.is_assigned)
+        assert loop.time() > end and one.source.membership.rebalance_count == 2
         await fill(kafka, name, numbers([4]))
         await eventually(lambda: one.done[4:] == [4])
         assert one.reopened == 0
@@ -386,7 +387,7 @@ async def test_heartbeats_that_nobody_sends(kafka: Kafka) -> None:
 async def test_one_without_partitions_knows_who_has_them(kafka: Kafka, monkeypatch: pytest.MonkeyPatch) -> None:
     name, group = await filled(kafka, 4, 1), new_name("group")
     async with member(kafka, name, group), running(kafka, name, group=group) as one:
-        await eventually(lambda: not one.source.group.partitions)
+        await eventually(lambda: not one.source.membership.partitions)
         await one.healthy("no partitions: the group has 2 members, who have all 1 of them")
         await one.stays_healthy(1.2)
         # As if the group had more for us than it gave us.
@@ -414,8 +415,8 @@ def long_polls(monkeypatch):
 
 async def hang(source: KafkaSource) -> None:
     """As when records arrive in a rebalance: a `getmany` that is under way looks, and waits for its end."""
-    waiters = source.group.consumer._fetcher._fetch_waiters
-    await eventually(lambda: source.group.is_rebalancing and source._is_fetching)
+    waiters = source.membership.consumer._fetcher._fetch_waiters
+    await eventually(lambda: source.membership.is_rebalancing and source._is_fetching)
     for waiter in [one for one in waiters if not one.done()]:  # the client may have woken it already
         waiter.set_result(None)
     await eventually(lambda: not waiters)
@@ -427,7 +428,7 @@ async def test_a_failure_is_heard_by_a_fetch_that_waits_for_a_rebalance(kafka: K
         await one.handled(4)
         never_join(one)
         await hang(one.source)
-        one.source.group.fail(BrokerUnavailable("seen by the watch"), "")
+        one.source.membership.fail(BrokerUnavailable("seen by the watch"), "")
         await eventually(lambda: one.reopened == 1)
         await one.healthy("2 partitions, lag 0")
 
@@ -440,7 +441,7 @@ async def test_a_stop_does_not_wait_for_a_rebalance(kafka: Kafka, long_polls) ->
         assert isinstance(source, KafkaSource)
         fetching = asyncio.create_task(source.fetch(10, 1000))
         await eventually(lambda: source._is_fetching)
-        coordinator, over = source.group.consumer._coordinator, asyncio.Event()
+        coordinator, over = source.membership.consumer._coordinator, asyncio.Event()
 
         async def never(_: object) -> bool:
             await over.wait()
@@ -527,7 +528,7 @@ async def test_commits_that_are_not_accepted(kafka: Kafka) -> None:
     name = await topic(kafka, 1)
     async with running(kafka, name) as one:
         await one.healthy()
-        consumer: Any = one.source.group.consumer
+        consumer: Any = one.source.membership.consumer
         commit = consumer.commit_once
 
         async def no_answer(*_: object) -> None:

@@ -40,7 +40,7 @@ async def test_a_rolling_move_and_back(kafka, other, assignor):
 
     async def more(partitions, chosen):
         nonlocal count
-        await eventually(lambda: len(source_of(app).group.partitions) == partitions)
+        await eventually(lambda: len(source_of(app).membership.partitions) == partitions)
         for partition in range(4):
             await fill(kafka, name, numbers(range(count, count := count + 5)), partition=partition)
         await all_committed(kafka, name, group)
@@ -69,4 +69,4 @@ async def test_three_assignors_cost_one_rebalance(kafka):
 
     app = app_of(kafka, handle, name=new_name())
     async with app.running():
-        assert source_of(app).group.generation == 1
+        assert source_of(app).membership.generation == 1

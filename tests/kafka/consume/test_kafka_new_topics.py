@@ -27,7 +27,7 @@ class Tenants:
     async def deploy(self, pattern):
         """Return the tenants whose first order arrives."""
         async with member(self.kafka, self.source(pattern), self.name) as one:
-            parts = one.source.group.partitions
+            parts = one.source.membership.partitions
             count = sum(part.start == 0 for tp, part in parts.items() if tp.partition == 0)
             orders = await one.take(count) if count else []
             await one.acknowledge(orders)
@@ -101,7 +101,7 @@ async def test_a_recreated_topic_is_read_again_only_if_records_were_skipped(kafk
     name = await filled(kafka, count, 1)
     tp = TopicPartition(name, 0)
     async with member(kafka, Topic(name, partitions=[0]), name) as one, desk(kafka.url) as asked:
-        group = one.source.group
+        group = one.source.membership
         part = group.partitions[tp]
         await eventually(lambda: part.topic_id)
         await one.take(count)
@@ -118,7 +118,7 @@ async def test_a_recreated_topic_that_has_passed_the_position_is_read_whole(kafk
     name = await filled(kafka, 3, 1)
     tp = TopicPartition(name, 0)
     async with member(kafka, Topic(name, partitions=[0], start="latest"), name) as one:
-        group = one.source.group
+        group = one.source.membership
         group.consumer.pause(tp)  # as behind busy handlers
         await eventually(lambda: group.partitions[tp].topic_id)
         await one.flush()
@@ -137,7 +137,7 @@ async def test_the_next_owner_notices_a_commit_for_a_former_topic_but_not_for_a_
     name = await filled(kafka, 3, 1)
     tp = TopicPartition(name, 0)
     async with member(kafka, name, name) as one:
-        part = one.source.group.partitions[tp]
+        part = one.source.membership.partitions[tp]
         await eventually(lambda: part.topic_id)
         await one.acknowledge(await one.take(3))
     former = f"{part.topic_id}0" if other == "topic" else f"0{part.topic_id}0"
@@ -145,6 +145,6 @@ async def test_the_next_owner_notices_a_commit_for_a_former_topic_but_not_for_a_
         _, text = (await asked.cluster.committed_with_text(name))[tp]
         await asked.cluster.commit(name, {tp: (3, text.replace(part.topic_id, former))})
     async with member(kafka, name, name) as one:
-        await eventually(lambda: one.source.group.partitions[tp].topic_id == part.topic_id)
+        await eventually(lambda: one.source.membership.partitions[tp].topic_id == part.topic_id)
         await fill(kafka, name, [b"3"])
         assert (await one.take(1))[0].offset == (0 if other == "topic" else 3)

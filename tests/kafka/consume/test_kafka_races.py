@@ -108,7 +108,7 @@ class Group(GroupJoiner):
         self.holder = holder
         self.commits = {FIRST: (0, ""), SECOND: (0, "")}
 
-    async def join(self, owner=None):
+    async def join(self, owner):
         self.consumer = Consumer(self.commits)
         self.member = Membership(self.consumer, self.subscription, SETTINGS, start_offsets=None, holder=self.holder)
         await asyncio.sleep(0.01)

@@ -101,8 +101,8 @@ async def test_what_waits_in_place_is_not_committed_past(kafka: Kafka) -> None:
         await eventually(lambda: pumps_of(app)[0].counters.acked == 4)
         await eventually(
             lambda: (
-                source_of(app).group.partitions
-                and next(iter(source_of(app).group.partitions.values())).cached_position == 1
+                source_of(app).membership.partitions
+                and next(iter(source_of(app).membership.partitions.values())).cached_position == 1
             )
         )
     assert await committed(kafka, name) == {0: 1}
@@ -209,7 +209,7 @@ async def test_those_with_shorter_pauses_come_first(kafka: Kafka) -> None:
     await fill(kafka, name, numbers(range(5)))
     async with app_of(kafka, handle, fetch_wait=0.01).running() as app:
         await eventually(lambda: len(back) == 5)
-        assert all(part.due_times == [] for part in source_of(app).group.partitions.values())
+        assert all(part.due_times == [] for part in source_of(app).membership.partitions.values())
     assert back == [4, 3, 2, 1, 0]
 
 
@@ -309,7 +309,7 @@ async def test_one_long_pause_holds_up_no_short_ones_and_a_restart_repeats_none(
         await all_committed(kafka, name)
     assert sorted(again) == list(range(1, 331))
     async with app_of(kafka, handle, **limits).running() as app:
-        await eventually(lambda: any(part.due_times for part in source_of(app).group.partitions.values()))
+        await eventually(lambda: any(part.due_times for part in source_of(app).membership.partitions.values()))
         await fill(kafka, name, numbers([331]))
         await eventually(lambda: again[-1] == 331)
     assert len(again) == 331

@@ -214,7 +214,7 @@ async def test_it_waits_for_handlers_that_end_in_time(kafka: Kafka) -> None:
     async with app_of(kafka, handle, rebalance_drain=30.0).running() as app:
         await began.wait()
         seeking = asyncio.create_task(app.seek(handle, "latest"))
-        await eventually(lambda: not source_of(app).group.is_assigned)
+        await eventually(lambda: not source_of(app).membership.is_assigned)
         let_go.set()
         await seeking
         assert pumps_of(app)[0].counters.lost == 1  # the one that was queued
@@ -267,7 +267,7 @@ async def test_a_process_moves_its_own_partitions_only(kafka: Kafka) -> None:
 
 
 def parts_of(one: Any) -> set[int]:
-    group: Membership = one.source.group
+    group: Membership = one.source.membership
     return {tp.partition for tp in group.partitions} if group.is_assigned else set()
 
 
@@ -285,14 +285,14 @@ async def test_while_partitions_move_it_is_unavailable_and_nothing_moves(kafka: 
     async with app.running():
         await began.wait()
         joining = asyncio.create_task(enter(member(kafka, name)))
-        await eventually(lambda: source_of(app).group.is_rebalancing)
+        await eventually(lambda: source_of(app).membership.is_rebalancing)
         for to in ("latest", {0: 5}, {7: 0}):
             with pytest.raises(BrokerUnavailable, match="just moving; seek again"):
                 await app.seek(handle, to)
         assert max((await committed(kafka, name)).values(), default=0) == 0
         let_go.set()
         other = await joining
-        await eventually(lambda: source_of(app).group.is_assigned)
+        await eventually(lambda: source_of(app).membership.is_assigned)
         await other.__aexit__(None, None, None)
 
 
@@ -316,9 +316,9 @@ async def test_a_rebalance_that_begins_in_a_seek_leaves_all_as_it_was(kafka: Kaf
     async with app.running():
         await began.wait()
         seeking = asyncio.create_task(app.seek(handle, "latest"))
-        await eventually(lambda: not source_of(app).group.is_assigned)
+        await eventually(lambda: not source_of(app).membership.is_assigned)
         joining = asyncio.create_task(enter(member(kafka, name)))
-        await eventually(lambda: source_of(app).group.is_rebalancing)
+        await eventually(lambda: source_of(app).membership.is_rebalancing)
         let_go.set()
         with pytest.raises(BrokerUnavailable, match="just moving; seek again"):
             await seeking
@@ -330,7 +330,7 @@ async def test_a_rebalance_that_begins_in_a_seek_leaves_all_as_it_was(kafka: Kaf
 
 async def all_committed_by(app: App, other: Any, end: int) -> None:
     """Whoever has the partition now, it was not moved to its end: what is left comes."""
-    if source_of(app).group.partitions:
+    if source_of(app).membership.partitions:
         await eventually(lambda: pumps_of(app)[0].counters.acked == end)
 
 
@@ -355,7 +355,7 @@ async def test_a_rebalance_waits_for_a_seek_that_is_being_committed(
         seeking = asyncio.create_task(source.seek("earliest"))
         await sent.wait()
         joining = asyncio.create_task(enter(member(kafka, name, group)))
-        await eventually(lambda: source.group.is_rebalancing)
+        await eventually(lambda: source.membership.is_rebalancing)
         go_on.set()
         await seeking
         other = await joining

@@ -53,7 +53,7 @@ async def test_a_member_whose_session_ends_while_it_takes_over_begins_nothing(ka
         offsets = await read(consumer, *arguments, **options)
         if not slow:
             slow.append(consumer)
-            await eventually(lambda: len(handled) == 3 and source_of(second).group.committer.accepted_count)
+            await eventually(lambda: len(handled) == 3 and source_of(second).membership.committer.accepted_count)
         return offsets
 
     def new_app(**options):
@@ -66,7 +66,7 @@ async def test_a_member_whose_session_ends_while_it_takes_over_begins_nothing(ka
     async def replace_the_slow_member():
         await eventually(lambda: slow)
         async with second.running():
-            await eventually(lambda: source_of(first).group.counts.fenced)
+            await eventually(lambda: source_of(first).membership.counts.fenced)
 
     monkeypatch.setattr(GroupConsumer, "committed_offsets", read_slowly)
     monkeypatch.setattr("streamfw_kafka.consume.membership.TAKE_OVER_TIMEOUT_SECONDS", 600)
@@ -94,9 +94,9 @@ async def test_a_member_without_room_joins_again_after_a_failed_take_over(kafka,
     async with app_of(kafka, handle, rebalance_drain=0.1).running() as app:
         await eventually(lambda: pumps_of(app)[0].in_flight == 4)
         monkeypatch.setattr(GroupConsumer, "committed_offsets", fail_once)
-        first = source_of(app).group
+        first = source_of(app).membership
         first.consumer._coordinator.request_rejoin()
-        await eventually(lambda: source_of(app).group is not first)
+        await eventually(lambda: source_of(app).membership is not first)
         joined.set()
         await eventually(lambda: len(handled) == 9)
 

@@ -22,7 +22,7 @@ async def test_silent_connections_are_replaced(kafka, partitions):
     limits = {"request_timeout": 1.5, "commit_timeout": 1.0, "rebalance_timeout": 600}
     async with app_of(kafka, handle, name=name, **limits).running() as app:
         await all_committed(kafka, name, name)
-        links = list(source_of(app).group.consumer._client._conns.values())
+        links = list(source_of(app).membership.consumer._client._conns.values())
         for link in links:
             link._writer.transport.pause_reading()
         await fill(kafka, name, numbers([1]))

@@ -84,7 +84,7 @@ async def test_offsets_that_are_not_there_become_the_nearest(kafka: Kafka, caplo
         assert offsets(await one.take(3)) == [(0, 2), (0, 3), (0, 4)]
         await fill(kafka, name, [b"new"], partition=1)
         assert offsets(await one.take(1)) == [(1, 5)]
-        assert one.source.jump_count == 0  # type: ignore[attr-defined]
+        assert one.source._reader._out_of_range.jump_count == 0  # type: ignore[attr-defined]
     assert "1000" in caplog.text and "ends at 5" in caplog.text
 
 
@@ -145,7 +145,7 @@ async def test_reopening_does_not_jump_either(kafka: Kafka) -> None:
     name, group = await filled(kafka, 10), new_name("group")
     async with member(kafka, Topic(name, start="latest"), group, broker=broker_of(kafka, commit_every=60.0)) as one:
         source: Any = one.source
-        await source.group.consumer.leave_and_close(1.0)
+        await source.membership.consumer.leave_and_close(1.0)
         await fill(kafka, name, [b"between"], partition=0)
         await one.reopen()
         assert [d.body for d in await one.take(1)] == [b"between"]
@@ -165,9 +165,9 @@ async def test_two_processes_that_join_together_with_latest(kafka: Kafka, monkey
     latest = Topic(name, start="latest")
     async with member(kafka, latest, group) as one:
         source: Any = one.source
-        source.group.drop_all()  # nothing is committed for partition 1, which moves
+        source.membership.drop_all()  # nothing is committed for partition 1, which moves
         async with member(kafka, latest, group) as two:
-            await eventually(lambda: source.group.is_assigned and len(source.group.partitions) == 1)
+            await eventually(lambda: source.membership.is_assigned and len(source.membership.partitions) == 1)
             await fill(kafka, name, [b"new"], partition=0)
             await fill(kafka, name, [b"new"], partition=1)
             found = [*await one.take(1), *await two.take(1)]

@@ -25,7 +25,7 @@ async def running(kafka: Kafka, what: str | Topic, group: str, who: str | None) 
     broker = broker_of(kafka, static_member=who, session_timeout=600.0, metadata_age=0.2, partitions=1)
     async with member(kafka, what, group, broker=broker) as one:
         assert isinstance(one.source, KafkaSource)
-        yield one.source.group
+        yield one.source.membership
 
 
 async def grow(kafka: Kafka, name: str, partitions: int) -> None:
@@ -105,4 +105,4 @@ async def test_health_names_a_partition_that_a_rebalance_leaves_without_an_owner
         assert isinstance(source, KafkaSource)
         await eventually(lambda: f"no member reads {name}-1" in source.health().detail and not source.health().ok)
         monkeypatch.undo()
-        await eventually(lambda: held(source.group) == partitions(name, 2) and source.health().ok)
+        await eventually(lambda: held(source.membership) == partitions(name, 2) and source.health().ok)

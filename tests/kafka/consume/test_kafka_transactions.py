@@ -59,7 +59,7 @@ async def all_committed(app: App, count: int) -> None:
     """The group has committed everything."""
     source: Any = pumps_of(app)[0].source
     assert isinstance(source, KafkaSource)
-    await eventually(lambda: sum(part.committed for part in source.group.partitions.values()) >= count)
+    await eventually(lambda: sum(part.committed for part in source.membership.partitions.values()) >= count)
 
 
 async def filled(kafka: Kafka, topic: str, count: int) -> None:
@@ -147,7 +147,7 @@ async def test_a_dead_letter_before_a_message_is_not_committed_past(kafka: Kafka
         source: Any = pumps_of(app)[0].source
 
         def committed(partition: int) -> int:
-            part = source.group.partitions.get(TopicPartition(orders, partition))
+            part = source.membership.partitions.get(TopicPartition(orders, partition))
             return -1 if part is None else int(part.committed)
 
         await eventually(lambda: committed(1) == 2)
@@ -203,7 +203,7 @@ async def test_a_producer_that_was_fenced_repeats_nothing_that_is_seen(kafka: Ka
     async with app.running():
         await eventually(lambda: len(handled) == 200)
         source: Any = pumps_of(app)[0].source
-        await eventually(lambda: sum(part.committed for part in source.group.partitions.values()) == 200)
+        await eventually(lambda: sum(part.committed for part in source.membership.partitions.values()) == 200)
     assert await seen(kafka, receipts) == list(range(200))
     assert handled[50] > 1  # it was rolled back
     assert handled[101] > 1
@@ -371,7 +371,7 @@ async def test_a_rebalance_right_after_a_commit_takes_up_behind_it(kafka: Kafka)
     app = App(handle, brokers={"default": broker_of(kafka)})
     async with app.running():
         source: Any = pumps_of(app)[0].source
-        group = source.group
+        group = source.membership
         (tp,) = group.partitions
         for number in range(20):
             part = group.partitions[tp]
@@ -504,7 +504,7 @@ async def test_no_commit_beside_a_transaction_undoes_it(kafka: Kafka, monkeypatc
     async with app.running():
         source: Any = pumps_of(app)[0].source
         await reached.wait()
-        (part,) = source.group.partitions.values()
+        (part,) = source.membership.partitions.values()
         assert (part.watermark.position, part.is_in_transaction) == (2, True)
         assert part.committed in (1, 2), "behind the first, or its marker where the committer came by in between"
         looks = source.monitor.clock + 1.5  # two of them, and many ticks of the committer
@@ -579,9 +579,9 @@ async def test_a_commit_without_an_answer_is_repeated_only_if_it_had_no_effect(
 
     monkeypatch.setattr(AIOKafkaProducer, "commit_transaction", unanswered)
     async with App(handle, broker=broker_of(kafka, session_timeout=45.0)).running() as app:
-        group = kafka_apps.source_of(app).group
+        group = kafka_apps.source_of(app).membership
         await app.publish_many(orders, [Order(0), Order(1)])
         await all_committed(app, 2)
-        assert kafka_apps.source_of(app).group is group, "it has found out without joining the group again"
+        assert kafka_apps.source_of(app).membership is group, "it has found out without joining the group again"
     assert handled == calls
     assert await seen(kafka, receipts) == [0, 1]

@@ -80,7 +80,7 @@ def test_records_may_come_before_the_listener_has_been_told() -> None:
 
 
 def test_what_is_drained_is_returned_without_a_suspension() -> None:
-    """`KafkaSource._read` relies on it: between the client's position and our hold nothing happens."""
+    """`RecordReader.read` relies on it: between the client's position and our hold nothing happens."""
     text = text_of(fetcher.Fetcher.fetched_records)
     drained = text[text.index("drained = {}") : text.index("waiter = self._create_fetch_waiter()")]
     assert one_behind_another(drained, "getall(max_records)", "drained[tp] = records", "return drained")

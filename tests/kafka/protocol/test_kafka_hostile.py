@@ -165,7 +165,7 @@ async def test_a_damaged_record_stops_its_partition_alone_and_a_seek_steps_over_
         await eventually(lambda: len(handled) >= 1920)
         assert sorted(handled) == [*range(20), *range(100, 2000)]
         assert not app.health().ok
-        assert source_of(app).group.rebalance_count == 1
+        assert source_of(app).membership.rebalance_count == 1
         assert caplog.text.count("To step over what is damaged: seek") == 1
         await app.seek(handle, {0: 21})
         await eventually(lambda: len(handled) >= 1929)
@@ -199,6 +199,6 @@ async def test_damage_that_was_on_the_way_is_read_again(kafka: Kafka, monkeypatc
     async with app.running():
         await eventually(lambda: len(handled) >= 3000)
         await eventually(lambda: app.health().ok)
-        assert source_of(app).group.rebalance_count == 1
+        assert source_of(app).membership.rebalance_count == 1
     assert not faults
     assert sorted(handled) == [*range(3000)]

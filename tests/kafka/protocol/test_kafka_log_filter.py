@@ -28,7 +28,7 @@ async def test_an_outage_takes_a_few_lines(kafka, monkeypatch, caplog):
         caplog.clear()
         with monkeypatch.context() as outage:
             outage.setattr(Link, "open", refuse)
-            for link in list(source_of(app).group.consumer._client._conns.values()):
+            for link in list(source_of(app).membership.consumer._client._conns.values()):
                 link._writer.transport.abort()
             await eventually(lambda: len(refused) > 40)
         assert [one.getMessage() for one in caplog.records if one.name.startswith("aiokafka")] == []

@@ -301,8 +301,8 @@ async def test_a_batch_that_is_broken_loses_nothing_of_others(kafka: Kafka) -> N
 
     async with member(kafka, name, group, broker=broker_of(kafka, commit_every=0.01)) as one:
         source: Any = one.source
-        client = source.group.consumer
-        await eventually(lambda: all(client.has_buffered(tp) for tp in source.group.partitions))
+        client = source.membership.consumer
+        await eventually(lambda: all(client.has_buffered(tp) for tp in source.membership.partitions))
         *_, last = client._fetcher._records
         client._fetcher._records[last].getall = broken
         with pytest.raises(BrokerUnavailable, match="Invalid CRC"):
