@@ -6,13 +6,14 @@ from datetime import datetime
 
 import pytest
 
-from streamfw import App, cron, every
+from streamfw import App, Retry, cron, every
 from streamfw.component import Component
 from streamfw.features.scheduling import Cron
 from streamfw.features.scheduling.scheduler import Scheduler
 from streamfw.memory.broker import MemoryBroker
 from streamfw_postgres import PostgresBroker
 from tests.helpers import blocks_a_session, eventually
+from tests.unit.jobs.kit import STORES, store_url
 
 pytestmark = pytest.mark.usefixtures("migrated")
 
@@ -26,6 +27,11 @@ def at(text):
 @pytest.fixture(params=["memory", "postgres"])
 def broker(request, database):
     return MemoryBroker() if request.param == "memory" else PostgresBroker(database.dsn, auto_migrate=True, poll=0.05)
+
+
+@pytest.fixture(params=STORES)
+def each_store(request):
+    return MemoryBroker() if request.param == "memory" else store_url(request.param, request)
 
 
 @pytest.fixture
@@ -42,6 +48,12 @@ async def fired(app, moment):
         return await app.connection().fired(app.snapshot().subscribers[0].subscription.name, 0) == moment
 
     await eventually(reached)
+
+
+async def unfinished(app):
+    """Return how many firings are due or running, and how many are delayed."""
+    queues = await app.connection().queues()
+    return sum(queue.waiting + queue.in_work for queue in queues), sum(queue.delayed for queue in queues)
 
 
 def daily(seen, expression, **options):
@@ -125,6 +137,46 @@ async def test_firings_are_skipped_while_one_runs(broker, clock):
         await eventually(lambda: app.snapshot().subscribers[0].counters["acked"])
         clock[0] += DAY
         await eventually(lambda: seen == [2, 5])
+
+
+async def test_firings_are_skipped_while_one_waits_for_its_retry(each_store, clock):
+    seen = []
+
+    @every(days=1, overlap="skip")
+    async def failing(at: datetime):
+        seen.append(at.day)
+        raise Retry(after=3600)
+
+    async def all_are_delayed():
+        due_or_running, delayed = await unfinished(app)
+        return delayed and not due_or_running
+
+    async with App(failing, broker=each_store).running() as app:
+        for _ in range(2):
+            clock[0] += DAY
+            await fired(app, clock[0])
+            await eventually(all_are_delayed)
+    assert seen == [2]
+
+
+@pytest.mark.parametrize(
+    ("seconds_late", "expected"), [(59, ["2026-06-06T12:00:00+00:00"]), (61, [])], ids=["59", "61"]
+)
+async def test_after_a_long_stop_skip_fires_only_a_time_of_the_last_minute(each_store, clock, seconds_late, expected):
+    seen = []
+    report = daily(seen, "0 12 * * *", missed="skip")
+
+    async def all_are_handled():
+        return await unfinished(app) == (0, 0)
+
+    async with App(report, broker=each_store).running():
+        pass
+    last_missed = clock[0] + 5 * DAY
+    clock[0] = last_missed + seconds_late
+    async with App(report, broker=each_store).running() as app:
+        await fired(app, last_missed)
+        await eventually(all_are_handled)
+    assert seen == expected
 
 
 @pytest.mark.parametrize("expression", ["30 2 * * *", "0 30 2 * * *"])

@@ -9,6 +9,7 @@ from streamfw.message import DUE, EXPIRES, Headers, Outgoing, Unique
 from streamfw.outcome import ACK, Retry
 from tests.local_brokers import add_groups, waiting
 from tests.rows.leased_kit import fetch
+from tests.unit.jobs.kit import STORES, store_url
 
 HOUR = 3600
 EXPIRED = Headers([(DUE, b"1"), (EXPIRES, b"1")])
@@ -97,6 +98,18 @@ async def test_a_replacement_keeps_its_place_unless_it_would_overtake_its_key(ap
         await app.publish(name, 1, message_id="between", key=between)
         await request(app, name, "new", "replace", key=new)
         assert await ids(app, name) == (["new", "between"] if stays else ["between", "new"])
+
+
+@pytest.mark.parametrize("store", STORES)
+async def test_a_replacement_stays_behind_its_key_among_other_keys(store, request):
+    async with App(broker=store_url(store, request)).running() as app:
+        for keys_between in ("ab", "ba", "bab"):
+            name = f"q-{keys_between}"
+            await app.publish_unique(name, 1, "u", message_id="old", key="a")
+            for number, key in enumerate(keys_between):
+                await app.publish(name, 1, message_id=f"between-{number}", key=key)
+            await app.publish_unique(name, 1, "u", message_id="new", key="a", if_waiting="replace")
+            assert await ids(app, name) == [*(f"between-{number}" for number in range(len(keys_between))), "new"]
 
 
 async def test_a_rescheduled_message_has_a_new_deadline_in_each_group(app):
