@@ -50,6 +50,17 @@ async def test_one_worker_waits_after_a_missed_turn(lock):
     assert await entering
 
 
+async def test_a_turn_starts_no_handler_that_the_gates_refuse(lock, monkeypatch):
+    async def refuse(*arguments):
+        return False
+
+    monkeypatch.setattr(Limiter, "acquire", refuse)
+    grants_before = lock.grants
+    lock.is_free = True
+    assert not await lock.limiter.acquire(MESSAGE)
+    assert lock.grants > grants_before
+
+
 async def test_a_pause_ends_the_wait(lock):
     entering = asyncio.create_task(lock.limiter.acquire(MESSAGE))
     await eventually(lambda: lock.limiter.waiting_count)

@@ -359,57 +359,81 @@ class Limiter:
         `slot` is the state of the calling worker. After True, call `release` when the handler ends. `message` is None
         for a batch.
         """
-        clock = asyncio.get_running_loop().time
         # A stopping pump waits for no limit of the whole subscriber. But with limits of keys alone, a drain can still
         # finish the messages that keep a log's position from advancing.
         if not self._is_open and self._gates:
             return False
-        self._forget_unused_keys(clock())
+        self._forget_unused_keys(asyncio.get_running_loop().time())
+
         signal = Signal()
         self._waiting_workers[signal] = message
         try:
-            # Each round checks everything again. `interrupt` ends the loop by removing the signal.
-            while signal in self._waiting_workers:
-                if slot is not None and slot.deadline and slot.is_past_deadline():
-                    return False
-                now = clock()
-                key = self._key_state_of(message)
-                # The key is at its limit. The caller parks the message.
-                if key is not None and _delay_of(key.gates, now) > 0:
-                    return False
-                gates = self._gates if key is None else self._gates + key.gates
-                if not gates and self.member is None:
-                    return True
-
-                # Only the first worker in the queue watches the gates. The others sleep until they are first.
-                is_first = next(iter(self._waiting_workers)) is signal
-                delay = _delay_of(self._gates, now) if is_first else math.inf
-                outlasts_drain = self.deadline < now + delay < math.inf
-                if outlasts_drain:
-                    return False
-                # Wait for the first obstacle: the gates, then a worker of the template, then the store. If there is
-                # none, start.
-                if delay > 0:
-                    if is_first and self.member is not None:
-                        self.member.withdraw("limiter")  # Leave the template's worker to others meanwhile.
-                    await (signal.wait() if delay == math.inf else signal.wait_for(max(delay, _MIN_TIMER_SECONDS)))
-                elif self.member is not None and not self.member.request_turn("limiter"):
-                    await signal.wait()
-                elif self._active_reservations is not None and any(gate.needs_reservation(now) for gate in gates):
-                    # A drain does not wait for a failing store.
-                    if not self._is_open and self._active_reservations.trouble:
-                        return False
-                    self._active_reservations.request(self._gates_to_reserve)
-                    await signal.wait()
-                else:
-                    self._pass_gates(gates, key, message, now)
-                    return True
-            return False
+            return await self._wait_in_queue(signal, message, slot)
         finally:
             self._waiting_workers.pop(signal, None)
-            if self.member is not None and not self._waiting_workers:
-                self.member.withdraw("limiter")
-            self._wake_first_worker()
+            if self._waiting_workers:
+                self._wake_first_worker()
+            elif self.member is not None:
+                self.member.withdraw("limiter")  # No worker is left that needs a turn in the template's quota.
+
+    async def _wait_in_queue(self, signal: Signal, message: Delivery | None, slot: WorkerState | None) -> bool:
+        """Wait for each obstacle of a queued worker, and then pass its gates. Return False if the worker gives up.
+
+        After each wait the checks start again from the top, because the earlier ones may no longer be true.
+        """
+        clock = asyncio.get_running_loop().time
+        while signal in self._waiting_workers:  # `interrupt` empties the queue
+            if slot is not None and slot.deadline and slot.is_past_deadline():
+                return False  # The message has expired.
+            now = clock()
+            key = self._key_state_of(message)
+            gates = self._gates if key is None else self._gates + key.gates
+            if not gates and self.member is None:
+                return True  # No limit applies to this message.
+
+            # The limits of its key. A worker never waits for them, because it could handle another key meanwhile.
+            if key is not None and _delay_of(key.gates, now) > 0:
+                return False
+
+            # The workers that came earlier. Each wakes the next one when it leaves the queue.
+            if next(iter(self._waiting_workers)) is not signal:
+                await signal.wait()
+                continue
+
+            # The limits of the whole subscriber.
+            delay = _delay_of(self._gates, now)
+            if delay < math.inf and now + delay > self.deadline:
+                return False  # The drain ends before the gates have room.
+            if delay > 0:
+                await self._wait_for_gates(signal, delay)
+                continue
+
+            # The workers of the template.
+            if self.member is not None and not self.member.request_turn("limiter"):
+                await signal.wait()
+                continue
+
+            # The store, which must grant the start.
+            reservations = self._active_reservations
+            if reservations is not None and any(gate.needs_reservation(now) for gate in gates):
+                if not self._is_open and reservations.trouble:
+                    return False  # A drain does not wait for a failing store.
+                reservations.request(self._gates_to_reserve)
+                await signal.wait()
+                continue
+
+            self._pass_gates(gates, key, message, now)
+            return True
+        return False
+
+    async def _wait_for_gates(self, signal: Signal, delay: float) -> None:
+        """Wait `delay` seconds, or until the worker is woken. Other subscriptions may use its turn meanwhile."""
+        if self.member is not None:
+            self.member.withdraw("limiter")
+        if delay == math.inf:  # A handler must end first, or this process's share must grow.
+            await signal.wait()
+        else:
+            await signal.wait_for(max(delay, _MIN_TIMER_SECONDS))
 
     def _pass_gates(self, gates: Sequence[Gate], key: _KeyState | None, message: Delivery | None, now: float) -> None:
         """Pass all gates at once, and let the next message of the key follow."""

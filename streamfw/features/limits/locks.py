@@ -122,10 +122,14 @@ class _LockLimiter(Limiter):
             return True
         if message is None or message.key is None:
             return False
+
         self._record_refusal(message.key)
         if not self._may_wait_for(message.key):
             return False
-        return await self._wait_for_turn(message.key) and await super().acquire(message, slot)
+        if not await self._wait_for_turn(message.key):
+            return False
+        # The turn has only reserved the lock. The handler must still be counted in its gates.
+        return await super().acquire(message, slot)
 
     def release(self, message: Delivery | None = None) -> None:
         """Like `Limiter.release`.
@@ -145,8 +149,11 @@ class _LockLimiter(Limiter):
 
         Only one worker waits at a time, and only for an owed turn.
         """
-        is_owed = key in self._waits and self._waits[key].is_owed
-        return is_owed and not self._has_waiting_worker and not self._runs_here(key)
+        return self._is_owed(key) and not self._has_waiting_worker and not self._runs_here(key)
+
+    def _is_owed(self, key: str) -> bool:
+        """Return whether the subscriber has missed a turn at this lock."""
+        return key in self._waits and self._waits[key].is_owed
 
     def _runs_here(self, key: str) -> bool:
         """Return whether a handler of this subscriber has the lock now."""
@@ -159,7 +166,7 @@ class _LockLimiter(Limiter):
         deadline = clock() + _TURN_TIMEOUT
         self._has_waiting_worker = True
         try:
-            while self._is_open and key in self._waits and self._waits[key].is_owed and clock() < deadline:
+            while self._is_open and self._is_owed(key) and clock() < deadline:
                 if await self._request_locks([key]):
                     return True
                 await asyncio.sleep(_POLL_INTERVAL)
