@@ -2,8 +2,8 @@
 
 The *pump* is the loop that fetches, runs and settles a subscriber's messages. A *call* is a function that takes a
 message or a batch and returns an awaitable, and a *layer* wraps one call in another. The layers are, from the
-outermost: limits, the recorder of jobs, logging, tracing, the transaction, and middleware. A subscriber gets only the
-layers that it needs, because each costs time per message.
+outermost: limits, the recorder of jobs, logging, tracing, the transaction, a task per message, middleware, and the
+check of the lease. A subscriber gets only the layers that it needs, because each costs time per message.
 
 `build_layers` composes the inner layers once. The transaction needs the open source, which changes with each pause and
 resume. So `make_plan` adds it and the layers around it for each new pump.
@@ -13,9 +13,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import cast
+from typing import NamedTuple, cast
 
-from streamfw.broker import Delivery, Source
+from streamfw.broker import Delivery, Source, Subscription
 from streamfw.component import UsingSubscriber
 from streamfw.engine.assembly.built_app import AppDeclaration, BuiltSubscriber
 from streamfw.engine.assembly.calls.wrappers import dead_letter_publisher, in_own_task
@@ -51,6 +51,14 @@ from streamfw.vocabulary.middleware import Call, Middleware, compose, compose_ba
 from .dead_letter_handlers import with_commit_checks
 
 
+class _MiddlewareStack(NamedTuple):
+    """The middleware of a subscriber, with the layers that streamfw adds among it."""
+
+    layers: list[Middleware]  # the outermost first
+    has_user_middleware: bool  # some layers are not streamfw's own
+    recorder: JobRecorder | None  # writes the records of its jobs, if it has any
+
+
 def build_layers(
     declaration: Declaration,
     transaction: TransactionPlan,
@@ -81,66 +89,31 @@ def build_layers(
     """
     subscription = using.subscription
     is_transactional = transaction.database is not None
-    log = SubscriberLog(declaration.where, subscription)
     # A relay, which forwards an outbox, reports its own failures. It also forwards expired messages, because their
     # subscribers decide what expiry means.
     is_relay = any(isinstance(layer, Relay) for layer in declaration.middleware)
-    log_and_notify = with_component_hooks(log.failed, using.middleware)
-    streak = FailureStreak(log, declaration.batch is not None)  # counts failures in a row, for health
 
-    def on_outcome(message: Message, error: BaseException | None, outcome: Outcome, by_rule: bool) -> None:
-        """Pass the outcome that the policy has chosen for a message to the log, the components, the recorder of jobs
-        and the streak.
-        """
-        log_and_notify(message, error, outcome, by_rule)
-        if recorder is not None:
-            recorder.record_verdict(message, error, outcome)
-        if not is_relay and not isinstance(outcome, Ack | Release):
-            streak.record_outcome(message, error, outcome)
-
-    tracebacks = app.settings.dead_letter_tracebacks
-    # The policy turns the handler's result or error into an outcome, such as a retry.
-    policy = Policy(
-        declaration.attempts,
-        declaration.backoff,
-        declaration.on_error,
-        subscription.dead_letter is not None,
-        on_outcome,
-        tracebacks,
-        declaration.handler,
-    )
-    # The middleware, with the layers that streamfw adds among it.
-    layers = handler_layers(cast("Sequence[Middleware]", using.middleware), using)
-    if main_subscriber is not None:
-        layers = with_commit_checks(layers, using, main_subscriber, app.connection)
-    has_user_middleware = not all(map(is_builtin_layer, layers))
-    if has_user_middleware and declaration.batch is not None:
-        layers.insert(0, repeat_undone_alone)  # reruns messages alone whose writes were rolled back
-    recorder = None if keeper is None else _add_recorder(layers, declaration, using, handlers, keeper)
-    if is_transactional:
-        layers = with_savepoint_guards(layers)  # savepoints around each middleware of the user
-
-    call = _apply_middleware(call, layers, declaration, compiled, has_user_middleware)
+    # The inner layers, from the inside out.
+    stack = _stack_middleware(declaration, transaction, using, handlers, app, keeper, main_subscriber)
+    call = _apply_middleware(call, stack, declaration, compiled)
     # While a layer waits, the message's lease may end, and another process may get it. The message must then not reach
     # the handler, so ownership is checked just before the handler.
-    may_wait = layers or compiled.components or is_transactional or declaration.task_per_message or limiter is not None
-    if may_wait or declaration.template or any(map(_checks_lease_itself, handlers)):
-        call = _with_lease_check(call, handlers if model is None else ())  # a model's handlers have the check already
+    may_wait_inside = bool(stack.layers or compiled.components or declaration.task_per_message)
+    may_wait_outside = is_transactional or limiter is not None or declaration.template is not None
+    if may_wait_inside or may_wait_outside or any(map(_checks_lease_itself, handlers)):
+        if model is None:  # otherwise the handlers are the model's, which have the check already
+            _add_lease_checks(handlers)
+        call = catch_refusals(call)  # turns the error of a failed check into an outcome
     if not is_transactional and any(isinstance(layer, Inbox | Tracked) for layer in using.middleware):
         call = with_steps_after_verdict(call)  # runs the steps that a transaction would run after its end
     if declaration.task_per_message:
         call = in_own_task(call)
-    observed = subscription if model is None else model.subscription
-    facts = SubscriberFacts(
-        subscriber=declaration.handler_name,
-        name=observed.name,
-        group=observed.group,
-        broker=declaration.broker,
-        system=broker_system,
-    )
-    observe, durations = app.observation.around_handler(
-        facts, declaration.durations, None if model is None else model.durations
-    )
+
+    # The parts that all pumps of the subscriber share.
+    log = SubscriberLog(declaration.where, subscription)
+    streak = FailureStreak(log, declaration.batch is not None)  # counts failures in a row, for health
+    policy = _make_policy(declaration, using, app, log, stack.recorder, None if is_relay else streak)
+    observe, durations = _make_observer(declaration, subscription, app, broker_system, model)
 
     def make_plan(source: Callable[[], Source]) -> PumpPlan:
         """Add the transaction and the outer layers, and return the plan for one pump.
@@ -151,15 +124,13 @@ def build_layers(
         full_call = log.each(observe(in_transaction))
         if declaration.letters_of is not None:
             full_call = with_restore(full_call)  # the message goes on as a dead letter, so undo changes to it
-        if recorder is not None:
-            full_call = recorder.around(full_call)
+        if stack.recorder is not None:
+            full_call = stack.recorder.around(full_call)
         if limiter is not None and sharing is not None:
             full_call, sharing = _limit_shared_transaction(full_call, sharing, limiter)
         elif limiter is not None:
-            limited_call = with_limits(full_call, limiter, declaration.batch is not None)
-            limited_call = limited_call if recorder is None else recorder.before_limits(limited_call)
-            # Messages without a key may skip the limits.
-            full_call = choose_by_key(limited_call, full_call) if limiter.only_named_keys else limited_call
+            full_call = _limit_call(full_call, limiter, stack.recorder, batch=declaration.batch is not None)
+
         return PumpPlan(
             where=declaration.where,
             subscription=subscription,
@@ -169,7 +140,7 @@ def build_layers(
             workers=declaration.workers,
             # A shared transaction takes its messages like a batch.
             batch=Batch(declaration.commit.count) if declaration.commit else declaration.batch,
-            has_middleware=has_user_middleware,
+            has_middleware=stack.has_user_middleware,
             transactional=is_transactional,
             sharing=sharing,
             decode=compiled.decode,
@@ -182,7 +153,7 @@ def build_layers(
             retries_hold_key=declaration.retries_hold_key,
             stores_attempts=stores_attempts,
             limiter=limiter,
-            recorder=recorder,
+            recorder=stack.recorder,
             streak=streak,
             watches=[] if is_relay else watches,
             dead_letter=dead_letter_publisher(subscription, partial(app.connection, declaration.broker)),
@@ -192,22 +163,29 @@ def build_layers(
     return make_plan, durations
 
 
-def _limit_shared_transaction(call: Call, sharing: CommitSharing, limiter: Limiter) -> tuple[Call, CommitSharing]:
-    """Apply the limiter to a shared transaction as a whole, and to each message that runs outside of one.
+def _stack_middleware(
+    declaration: Declaration,
+    transaction: TransactionPlan,
+    using: UsingSubscriber,
+    handlers: Sequence[Handler],
+    app: AppDeclaration,
+    keeper: JobMonitor | None,
+    main_subscriber: BuiltSubscriber | None,
+) -> _MiddlewareStack:
+    """Add streamfw's own layers to a subscriber's middleware: those for dead letters, batches, jobs and savepoints."""
+    layers = handler_layers(cast("Sequence[Middleware]", using.middleware), using)
+    if main_subscriber is not None:
+        layers = with_commit_checks(layers, using, main_subscriber, app.connection)
 
-    A shared transaction is one that several messages run in (``commit=``). It has a limiter only in a subscription of a
-    template, whose workers are shared. The transaction then waits for a worker before it begins, and never while it has
-    locks.
-    """
-    limited_call = with_limits(call, limiter, batch=False)
-
-    def call_with_limit(message: Delivery) -> Awaitable[object]:
-        # `unit` is set inside the shared transaction.
-        return limited_call(message) if message.unit is None else call(message)
-
-    return call_with_limit, CommitSharing(
-        sharing.within, lambda per_message: with_limits(sharing.transaction(per_message), limiter, batch=True)
-    )
+    has_user_middleware = not all(map(is_builtin_layer, layers))
+    if has_user_middleware and declaration.batch is not None:
+        layers.insert(0, repeat_undone_alone)  # reruns messages alone whose writes were rolled back
+    recorder = None
+    if keeper is not None:
+        recorder = _add_recorder(layers, declaration, using, handlers, keeper)
+    if transaction.database is not None:
+        layers = with_savepoint_guards(layers)  # savepoints around each middleware of the user
+    return _MiddlewareStack(layers, has_user_middleware, recorder)
 
 
 def _add_recorder(
@@ -235,29 +213,109 @@ def _add_recorder(
     return recorder
 
 
-def _apply_middleware(
-    call: Call, layers: list[Middleware], declaration: Declaration, compiled: Compiled, has_user_middleware: bool
-) -> Call:
-    """Wrap `call` in `layers`, the first one outermost."""
+def _apply_middleware(call: Call, stack: _MiddlewareStack, declaration: Declaration, compiled: Compiled) -> Call:
+    """Wrap `call` in the layers of `stack`, the first one outermost."""
     if declaration.batch is None:
-        return compose(call, layers)
+        return compose(call, stack.layers)
     if compiled.components or compiled.provided is not None:
-        call = with_batch_recorded(call, has_user_middleware)  # remembers which messages the middleware has passed on
-    return compose_batch(call, layers)
+        # Remember which messages the middleware has passed on.
+        call = with_batch_recorded(call, stack.has_user_middleware)
+    return compose_batch(call, stack.layers)
 
 
-def _with_lease_check(call: Call, handlers: Sequence[Handler]) -> Call:
-    """Keep a message from its handler if this process has lost it while a layer waited.
-
-    The check goes directly around each handler, and raises if the message is lost. `catch_refusals` turns that into an
-    outcome, outside of the middleware.
-    """
+def _add_lease_checks(handlers: Sequence[Handler]) -> None:
+    """Put a check directly around each handler that lacks one. It raises if this process has lost the message."""
     for handler in handlers:
         if not _checks_lease_itself(handler):
             handler.compiled.call_instead(with_lease_check(handler.compiled.names["_handler"]))
-    return catch_refusals(call)
 
 
 def _checks_lease_itself(handler: Handler) -> bool:
     """Return whether the handler's call already has that check, as it does outside the event loop or with providers."""
     return actual_place(handler.declaration) != "loop" or handler.compiled.provided is not None
+
+
+def _make_policy(
+    declaration: Declaration,
+    using: UsingSubscriber,
+    app: AppDeclaration,
+    log: SubscriberLog,
+    recorder: JobRecorder | None,
+    streak: FailureStreak | None,
+) -> Policy:
+    """Return the policy, which turns the handler's result or error into an outcome, such as a retry.
+
+    The policy reports such an outcome to the log, the components, the recorder of jobs and the streak of failures.
+    """
+    log_and_notify = with_component_hooks(log.failed, using.middleware)
+
+    def on_outcome(message: Message, error: BaseException | None, outcome: Outcome, by_rule: bool) -> None:
+        log_and_notify(message, error, outcome, by_rule)
+        if recorder is not None:
+            recorder.record_verdict(message, error, outcome)
+        if streak is not None and not isinstance(outcome, Ack | Release):
+            streak.record_outcome(message, error, outcome)
+
+    return Policy(
+        attempts=declaration.attempts,
+        backoff=declaration.backoff,
+        on_error=declaration.on_error,
+        dead_letter=using.subscription.dead_letter is not None,
+        told=on_outcome,
+        tracebacks=app.settings.dead_letter_tracebacks,
+        handler=declaration.handler,
+    )
+
+
+def _make_observer(
+    declaration: Declaration,
+    subscription: Subscription,
+    app: AppDeclaration,
+    broker_system: str,
+    model: BuiltSubscriber | None,
+) -> tuple[Callable[[Call], Call], Histogram | None]:
+    """Return the function that adds tracing and timing to a call, and the durations if they are measured.
+
+    The subscriptions of a template are all observed as their `model`, so that their number adds no names of spans and
+    no histograms.
+    """
+    shared_durations = None
+    if model is not None:
+        subscription = model.subscription
+        shared_durations = model.durations
+    facts = SubscriberFacts(
+        subscriber=declaration.handler_name,
+        name=subscription.name,
+        group=subscription.group,
+        broker=declaration.broker,
+        system=broker_system,
+    )
+    return app.observation.around_handler(facts, declaration.durations, shared_durations)
+
+
+def _limit_call(call: Call, limiter: Limiter, recorder: JobRecorder | None, batch: bool) -> Call:
+    """Make each message, or each batch, wait for the limiter."""
+    limited_call = with_limits(call, limiter, batch)
+    if recorder is not None:
+        limited_call = recorder.before_limits(limited_call)  # a job that has already ended uses up no limit
+    if limiter.only_named_keys:  # no limit applies to a message without a key
+        return choose_by_key(limited_call, call)
+    return limited_call
+
+
+def _limit_shared_transaction(call: Call, sharing: CommitSharing, limiter: Limiter) -> tuple[Call, CommitSharing]:
+    """Apply the limiter to a shared transaction as a whole, and to each message that runs outside of one.
+
+    A shared transaction is one that several messages run in (``commit=``). It has a limiter only in a subscription of a
+    template, whose workers are shared. The transaction then waits for a worker before it begins, and never while it has
+    locks.
+    """
+    limited_call = with_limits(call, limiter, batch=False)
+
+    def call_with_limit(message: Delivery) -> Awaitable[object]:
+        # `unit` is set inside the shared transaction.
+        return limited_call(message) if message.unit is None else call(message)
+
+    return call_with_limit, CommitSharing(
+        sharing.within, lambda per_message: with_limits(sharing.transaction(per_message), limiter, batch=True)
+    )
