@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
 from functools import partial
-from typing import Any, Unpack
+from typing import Any, NamedTuple, Unpack
 from uuid import UUID
 
 from streamfw.broker import Connection, UnitOfWork
@@ -46,6 +46,13 @@ from .replies import ReplyInbox
 from .requester import Requester
 from .targets import TargetChooser
 from .transmitter import Transmitter
+
+
+class _BuiltMessages(NamedTuple):
+    """The payloads of one `publish_many`, before they are sent."""
+
+    results: list[str | PublishError]  # for each payload: the id of its message, or why it has no message
+    messages: dict[int, Outgoing]  # by the index of their payload
 
 
 class PublishPath:
@@ -204,11 +211,39 @@ class PublishPath:
             self._refuse_unroutable_job(name)
         using = options.pop("using", None)
         unit = None if using is None else self.caller_transaction(using)
+
+        results, messages = self._build_many(name, payloads, key_of, options, unit, allow_unroutable)
+        if messages:
+            self.note_publish(name, using, unit)
+
+        started_at = time.monotonic()
+        errors = await self.send_all(list(messages.values()))
+        accepted: list[Outgoing] = []
+        for index, error in zip(messages, errors, strict=True):
+            if error is None:
+                accepted.append(messages[index])
+            else:
+                results[index] = error
+
+        if len(accepted) < len(results):
+            self.refusals.log_errors("publish_many", name, results)
+        if accepted and self._jobs is not None and name in self._jobs.names:
+            await self._jobs.add_published(self, accepted, started_at)
+        return results
+
+    def _build_many(
+        self,
+        name: str,
+        payloads: Iterable[Any],
+        key_of: Callable[[Any], str | int | UUID | None] | None,
+        options: PublishOptions,
+        unit: UnitOfWork | None,
+        allow_unroutable: bool,
+    ) -> _BuiltMessages:
+        """Build and check a message for each payload. A refused payload does not keep the others from being sent."""
         results: list[str | PublishError] = []
-        messages: list[Outgoing] = []
-        indices: list[int] = []  # for each message, the index of its result
-        # Build all messages first. Each id stands in `results` until an error of the sending replaces it.
-        for payload in payloads:
+        messages: dict[int, Outgoing] = {}
+        for index, payload in enumerate(payloads):
             if key_of is not None:
                 options["key"] = key_of(payload)
             try:
@@ -216,29 +251,11 @@ class PublishPath:
             except (Rejected, Unavailable) as error:
                 self.transmitter.count_unsent()
                 results.append(error)
-                continue
-            message.allow_unroutable |= allow_unroutable
-            indices.append(len(results))
-            results.append(message.message_id)
-            messages.append(message)
-        if messages:
-            self.note_publish(name, using, unit)
-        started_at = 0.0 if self._jobs is None else time.monotonic()
-        has_errors = len(messages) < len(results)
-        for index, failure in zip(indices, await self.send_all(messages), strict=True):
-            if failure is not None:
-                results[index] = failure
-                has_errors = True
-        if has_errors:
-            self.refusals.log_errors("publish_many", name, results)
-        # Record the jobs of the accepted messages.
-        if messages and self._jobs is not None and name in self._jobs.names:
-            accepted = [
-                message for message, index in zip(messages, indices, strict=True) if isinstance(results[index], str)
-            ]
-            if accepted:
-                await self._jobs.add_published(self, accepted, started_at)
-        return results
+            else:
+                message.allow_unroutable |= allow_unroutable
+                messages[index] = message
+                results.append(message.message_id)
+        return _BuiltMessages(results, messages)
 
     def _refuse_unroutable_job(self, name: str) -> None:
         if self._jobs is not None and name in self._jobs.names:
