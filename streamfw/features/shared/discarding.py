@@ -67,17 +67,17 @@ class SharedRemoval:
         # Step 1: record what waits, because the trim erases that from the state.
         backlog = replica.machine.backlog
         end_by_partition = {end >> OFFSET_BITS: end for end in ends}
-        expired, retrying, _ = classify_leased(replica)
-        listed = [address for key in backlog.keys.values() for address in key.waiting] + expired
+        leased = classify_leased(replica)
+        listed = [address for key in backlog.keys.values() for address in key.waiting] + leased.expired
         scanned = {partition: backlog.scan_position(partition) for partition in end_by_partition}
         parked_from = {key_hash: parked.first for key_hash, parked in backlog.parked.items()}
         # Step 2: drop the waiting messages and the retries, and wake the other processes.
-        requests: list[Request] = [*map(Trim, ends), Finish(new_token(), retrying)]
+        requests: list[Request] = [*map(Trim, ends), Finish(new_token(), leased.retrying)]
         await replica.write(requests)
         replica.journal.notify()
         # Step 3: report the listed messages, and then the unlisted ones.
         remaining = replica.machine.unfinished_addresses()  # a worker may have claimed some meanwhile
-        removed = sorted({address for address in (*listed, *retrying) if address not in remaining})
+        removed = sorted({address for address in (*listed, *leased.retrying) if address not in remaining})
         for first in range(0, len(removed), PORTION):
             yield await self._read_portion(removed[first : first + PORTION])
         for start in starts:
@@ -87,7 +87,7 @@ class SharedRemoval:
             ):
                 yield await self._read_portion([address for address in addresses if address not in remaining])
         # The last report has the number of claimed messages, which stay.
-        yield Portion(claimed=classify_leased(replica)[2], note=await self._describe_delayed())
+        yield Portion(claimed=classify_leased(replica).claimed_count, note=await self._describe_delayed())
 
     async def _describe_delayed(self) -> str:
         """Return a remark for the user if there are delayed messages, which are not removed."""
@@ -143,7 +143,7 @@ class SharedRemoval:
         # Catch up with the journal, and keep the records that no live claim has. A record's `id` is its address.
         await replica.write([])
         tried = replica.machine.tried
-        expired, _, _ = classify_leased(replica)
+        expired = classify_leased(replica).expired
         unclaimed = [
             record for record in records if record.id in expired or (record.id in tried and not tried[record.id].claim)
         ]

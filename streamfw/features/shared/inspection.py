@@ -9,8 +9,8 @@ The shared reader uses a log as a queue, and keeps a group's state as a journal 
 - A *lease* holds claimed messages, or messages that wait for a retry.
 - A message is *tried* if it has left a claim unfinished. `machine.tried` has its history.
 
-In `log.read`, `Claim(0, 0.0)` is a placeholder for reads that claim nothing. The last argument is the most bytes to
-read: `1 << 26` is 64 MiB, and `1 << 30` is 1 GiB.
+A lease expires in the state only when the next row of the journal is applied. If no process runs, no row is written. So
+the functions here compare the end of each lease with the clock.
 """
 
 from __future__ import annotations
@@ -20,153 +20,204 @@ import heapq
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from itertools import filterfalse, islice
+from typing import Final, NamedTuple
 
 from streamfw.broker import QueueStatus
 from streamfw.brokerkit.ages import end_of_delay
 from streamfw.brokerkit.leases.rows import Claim
-from streamfw.brokerkit.suspects import ALONE
+from streamfw.brokerkit.suspects import ALONE, is_suspect
 from streamfw.contracts.administration import RetryingMessage
-from streamfw.contracts.logs import OFFSET_BITS, OFFSET_MASK, ReadableLog, SharedDelivery
+from streamfw.contracts.logs import OFFSET_BITS, OFFSET_MASK, ReadableLog, SharedDelivery, Survey
 from streamfw.contracts.store.journals import JournalStore
 
+from .backlog import Backlog
 from .replica import Replica
+from .state_machine import Lease
+
+# The most bytes of one read. The log leaves out the records that do not fit.
+_MAX_STATUS_BYTES: Final = 64 * 1024**2
+_MAX_LISTING_BYTES: Final = 1024**3
+
+
+class LeasedMessages(NamedTuple):
+    """The messages in a group's leases, by their state."""
+
+    expired: list[int]  # the addresses whose claim or retry delay has ended, so that they wait again
+    retrying: list[int]  # the addresses that wait for a retry
+    claimed_count: int
+
+
+class _Suspect(NamedTuple):
+    """A message that may have crashed its process. The defaults stand for no message."""
+
+    crashes: int = 0
+    message_id: str = ""
 
 
 @asynccontextmanager
 async def inspect_group(log: ReadableLog, store: JournalStore, group: str) -> AsyncIterator[Replica]:
     """Yield a loaded replica, and close the log afterwards. Raises `Removed` for an unknown group."""
     try:
-        # False: do not create the journal if it is missing.
-        replica = Replica(await store.open_journal(log.identity, group, False), f"group {group!r} of {log.name!r}")
+        journal = await store.open_journal(log.identity, group, False)  # False: do not create a missing journal
+        replica = Replica(journal, f"group {group!r} of {log.name!r}")
         await replica.load()
         yield replica
     finally:
         await log.close()
 
 
-def classify_leased(replica: Replica) -> tuple[list[int], list[int], int]:
-    """Sort the leased messages by their state, and return three results.
-
-    These are the addresses whose lease has expired, the addresses that wait for a retry, and the number of claimed
-    messages.
-    """
+def classify_leased(replica: Replica) -> LeasedMessages:
+    """Sort the leased messages by the state that they have now."""
     now = asyncio.get_running_loop().time()
     expired: list[int] = []
     retrying: list[int] = []
     for lease in replica.machine.leases.values():
-        if replica.to_loop_time(lease.until) <= now:
+        if _has_expired(replica, lease, now):
             expired += lease.addresses
         elif lease.kind != "claimed":
             retrying += lease.addresses
-    return expired, retrying, replica.machine.leased - len(expired) - len(retrying)
+    return LeasedMessages(expired, retrying, claimed_count=replica.machine.leased - len(expired) - len(retrying))
+
+
+def _has_expired(replica: Replica, lease: Lease, now: float) -> bool:
+    """Return whether a lease has ended by the loop's time `now`."""
+    return replica.to_loop_time(lease.until) <= now
+
+
+async def _read_records(log: ReadableLog, addresses: list[int], max_bytes: int) -> list[SharedDelivery]:
+    """Return the records at these addresses that the log still has, without claiming them."""
+    if not addresses:
+        return []
+    no_claim = Claim(token=0, until=0.0)  # every record needs one
+    return [record for record in await log.read(addresses, no_claim, max_bytes) if record is not None]
+
+
+# -- the status
 
 
 async def group_status(log: ReadableLog, replica: Replica, group: str) -> QueueStatus:
     """Count the messages of a group. Gaps in the part of the log that is not indexed count as messages."""
-    ready, delayed, age = await log.pending()  # messages that are not in the log yet
+    ready_before_log, delayed_before_log, age_before_log = await log.pending()  # these have no address yet
     backlog = replica.machine.backlog
-    # 0: scan nothing, and only find the bounds.
-    survey = await log.survey(dict(backlog.scanned), replica.machine.epoch, 0)
-    unindexed = [range(max(start, backlog.scan_position(end >> OFFSET_BITS)), end) for start, end in survey.bounds]
-    expired, retrying, claimed = classify_leased(replica)
-    waiting = (
-        backlog.waiting
-        + sum(parked.count for parked in backlog.parked.values())
-        + len(expired)
-        + sum(map(len, unindexed))
-    )
-    age = max(
-        age,
-        _age_of_tried(replica),
-        await _age_of_untried(log, replica, [addresses[0] for addresses in unindexed if addresses]),
-    )
-    crashes, crashed = await _worst_suspect(log, replica)
-    # The present subscribers, and the seconds since the last one left.
-    consumers, unread = await replica.journal.attendance()
-    if unread:  # Processes of earlier releases report no presence, so the last row counts too.
-        unread = min(unread, asyncio.get_running_loop().time() - replica.to_loop_time(replica.machine.now))
+    survey = await log.survey(dict(backlog.scanned), replica.machine.epoch, 0)  # scans no records, but has the bounds
+
+    unindexed = _unindexed_ranges(backlog, survey)
+    leased = classify_leased(replica)
+    parked_count = sum(parked.count for parked in backlog.parked.values())
+    unindexed_count = sum(map(len, unindexed))
+    waiting = ready_before_log + unindexed_count + backlog.waiting + parked_count + len(leased.expired)
+
+    oldest = max(age_before_log, _age_of_tried(replica), await _age_of_untried(log, replica, unindexed))
+    suspect = await _worst_suspect(log, replica)
+    consumers, unread_seconds = await replica.journal.attendance()
+    if unread_seconds:
+        # Processes of earlier releases report no presence. But a row in the journal shows that one was there.
+        since_last_row = asyncio.get_running_loop().time() - replica.to_loop_time(replica.machine.now)
+        unread_seconds = min(unread_seconds, since_last_row)
     return QueueStatus(
         name=log.name,
         group=group,
-        waiting=waiting + ready,
-        delayed=delayed + len(retrying),
-        in_work=claimed,
-        oldest=age,
+        waiting=waiting,
+        delayed=delayed_before_log + len(leased.retrying),
+        in_work=leased.claimed_count,
+        oldest=oldest,
         consumers=consumers,
-        unread=unread,
+        unread=unread_seconds,
         paused=survey.paused,
-        crashes=crashes,
-        crashed=crashed,
+        crashes=suspect.crashes,
+        crashed=suspect.message_id,
     )
 
 
-def _age_of_tried(replica: Replica) -> float:
-    """Return the greatest age in seconds of the messages that wait for a redelivery.
+def _unindexed_ranges(backlog: Backlog, survey: Survey) -> list[range]:
+    """Return the addresses that are not indexed yet, as one range for each partition that has any."""
+    ranges: list[range] = []
+    for start, end in survey.bounds:
+        partition = end >> OFFSET_BITS
+        first = max(start, backlog.scan_position(partition))  # the log may have dropped records that were not indexed
+        if first < end:
+            ranges.append(range(first, end))
+    return ranges
 
-    For a message that was requeued before the last snapshot, only the time of its first claim is known.
-    """
+
+def _age_of_tried(replica: Replica) -> float:
+    """Return the greatest age in seconds of the messages that wait for a redelivery."""
     machine = replica.machine
     now = asyncio.get_running_loop().time()
     # The messages of an expired lease wait since its end. A lease that ends in the future gives no age.
     waiting_since = [lease.until for lease in machine.leases.values()]
     for address, tried in machine.tried.items():
-        if not tried.lease:  # It waits in the backlog.
-            # The default converts the store's time of the first claim to the machine's time.
-            waiting_since.append(machine.requeued_at.get(address, machine.now - (machine.wall - tried.first)))
-    return max(0.0, now - replica.to_loop_time(min(waiting_since))) if waiting_since else 0.0
+        if tried.lease:
+            continue
+        if address in machine.requeued_at:
+            waiting_since.append(machine.requeued_at[address])
+        else:
+            # It was requeued before the snapshot, which does not store when. So its age counts from its first claim.
+            since_first_claim = machine.wall - tried.first  # both by the store's clock
+            waiting_since.append(machine.now - since_first_claim)
+    if not waiting_since:
+        return 0.0
+    return max(0.0, now - replica.to_loop_time(min(waiting_since)))
 
 
-async def _age_of_untried(log: ReadableLog, replica: Replica, first_unindexed: list[int]) -> float:
-    """Return the greatest age in seconds of the other waiting messages.
+async def _age_of_untried(log: ReadableLog, replica: Replica, unindexed: list[range]) -> float:
+    """Return the greatest age in seconds of the messages that wait for their first delivery.
 
-    `first_unindexed` has the first address of each partition that is not indexed yet.
+    Only the log knows their times. It appends in order, so one record of each partition is enough: its lowest address.
     """
     machine = replica.machine
-    candidates = list(first_unindexed)
+    candidates = [addresses.start for addresses in unindexed]
     for key in machine.backlog.keys.values():
-        candidates += islice(filterfalse(machine.tried.__contains__, key.waiting), 1)  # the key's first untried address
-    # Keep the lowest address of each partition, which is the last one to be assigned.
-    oldest_by_partition = {address >> OFFSET_BITS: address for address in sorted(candidates, reverse=True)}
-    records = await log.read(list(oldest_by_partition.values()), Claim(0, 0.0), 1 << 26) if oldest_by_partition else ()
-    return max(
-        [time.time() - (end_of_delay(record) or record.timestamp) for record in records if record is not None],
-        default=0.0,
-    )
+        for address in key.waiting:
+            if address not in machine.tried:
+                candidates.append(address)
+                break
+    # The addresses descend, so a lower one replaces each higher one of its partition.
+    lowest_by_partition = {address >> OFFSET_BITS: address for address in sorted(candidates, reverse=True)}
+
+    records = await _read_records(log, list(lowest_by_partition.values()), _MAX_STATUS_BYTES)
+    due_times = [end_of_delay(record) or record.timestamp for record in records]
+    if not due_times:
+        return 0.0
+    return time.time() - min(due_times)
 
 
-async def _worst_suspect(log: ReadableLog, replica: Replica) -> tuple[int, str]:
-    """Return the most crashes of any one message, and its id, or `(0, "")` if none has more than one.
-
-    These are `QueueStatus.crashes` and `QueueStatus.crashed`. An expired lease counts as a crash.
-    """
+async def _worst_suspect(log: ReadableLog, replica: Replica) -> _Suspect:
+    """Return the message that was in the most crashes, if they are enough to suspect it."""
     machine = replica.machine
     now = asyncio.get_running_loop().time()
-    max_crashes = 0
-    suspect = 0
+    most_crashes = 0
+    worst_address = 0
     for address, tried in machine.tried.items():
-        has_expired = tried.claim and replica.to_loop_time(machine.leases[tried.lease].until) <= now
-        # `recovered` counts the expired claims. It has `ALONE` added if the message ran alone in its process, which `%`
-        # removes.
-        if (crashes := tried.recovered % ALONE + bool(has_expired)) > max_crashes:
-            max_crashes = crashes
-            suspect = address
-    if max_crashes > 1 and (record := (await log.read([suspect], Claim(0, 0.0), 1 << 26))[0]) is not None:
-        return max_crashes, record.message_id
-    return 0, ""
+        crashes = tried.recovered % ALONE  # The rest says whether it ran alone; see `streamfw.brokerkit.suspects`.
+        if tried.claim and _has_expired(replica, machine.leases[tried.lease], now):
+            crashes += 1  # The state has not counted this one yet.
+        if crashes > most_crashes:
+            most_crashes = crashes
+            worst_address = address
+    if not is_suspect(most_crashes):
+        return _Suspect()
+
+    records = await _read_records(log, [worst_address], _MAX_STATUS_BYTES)
+    if not records:  # The log has dropped it.
+        return _Suspect()
+    return _Suspect(most_crashes, records[0].message_id)
+
+
+# -- lists of messages
 
 
 async def waiting_messages(log: ReadableLog, replica: Replica, limit: int) -> list[SharedDelivery]:
     """Return the first waiting messages of a group. Those that wait for a retry come last."""
     machine = replica.machine
     survey = await log.survey(dict(machine.backlog.scanned), machine.epoch, limit)
-    addresses, retrying, _ = classify_leased(replica)  # The first result is the addresses with an expired lease.
-    addresses += [address for key in machine.backlog.keys.values() for address in key.waiting[:limit]]
-    addresses += [address for scan in survey.scans for _, address in scan.records()]
-    # The lowest offsets, whatever their partition.
-    addresses = (heapq.nsmallest(limit, addresses, key=OFFSET_MASK.__and__) + retrying)[:limit]
-    records = await log.read(addresses, Claim(0, 0.0), 1 << 30) if addresses else ()
-    messages = [record for record in records if record is not None]
+    leased = classify_leased(replica)
+    indexed = [address for key in machine.backlog.keys.values() for address in key.waiting[:limit]]
+    unindexed = [address for scan in survey.scans for _, address in scan.records()]
+    # Sort by offset. By address, the first partition alone would fill the list.
+    due = heapq.nsmallest(limit, leased.expired + indexed + unindexed, key=lambda address: address & OFFSET_MASK)
+
+    messages = await _read_records(log, (due + leased.retrying)[:limit], _MAX_LISTING_BYTES)
     for message in messages:
         message.attempt = machine.tried[message.id].attempts if message.id in machine.tried else 0
     return messages
@@ -176,16 +227,14 @@ async def retrying_messages(log: ReadableLog, replica: Replica, limit: int) -> l
     """Return the first messages that wait for a retry. They lack their last error, which the journal does not store."""
     machine = replica.machine
     now = asyncio.get_running_loop().time()
-    retry_leases = {
-        address: lease
-        for lease in machine.leases.values()
-        if lease.kind != "claimed" and replica.to_loop_time(lease.until) > now
-        for address in lease.addresses
-    }
-    addresses = heapq.nsmallest(limit, retry_leases)
-    messages = []
-    for record in filter(None, await log.read(addresses, Claim(0, 0.0), 1 << 30) if addresses else ()):
-        lease = retry_leases[record.id]
+    lease_by_address: dict[int, Lease] = {}
+    for lease in machine.leases.values():
+        if lease.kind != "claimed" and not _has_expired(replica, lease, now):
+            lease_by_address |= dict.fromkeys(lease.addresses, lease)
+
+    messages: list[RetryingMessage] = []
+    for record in await _read_records(log, heapq.nsmallest(limit, lease_by_address), _MAX_LISTING_BYTES):
+        lease = lease_by_address[record.id]
         tried = machine.tried[record.id]
         messages.append(
             RetryingMessage(
