@@ -4,8 +4,9 @@ The rules for leases are shared with the SQL brokers, in `streamfw.brokerkit.lea
 *rows*, and this class is that table for a stream. A row is a stream entry that is *pending*: claimed by a consumer of
 the group, and not yet acknowledged. Its idle time is the age of its lease.
 
-Most methods run one of the Lua `scripts`, which explains them. A retry is a *copy* of the entry in the group's own
-stream, whose ids have a "+" in front. A *sweep* takes entries away from dead consumers, and trims finished ones.
+Most methods run one of the Lua `scripts`, which explains them and lists their arguments. A group reads two streams: the
+*shared* stream of its name, and its *own* stream. A retry is a *copy* of the entry in the own stream, whose ids have a
+"+" in front. A *sweep* takes entries away from dead consumers, and trims finished ones.
 """
 
 from __future__ import annotations
@@ -34,6 +35,10 @@ from .renewals import RenewalSender
 
 _MIN_PLAIN_ACKS: Final = 32  # from so many entries on, `acknowledge` uses no script
 _MAX_ACKS_PER_SCRIPT: Final = 2000  # entries of one script; Lua passes at most 8,000 arguments to a command
+_OWN_STREAM_PREFIX: Final = b"+"
+# Stands for the server's present, because the scripts treat any later time as the present. Lua's numbers are doubles,
+# which are exact up to this value.
+_SERVER_NOW_MS: Final = 2**53
 
 
 class ClaimedEntry(LeasedDelivery, gc=False, kw_only=True):
@@ -59,13 +64,20 @@ class ClaimedEntry(LeasedDelivery, gc=False, kw_only=True):
         return self.returned_at_ms / 1000
 
 
-def _due_since(row: ClaimedEntry) -> int:
-    """Return since when a released entry counts as due, in milliseconds, or 0 for the time at which it was added.
+def _due_since_ms(row: ClaimedEntry) -> int:
+    """Return since when a released entry counts as due, or 0 for the time at which it was added."""
+    if row.interrupted:
+        return _SERVER_NOW_MS
+    return row.returned_at_ms
 
-    An interrupted entry is due from now on. That is passed as a time far in the future, which the scripts replace by
-    the server's present.
+
+def _needs_ack_script(rows: Sequence[ClaimedEntry]) -> bool:
+    """Return whether ``XACK`` on the shared stream is not enough to acknowledge these entries.
+
+    Only the script deletes an entry's count of recoveries, and reaches the own stream.
     """
-    return 2**53 if row.interrupted else row.returned_at_ms
+    # A list costs less than a generator, which Python resumes for each entry.
+    return bool([row for row in rows if row.recovered or row.id[:1] == _OWN_STREAM_PREFIX])
 
 
 class PendingEntries:
@@ -82,147 +94,204 @@ class PendingEntries:
         self._client = client
         self._subscription = subscription
         self._trim = int(settings.trim)  # 1 if finished entries are removed from the stream
-        self.keys = tuple(map(client.key, group_keys(subscription.name, subscription.group)))  # as on the server
+        self._group = to_bytes(subscription.group)
+        self._consumer = f"{subscription.member or 'streamfw'}-{secrets.token_hex(6)}"
+        # In a cluster, keys have a prefix. The client adds it for a script, but a plain command must take `keys`.
         self._script_keys = script_keys(subscription.name, subscription.group)
-        self._group_and_consumer = (
-            to_bytes(subscription.group),
-            f"{subscription.member or 'streamfw'}-{secrets.token_hex(6)}",
-        )
+        self.keys = tuple(map(client.key, group_keys(subscription.name, subscription.group)))
+        self._shared_stream = self.keys[0]
+
         term = term_of(settings.lease)
-        # The lease's stored duration, and how long this consumer counts as present after a sign of life.
-        self._timeouts_ms = math.ceil(term * 1000), math.ceil(max(term, 3 * settings.poll) * 1000)
+        self._lease_ms = math.ceil(term * 1000)
+        # How long this consumer counts as present after a sign of life. An idle one gives a sign only when it polls.
+        self._presence_ms = math.ceil(max(term, 3 * settings.poll) * 1000)
         self._renewals = RenewalSender(client, term)
-        self._clock_ahead = math.inf  # the server's clock minus the monotonic one, in ms, or a little more
         self.epoch = 0  # counts the calls of `join`; the server ignores a claim with an older number
         self.claim_lock = asyncio.Lock()  # held while a claim that can take released entries is under way
-        self.other_processes = 0  # processes of the group besides this one, at the last sweep
-        self._groups: list[bytes] = []  # the stream's groups that streamfw has made, at the last sweep
-        # All its groups; the next sweep checks which of them are streamfw's.
-        self._all_groups = [self._group_and_consumer[0]]
+
+        # The findings of the last sweep.
+        self.other_processes = 0  # processes of the group besides this one
+        self._all_groups = [self._group]  # the groups of the shared stream
+        self._streamfw_groups: list[bytes] = []  # those of them that streamfw has made
+        self._clock_offset_ms: float | None = None  # the server's clock minus the monotonic one, or a little more
 
     async def run(self, script: Script, *arguments: Argument, keys: Sequence[bytes] = ()) -> Any:
-        """Run one of `scripts`. `keys`: its further keys."""
-        return await self._client.run(script, (*self._script_keys, *keys), *self._group_and_consumer, *arguments)
+        """Run one of `scripts` for this group and consumer. `keys`: its further keys."""
+        return await self._client.run(script, (*self._script_keys, *keys), self._group, self._consumer, *arguments)
+
+    # -- the group
 
     async def join(self, keep: Iterable[RowId], expired: bool = False) -> None:
-        """Register the group and this consumer, and release the consumer's entries that are not in `keep`. With
-        `expired`, they count as if their lease had expired.
+        """Register the group and this consumer, and release the consumer's entries that are not in `keep`.
 
-        A group that the server has lost starts again at the beginning, because other groups may have been quicker. The
-        other groups are created with it, so that they miss nothing, however late their processes return.
+        With `expired`, those entries count as if their lease had expired. A group that the server has lost starts again
+        at the beginning, because other groups may have been quicker.
         """
-        if len(self._groups) > 1:
-            stream = self._script_keys[0]
-            # 1: if the stream has no groups, the server has lost them.
-            await self._client.run(scripts.FIRST_GROUPS, (stream, UNTRIMMED_PREFIX + stream), 1, *self._groups)
+        if len(self._streamfw_groups) > 1:
+            await self._restore_lost_groups()
+
+        has_joined_before = self.epoch > 0  # If the group is missing now, it is not new, but was lost.
         self.epoch += 1
-        flags = int(self.epoch > 1), int(expired)  # whether the group has existed before
-        # A result means that the name is a channel.
-        if await self.run(scripts.JOIN, self.epoch, *self._timeouts_ms, *flags, *cast("Iterable[bytes]", keep)):
+        is_channel = await self.run(
+            scripts.JOIN,
+            self.epoch,
+            self._lease_ms,
+            self._presence_ms,
+            int(has_joined_before),
+            int(expired),
+            *cast("Iterable[bytes]", keep),
+        )
+        if is_channel:
             name = self._subscription.name
             raise BrokerRefused(
                 f"{name!r} is a channel at {self._client.server}: subscribe to Channel({name!r}), or make it a plain "
                 "name again with `streamfw forget`"
             )
 
+    async def _restore_lost_groups(self) -> None:
+        """Create all known groups again if the stream has none, because the server has lost its data.
+
+        So the other groups miss nothing, however late their processes return.
+        """
+        stream = self._script_keys[0]
+        were_lost = 1
+        await self._client.run(
+            scripts.FIRST_GROUPS, (stream, UNTRIMMED_PREFIX + stream), were_lost, *self._streamfw_groups
+        )
+
     async def sweep(self) -> None:
         """Release the expired entries of the group, trim the stream, and record its groups and processes.
 
-        The script needs the keys of all groups in advance. So it runs a second time if the groups have changed.
+        A group is streamfw's if it has an own stream. A script must be given its keys in advance, so it can check that
+        only for the groups that the previous sweep has found. If it finds others, it runs a second time.
         """
-        for _ in range(2):
-            known_groups = self._all_groups
-            own_streams = [group_keys(self._subscription.name, to_text(group))[1] for group in known_groups]
-            sent_at_ms = 1000 * time.monotonic()
-            # The last argument is the estimated time on the server, by which the script notices that it was delayed.
-            arguments = self.epoch, *self._timeouts_ms, self._trim, int(min(sent_at_ms + self._clock_ahead, 2**53))
-            if groups := await self.run(scripts.SWEEP, *arguments, *known_groups, keys=own_streams):
-                self._all_groups, self._groups, self.other_processes, now = groups
-                self._clock_ahead = now - sent_at_ms
-            if self._all_groups == known_groups:
-                return
+        known_groups = self._all_groups
+        await self._sweep_once(known_groups)
+        if self._all_groups != known_groups:
+            await self._sweep_once(self._all_groups)
+
+    async def _sweep_once(self, groups: list[bytes]) -> None:
+        """Run `scripts.SWEEP`, which also checks which of these `groups` are streamfw's, and record its findings."""
+        own_streams = [group_keys(self._subscription.name, to_text(group))[1] for group in groups]
+        sent_at_ms = 1000 * time.monotonic()
+        # From the time of sending, the script sees whether an outage has delayed it. It then spares the leases that
+        # have expired meanwhile, because their renewals were delayed too.
+        if self._clock_offset_ms is None:
+            sent_at_on_server_ms = _SERVER_NOW_MS
+        else:
+            sent_at_on_server_ms = int(sent_at_ms + self._clock_offset_ms)
+
+        findings = await self.run(
+            scripts.SWEEP,
+            self.epoch,
+            self._lease_ms,
+            self._presence_ms,
+            self._trim,
+            sent_at_on_server_ms,
+            *groups,
+            keys=own_streams,
+        )
+        if findings:  # There are none if the group is missing.
+            self._all_groups, self._streamfw_groups, self.other_processes, server_time_ms = findings
+            self._clock_offset_ms = server_time_ms - sent_at_ms
 
     async def leave(self) -> None:
         """Release all entries, and remove the consumer."""
-        # Pairs of id and time, flattened.
-        times = [part for row in self.out.rows.values() if _due_since(row) for part in (row.id, _due_since(row))]
-        await self.run(scripts.LEAVE, self._trim, *times)
+        ids_and_due_times: list[Argument] = []
+        for row in self.out.rows.values():
+            due_since_ms = _due_since_ms(row)
+            if due_since_ms:
+                ids_and_due_times += (row.id, due_since_ms)
+        await self.run(scripts.LEAVE, self._trim, *ids_and_due_times)
 
     async def read(self, count: int) -> list[tuple[bytes, list[bytes]]]:
-        """Claim new entries of the stream, without a script."""
+        """Claim new entries of the shared stream, without a script. Return the id and the fields of each."""
         reply = await self._client.call(
-            "XREADGROUP", "GROUP", *self._group_and_consumer, "COUNT", count, "STREAMS", self.keys[0], ">"
+            "XREADGROUP", "GROUP", self._group, self._consumer, "COUNT", count, "STREAMS", self._shared_stream, ">"
         )
-        return reply[0][1] if reply else []
+        if not reply:
+            return []
+        _stream, entries = reply[0]
+        return cast("list[tuple[bytes, list[bytes]]]", entries)
 
-    async def _run_hold(self, action: str, values: Iterable[tuple[Argument, ...]]) -> set[RowId]:
-        """Run `scripts.RENEW`, which also stores what `action` names. `values` has the arguments for each entry.
-
-        Returns the ids of the entries that are still ours.
-        """
-        return set(await self.run(scripts.RENEW, action, *[part for pair in values for part in pair]))
+    # -- entries that stay claimed
 
     async def renew(self, rows: Sequence[ClaimedEntry]) -> Collection[RowId]:
         """Extend the leases of these entries, and return the ids of those that are still ours."""
-        pairs = [part for row in rows for part in (row.id, 0)]  # the script takes pairs; the 0 is unused
-        return set(await self._renewals.run(scripts.RENEW, self._script_keys, *self._group_and_consumer, "", *pairs))
+        # The script reads an id and a value for each entry. It stores nothing here, so it ignores the values.
+        stores_nothing = ""
+        ids_and_values: list[Argument] = []
+        for row in rows:
+            ids_and_values += (row.id, 0)
+        owned_ids = await self._renewals.run(
+            scripts.RENEW, self._script_keys, self._group, self._consumer, stores_nothing, *ids_and_values
+        )
+        return set(owned_ids)
 
-    find_owned = renew  # Without locks, a renewal also answers these three questions of `TableStatements`.
+    # A renewal tells which entries are still ours. The other two questions of `TableStatements` come up only after a
+    # lock or a missed acknowledgement, and neither happens here.
+    find_owned = renew
     find_existing = renew
     find_unlocked = renew
 
     async def store_recovered(self, row: ClaimedEntry, recovered: int) -> None:
-        """Store the entry's count of recoveries, which are its possible crashes."""
-        await self._run_hold("recovered", [(row.id, recovered)])
+        """Store the entry's count of recoveries, which are its possible crashes. That also renews its lease."""
+        await self.run(scripts.RENEW, "recovered", row.id, recovered)
 
     async def store_attempts(self, rows: Sequence[ClaimedEntry]) -> None:
-        """Store the attempt, the delay and the error of retries that wait in this process, so that another process can
-        continue them.
+        """Store the attempt, the delay and the error of retries that wait in this process, and renew their leases.
+
+        So another process can continue them after a crash.
         """
-        retries = []
-        for row in [row for row in rows if not row.lost]:
+        arguments: list[Argument] = []
+        for row in rows:
+            if row.lost:
+                continue
+            delivery_count = row.attempt - row.earlier_attempts  # Redis counts only the deliveries of this copy
             delay_ms = math.ceil(self._subscription.pump.pause_left(row) * 1000)
             held_key = b""
             if row.key is not None and self._subscription.retries_hold_key:
-                held_key = b"k" + to_bytes(row.key)  # later entries of this key must wait too
-            retries.append((row.id, row.attempt - row.earlier_attempts, delay_ms, held_key, row.last_error))
-        await self._run_hold("count", retries)
+                held_key = b"k" + to_bytes(row.key)  # Later entries of this key wait too. "k" tells it from an id.
+            arguments += (row.id, delivery_count, delay_ms, held_key, row.last_error)
+        await self.run(scripts.RENEW, "count", *arguments)
 
-    async def _acknowledge(self, ids: Sequence[bytes]) -> int:
-        count = 0
-        for first in range(0, len(ids), _MAX_ACKS_PER_SCRIPT):
-            count += await self.run(scripts.ACK, self._trim, *ids[first : first + _MAX_ACKS_PER_SCRIPT])
-        return count
+    # -- settling
 
     async def acknowledge(self, rows: Sequence[ClaimedEntry]) -> int:
         """Acknowledge entries. That works whichever consumer has them, so none is missed.
 
-        Many are sent without a script, and the next sweep trims them.
+        Many are sent without a script, which costs the server less. The next sweep then trims them.
         """
-        ids = [row.id for row in rows if not row.recovered]
-        # A plain XACK suffices if no entry has a count of recoveries to delete, and none is from the own stream. "+"
-        # sorts before digits.
-        if len(rows) == len(ids) >= _MIN_PLAIN_ACKS and not min(ids).startswith(b"+"):
+        ids = [row.id for row in rows]
+        if len(rows) >= _MIN_PLAIN_ACKS and not _needs_ack_script(rows):
             for part in split_into_parts(ids, MAX_ARGUMENTS):
-                await self._client.call("XACK", self.keys[0], self._group_and_consumer[0], *part)
+                await self._client.call("XACK", self._shared_stream, self._group, *part)
         else:
-            await self._acknowledge([row.id for row in rows])
+            await self._acknowledge_by_script(ids)
         return len(rows)
+
+    async def _acknowledge_by_script(self, ids: Sequence[bytes]) -> int:
+        """Acknowledge entries of both streams, and return how many were pending."""
+        count = 0
+        for first in range(0, len(ids), _MAX_ACKS_PER_SCRIPT):
+            count += await self.run(scripts.ACK, self._trim, *ids[first : first + _MAX_ACKS_PER_SCRIPT])
+        return count
 
     async def remove_late_successes(self, rows: Mapping[RowId, Version]) -> tuple[int, Collection[RowId]]:
         """Acknowledge entries whose handlers have succeeded after their lease was lost.
 
         Return their number, and no ids that stay.
         """
-        return await self._acknowledge(cast("list[bytes]", list(rows))), ()
+        return await self._acknowledge_by_script(cast("list[bytes]", list(rows))), ()
 
     async def write(
         self, updates: Sequence[RowUpdate[ClaimedEntry]], timeout: float | None = None
     ) -> Collection[RowId]:
         """Settle entries with one script, and return the ids of those that were still ours.
 
-        A release may be repeated after a failure. It then waits until no claim is under way, because that claim may
-        take the same entry again for the same consumer.
+        A release is repeated if its reply was lost, although it may have taken effect. A claim that is under way may
+        then have taken the same entry again, and the server cannot tell the two claims of one consumer apart. So a
+        repeat waits for that claim, whose entries `_write` then finds in `out` and leaves alone.
         """
         if any(update.row.was_released for update in updates):
             async with self.claim_lock:
@@ -231,29 +300,45 @@ class PendingEntries:
 
     async def _write(self, updates: Sequence[RowUpdate[ClaimedEntry]]) -> Collection[RowId]:
         arguments: list[Argument] = []
-        dead_letter_keys: list[bytes] = []
-        for row, kind, after, outcome in updates:
-            if self.out.rows.get(row.id, row) is not row:  # it was lost, and this source has claimed it again
+        dead_letter_keys: list[bytes] = []  # The script gets this key only if it needs it.
+        for update in updates:
+            row = update.row
+            is_claimed_again = self.out.rows.get(row.id, row) is not row
+            if is_claimed_again:  # The entry now belongs to a newer delivery in this process.
                 continue
-            if kind == DEAD:
-                dead_letter_keys = [to_bytes(self._subscription.dead_letter or "")]
-                headers = dead_letter_headers_of(row, outcome, self._subscription.group, self._subscription.dead_letter)
-                action = "dead"
-                copy = fields_of(row, row.stored, headers)
-            elif kind == DONE:
-                action = "drop"
-                copy = []
-            elif kind == BACK:
-                action = "release"
-                copy = []
+            if update.action == BACK:
                 row.was_released = True
-            else:  # RETRY, or DEFER, which does not count the attempt
-                action = "retry"
-                copy = fields_of(row, row.stored, row.headers, row.attempt - (kind != RETRY))
-                copy += (ERROR_FIELD, to_bytes(row.last_error)) if row.last_error else ()
-            time_ms = _due_since(row) if kind == BACK else math.ceil(after * 1000)
-            arguments += (row.id, action, time_ms, len(copy), *copy)
-        return set(await self.run(scripts.SETTLE, self._trim, len(dead_letter_keys), *arguments, keys=dead_letter_keys))
+            elif update.action == DEAD:
+                dead_letter_keys = [to_bytes(self._subscription.dead_letter or "")]
+            arguments += self._settle_arguments(update)
+
+        has_dead_letters = int(bool(dead_letter_keys))
+        return set(await self.run(scripts.SETTLE, self._trim, has_dead_letters, *arguments, keys=dead_letter_keys))
+
+    def _settle_arguments(self, update: RowUpdate[ClaimedEntry]) -> tuple[Argument, ...]:
+        """Return the arguments of `scripts.SETTLE` for one entry.
+
+        They are its id, the outcome, a time, the number of fields of its copy, and those fields.
+        """
+        row = update.row
+        if update.action == BACK:
+            return row.id, "release", _due_since_ms(row), 0
+        delay_ms = math.ceil(update.delay * 1000)
+        if update.action == DONE:
+            return row.id, "drop", delay_ms, 0
+        if update.action == DEAD:
+            subscription = self._subscription
+            headers = dead_letter_headers_of(row, update.outcome, subscription.group, subscription.dead_letter)
+            copy = fields_of(row, row.stored, headers)
+            return row.id, "dead", delay_ms, len(copy), *copy
+
+        used_attempts = row.attempt if update.action == RETRY else row.attempt - 1  # `DEFER` does not count this one
+        copy = fields_of(row, row.stored, row.headers, used_attempts)
+        if row.last_error:
+            copy += (ERROR_FIELD, to_bytes(row.last_error))
+        return row.id, "retry", delay_ms, len(copy), *copy
+
+    # -- the rest of `TableStatements`
 
     async def read_body_sizes(self, rows: Sequence[ClaimedEntry]) -> Mapping[RowId, int]:
         return {row.id: len(row.body) for row in rows}
@@ -263,4 +348,8 @@ class PendingEntries:
 
     def classify_error(self, error: BrokerError) -> FailureType | None:
         """Return "cut" if the command may have taken effect, "refused" for a permanent refusal, and else None."""
-        return "cut" if isinstance(error, Cut) else "refused" if isinstance(error, BrokerRefused) else None
+        if isinstance(error, Cut):
+            return "cut"
+        if isinstance(error, BrokerRefused):
+            return "refused"
+        return None

@@ -60,7 +60,7 @@ async def test_a_lost_delivery_does_not_settle_the_next_one_of_its_process(own_r
 async def test_a_join_that_arrives_late_releases_nothing(own_redis, client):
     async with member(own_redis) as one:
         pending = one.source._pending
-        late = pending.epoch, *pending._timeouts_ms, 0, 0
+        late = pending.epoch, pending._lease_ms, pending._presence_ms, 0, 0
         await one.source.reopen()
         await one.send("orders", b"x")
         await one.take(1)
