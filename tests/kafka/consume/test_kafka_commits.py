@@ -46,7 +46,7 @@ class Server:
 
 
 class Owner(Membership):
-    """A process that takes over at the committed offset, and reads as `KafkaSource` does."""
+    """A process that takes over at the committed offset, and reads as `RecordReader` does."""
 
     def __init__(self, server, name, manual=False):
         super().__init__(server, SUBSCRIPTION, SETTINGS, start_offsets=None, is_manual=manual)
@@ -164,7 +164,10 @@ async def test_a_long_pause_leaves_its_offset_only_with_an_equal_copy(failure):
     opening = SimpleNamespace(settings=settings, subscription=SUBSCRIPTION, retry_topic_name=TP.topic, publish=publish)
     owner.rebalance_count, owner.consumer.has_buffered = 0, lambda tp: True
     LongDelayRewriter(waiting, opening).check(owner)
+    assert owner.committer.is_rewriting
     await owner.committer.wait_for_rewrite(PATIENCE)
+    assert not owner.committer.is_rewriting
+    assert owner.tasks.problem() is None, "the rewrite has raised nothing"
     assert [(copy.headers[ATTEMPT], copy.headers[NOT_BEFORE]) for copy in copies] == [("3", due)] * 2
     stay = [0, 1, 2, 3] if failure == "all copies" else [0, 2, 3]
     assert await owner.committer.commit()
