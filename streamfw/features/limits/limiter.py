@@ -229,9 +229,12 @@ class Limiter:
     def interrupt(self, close: bool = False) -> None:
         """End the wait of all workers, because the pump is paused or stops.
 
-        With `close`, later workers do not wait either.
+        With `close`, the limiter is closed until the next `open`, whatever pauses follow. It then parks no messages,
+        and a worker gives up if the store fails. Later workers still wait for their limits, because the drain of a log
+        handles the messages that keep its position from advancing.
         """
-        self._is_open = not close
+        if close:
+            self._is_open = False
         waiting_workers = self._waiting_workers
         self._waiting_workers = OrderedDict()
         for signal in waiting_workers:
@@ -335,7 +338,7 @@ class Limiter:
 
         See `Locks.reserve`.
         """
-        if not self._is_open or self._active_reservations is None:
+        if self._active_reservations is None:
             return set()
         now = asyncio.get_running_loop().time()
         # Ask the store only for the keys that are free in this process. A refusal gives the key's gates a delay.
@@ -355,14 +358,10 @@ class Limiter:
     async def acquire(self, message: Delivery | None = None, slot: WorkerState | None = None) -> bool:
         """Wait until the handler may start, and count it in all its gates. Workers are served in order.
 
-        Return False if the wait was interrupted, if the message has to wait for its key, or if the message has expired.
-        `slot` is the state of the calling worker. After True, call `release` when the handler ends. `message` is None
-        for a batch.
+        Return False if the wait was interrupted, if the message has to wait for its key or has expired, or if a drain
+        cannot wait any longer. `slot` is the state of the calling worker. After True, call `release` when the handler
+        ends. `message` is None for a batch.
         """
-        # A stopping pump waits for no limit of the whole subscriber. But with limits of keys alone, a drain can still
-        # finish the messages that keep a log's position from advancing.
-        if not self._is_open and self._gates:
-            return False
         self._forget_unused_keys(asyncio.get_running_loop().time())
 
         signal = Signal()
