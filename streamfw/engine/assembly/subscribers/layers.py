@@ -15,16 +15,16 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import NamedTuple, cast
 
-from streamfw.broker import Delivery, Source, Subscription
+from streamfw.broker import Broker, Delivery, Source, Subscription
 from streamfw.component import UsingSubscriber
 from streamfw.engine.assembly.built_app import AppDeclaration, BuiltSubscriber
 from streamfw.engine.assembly.calls.wrappers import dead_letter_publisher, in_own_task
 from streamfw.engine.assembly.compiled import Compiled, Handler
 from streamfw.engine.assembly.placement import actual_place
+from streamfw.engine.assembly.resources.brokers import system_of
 from streamfw.engine.assembly.resources.components import handler_layers, with_component_hooks
-from streamfw.engine.assembly.resources.transactions import TransactionSetup
+from streamfw.engine.assembly.resources.services import Services
 from streamfw.engine.assembly.transaction_plan import TransactionPlan
-from streamfw.engine.publishing.path import PublishPath
 from streamfw.engine.runtime.failure_streak import FailureStreak
 from streamfw.engine.runtime.lease_check import catch_refusals, with_lease_check
 from streamfw.engine.runtime.message_snapshots import with_restore
@@ -38,6 +38,7 @@ from streamfw.jobs.recorder import JobRecorder
 from streamfw.message import Message
 from streamfw.observe.logs import SubscriberLog
 from streamfw.observe.metrics import Histogram
+from streamfw.observe.promises import standing_of
 from streamfw.observe.tracing import SubscriberFacts
 from streamfw.outbox.relay import Relay
 from streamfw.outbox.tracked import Tracked
@@ -60,40 +61,40 @@ class _MiddlewareStack(NamedTuple):
 
 
 def build_layers(
+    services: Services,
     declaration: Declaration,
+    *,
     transaction: TransactionPlan,
     using: UsingSubscriber,
     call: Call,
     compiled: Compiled,
     handlers: Sequence[Handler],
     limiter: Limiter | None,
-    app: AppDeclaration,
-    transactions: TransactionSetup,
-    path: PublishPath,
-    broker_system: str,
     keeper: JobMonitor | None,
-    stores_attempts: bool,
     watches: list[FetchObserver],
     main_subscriber: BuiltSubscriber | None,
     model: BuiltSubscriber | None,
 ) -> tuple[Callable[[Callable[[], Source]], PumpPlan], Histogram | None]:
     """Return the function that makes the plan for a source, and the durations of the handler if they are measured.
 
-    `call` is the innermost call. `main_subscriber` is set for a dead-letter handler: the subscriber whose dead letters
-    it gets. The subscription of a template shares the compiled handlers, the durations and the names of spans with its
-    `model`.
-
+    - `using`: the subscriber as components see it, with its subscription and its middleware.
+    - `call`: the innermost call. `compiled` describes it.
+    - `handlers`: its only handler, or one for each case of a switch.
     - `limiter`: enforces its limits. `keeper`: writes the records of its jobs. Each is None if there are none.
-    - `stores_attempts`: the broker keeps the count of attempts across restarts.
     - `watches`: functions that inspect the fetched deliveries, to warn of mistakes.
+    - `main_subscriber`: for a dead-letter handler, the subscriber whose dead letters it gets.
+    - `model`: for the subscription of a template, the subscriber whose compiled handlers, durations and names of spans
+      it shares.
     """
+    app = services.app
+    broker = services.brokers[declaration.broker]
     subscription = using.subscription
     is_transactional = transaction.database is not None
     # A relay, which forwards an outbox, reports its own failures. It also forwards expired messages, because their
     # subscribers decide what expiry means.
     is_relay = any(isinstance(layer, Relay) for layer in declaration.middleware)
 
-    # The inner layers, from the inside out.
+    # The layers inside the transaction.
     stack = _stack_middleware(declaration, transaction, using, handlers, app, keeper, main_subscriber)
     call = _apply_middleware(call, stack, declaration, compiled)
     # While a layer waits, the message's lease may end, and another process may get it. The message must then not reach
@@ -113,7 +114,10 @@ def build_layers(
     log = SubscriberLog(declaration.where, subscription)
     streak = FailureStreak(log, declaration.batch is not None)  # counts failures in a row, for health
     policy = _make_policy(declaration, using, app, log, stack.recorder, None if is_relay else streak)
-    observe, durations = _make_observer(declaration, subscription, app, broker_system, model)
+    observe, durations = _make_observer(declaration, subscription, app, system_of(broker), model)
+    stores_attempts = _stores_attempts(broker, subscription)
+    transactions = services.transactions
+    path = services.paths[declaration.broker]
 
     def make_plan(source: Callable[[], Source]) -> PumpPlan:
         """Add the transaction and the outer layers, and return the plan for one pump.
@@ -291,6 +295,12 @@ def _make_observer(
         system=broker_system,
     )
     return app.observation.around_handler(facts, declaration.durations, shared_durations)
+
+
+def _stores_attempts(broker: Broker, subscription: Subscription) -> bool:
+    """Return whether the broker promises to keep the count of a message's attempts for this subscription."""
+    standing = standing_of(broker, subscription)  # the broker's exceptions to the promises
+    return standing.unknown is None and "count lasts" not in standing.exceptions
 
 
 def _limit_call(call: Call, limiter: Limiter, recorder: JobRecorder | None, batch: bool) -> Call:

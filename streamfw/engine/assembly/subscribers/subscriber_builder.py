@@ -37,7 +37,6 @@ from streamfw.engine.assembly.checks.source_advice import wildcard_warnings, wit
 from streamfw.engine.assembly.checks.switch_checks import check_switch
 from streamfw.engine.assembly.compiled import Compiled, Handler
 from streamfw.engine.assembly.findings import Findings
-from streamfw.engine.assembly.resources.brokers import system_of
 from streamfw.engine.assembly.resources.components import without_repeated_inboxes
 from streamfw.engine.assembly.resources.jobs import is_finished_type
 from streamfw.engine.assembly.resources.services import Services
@@ -49,7 +48,6 @@ from streamfw.features.limits.worker_quota import WorkerQuota
 from streamfw.features.scheduling.schedule import Schedule
 from streamfw.features.scheduling.scheduler import ScheduleEntry
 from streamfw.observe.logs import SubscriberLog
-from streamfw.observe.promises import standing_of
 from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.middleware import Call, Middleware
 from streamfw.vocabulary.template import Template
@@ -407,26 +405,22 @@ class SubscriberBuilder:
             middleware=tuple(self._middleware_of(declaration, transaction.requires_inbox)),
             marked=transaction.requires_inbox,
         )
+        keeper = None  # writes the records of its jobs; dead-letter handlers and templates have none
+        if declaration.letters_of is None and declaration.template is None:
+            keeper = services.jobs.keeper_of(declaration, transaction, compiled)
         make_plan, durations = build_layers(
+            services,
             declaration,
-            transaction,
-            using,
-            call,
-            compiled,
-            handlers,
-            resolved.limiter,
-            services.app,
-            services.transactions,
-            services.paths[declaration.broker],
-            system_of(services.brokers[declaration.broker]),
-            # The writer of job records. Dead-letter handlers and templates have no jobs.
-            None
-            if declaration.letters_of or declaration.template
-            else services.jobs.keeper_of(declaration, transaction, compiled),
-            _stores_attempts(services.brokers[declaration.broker], resolved.subscription),
-            watches_of(declaration, services.declared, self._selection),
-            main_subscriber,
-            model,
+            transaction=transaction,
+            using=using,
+            call=call,
+            compiled=compiled,
+            handlers=handlers,
+            limiter=resolved.limiter,
+            keeper=keeper,
+            watches=watches_of(declaration, services.declared, self._selection),
+            main_subscriber=main_subscriber,
+            model=model,
         )
         return BuiltSubscriber(
             declaration=declaration,
@@ -453,12 +447,6 @@ def _compiled_switch(dispatcher: SwitchDispatcher, cases: Sequence[Handler]) -> 
     components = {id(component): component for case in cases for component in case.compiled.components}
     borrows = {broker for case in cases for broker in case.compiled.borrows}
     return Compiled(call=dispatcher.call, names={}, body=None, components=list(components.values()), borrows=borrows)
-
-
-def _stores_attempts(broker: Broker, subscription: Subscription) -> bool:
-    """Return whether the broker promises to keep the count of a message's attempts for this subscription."""
-    standing = standing_of(broker, subscription)  # the broker's exceptions to the promises
-    return standing.unknown is None and "count lasts" not in standing.exceptions
 
 
 def _decoder_of_source(broker: Broker, subscription: Subscription, annotation: object) -> Callable[[Any], Any] | None:
