@@ -58,7 +58,7 @@ class _Suspect(NamedTuple):
 async def inspect_group(log: ReadableLog, store: JournalStore, group: str) -> AsyncIterator[Replica]:
     """Yield a loaded replica, and close the log afterwards. Raises `Removed` for an unknown group."""
     try:
-        journal = await store.open_journal(log.identity, group, False)  # False: do not create a missing journal
+        journal = await store.open_journal(log.identity, group, create=False)
         replica = Replica(journal, f"group {group!r} of {log.name!r}")
         await replica.load()
         yield replica
@@ -85,10 +85,10 @@ def _has_expired(replica: Replica, lease: Lease, now: float) -> bool:
 
 
 async def _read_records(log: ReadableLog, addresses: list[int], max_bytes: int) -> list[SharedDelivery]:
-    """Return the records at these addresses that the log still has, without claiming them."""
+    """Return the records at these addresses that the log still has, up to `max_bytes`, without claiming them."""
     if not addresses:
         return []
-    no_claim = Claim(token=0, until=0.0)  # every record needs one
+    no_claim = Claim(token=0, until=0.0)  # a placeholder, because the log returns deliveries, which need a claim
     return [record for record in await log.read(addresses, no_claim, max_bytes) if record is not None]
 
 
