@@ -138,7 +138,8 @@ class Committer:
         messages would be skipped.
         """
         member = self._member
-        longest_delay = self._settings.max_poll_interval / 3  # because of `mark_polled`
+        # aiokafka leaves the group unless `mark_polled` is called within each `max_poll_interval`.
+        longest_delay = self._settings.max_poll_interval / 3
         busy_interval = min(self._settings.commit_every, longest_delay)
         idle_interval = min(IDLE_CHECK_SECONDS, longest_delay)
         delay = 0.0
@@ -149,9 +150,7 @@ class Committer:
                 self._is_idle = False
                 continue  # More messages may follow the first, so wait one interval.
 
-            # Keeps aiokafka from leaving the group for `max_poll_interval`, also while the member has no valid
-            # assignment.
-            member.consumer.mark_polled()
+            member.consumer.mark_polled()  # also while the member has no valid assignment
             if not member.is_assigned:
                 continue
             if not member.owns_partitions:  # a heartbeat was answered with an error

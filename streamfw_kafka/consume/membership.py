@@ -81,7 +81,7 @@ class MemberPhase(Enum):
     READING = auto()
     REBALANCING = auto()  # from the revocation until the partitions are taken over
     SEEKING = auto()
-    LEAVING = auto()  # it was reading when it began to leave
+    LEAVING = auto()  # follows only READING; `Membership.closed` tells in every phase whether the member leaves
 
 
 @dataclass
@@ -149,7 +149,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         self.failure: BrokerError | None = None  # an error from the background, which the next fetch raises
         self.unassigned_problem: str | None = None  # what `watch_unassigned` has found, for health
         self._is_session_in_doubt = False  # the handlers are halted until a heartbeat is accepted
-        # Ends `wait_for_assignment`. It is set when reading resumes, and also by a failure or a stop.
+        # Ends `wait_for_assignment`. It is set when reading resumes, and also by a failure, a stop or leaving.
         self._wakeup = asyncio.Event()
 
         self.tasks = Supervisor(owner)
@@ -462,6 +462,15 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         """End an epoch. All of them end here, where the fault suites record it."""
         partition.end_epoch()
 
+    def drop_all(self) -> None:
+        """Give up all partitions and drop their queued messages."""
+        self._session.stop_timer()
+        for partition in self.partitions.values():
+            self._end_epoch(partition)
+        self.partitions = {}
+        self._resume_without_lost()  # only to drop the queued messages
+        self._subscription.pump.hold()
+
     def _resume_without_lost(self) -> None:
         """Resume the pump without the deliveries of lost partitions.
 
@@ -564,15 +573,6 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         if not self.is_rebalancing:  # otherwise the revocation commits
             await self.committer.commit_before_leaving(LAST_COMMIT_SECONDS)
         self.drop_all()
-
-    def drop_all(self) -> None:
-        """Give up all partitions and drop their queued messages."""
-        self._session.stop_timer()
-        for partition in self.partitions.values():
-            self._end_epoch(partition)
-        self.partitions = {}
-        self._resume_without_lost()  # only to drop the queued messages
-        self._subscription.pump.hold()
 
     async def leave_group(self) -> None:
         """Close the consumer, which leaves the group unless the member is static. End the remaining tasks."""

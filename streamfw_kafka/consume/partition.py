@@ -121,7 +121,7 @@ class OwnedPartition:
         self.committed_at = 0.0  # its monotonic time
         self.pattern_word = ""  # the part of the text by which a group recognises new topics; see `new_topics`
 
-        # Only `transactions` changes these.
+        # The transactions; see `transactions`.
         self.is_in_transaction = False  # a transaction is committing the partition, so nothing else may
         self.offset_in_doubt = UNKNOWN  # a transaction may have committed this offset, and a lower one would undo it
 

@@ -129,7 +129,7 @@ class KafkaSource(Source):
 
     async def fetch(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
         """Wait for deliveries and return them. Return none once the source has stopped."""
-        member = self._member
+        member = self._member  # It stays the same, because the pump calls `reopen` only between two fetches.
         membership = member.membership
         recovery = member.recovery
         self._is_fetching = True
@@ -181,7 +181,7 @@ class KafkaSource(Source):
             new = await self._reader.read(member.membership, count, wait=not read_ahead.queue)
             read_ahead.add(read_ahead.fit_into_budget(new, sys.maxsize))  # all fit, but their size is measured
 
-        self._waits_for_recovery = bool(read_ahead.queue)
+        self._waits_for_recovery = bool(read_ahead.queue)  # so that the monitor takes no wait in `take` for a stall
         if not read_ahead.queue or recovery.must_wait():
             return []
         return await recovery.take(read_ahead.queue, limit)

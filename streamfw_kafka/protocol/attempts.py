@@ -158,7 +158,7 @@ class AttemptNotes:
         return self.changes != self.committed_changes
 
     def record_committed(self, changes: int) -> None:
-        """Record that the server has the notes as they were after this number of `changes`."""
+        """Record that the notes need no commit up to this number of `changes`. Messages may be delivered now."""
         self.committed_changes = changes
         self.is_armed = True
 
