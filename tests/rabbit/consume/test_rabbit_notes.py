@@ -274,6 +274,28 @@ async def test_messages_go_back_only_for_another_consumer(rabbit: Rabbit, monkey
     assert {returns[number] for number in range(201, 206)} in ({1}, {2}), "once; from 4.3 on it is not counted"
 
 
+async def test_without_retry_queues_a_returned_message_does_not_go_back(rabbit, connection, other, monkeypatch):
+    """Nothing could reset its count, so each return would bring it nearer to the delivery limit."""
+    queue = RabbitQueue(new_name(), retry=False)
+
+    @subscriber(queue, dead_letter=None)
+    async def hangs(number: int) -> None:
+        await asyncio.Event().wait()
+
+    async with member(connection, queue.name, source=queue) as first:
+        await first.send(queue.name, b"0", b"1")
+        await first.take(2)
+    await other.left(queue.name, 2)
+    monkeypatch.setattr(PrefetchWindow, "start_channel", lambda window: setattr(window, "size", 4))
+    async with app_of(rabbit, hangs).running() as busy:
+        await busy.publish_many(queue.name, [2, 3])
+        source = pumps_of(busy)[0].source
+        await eventually(lambda: source.gauges()["open"] == 4)
+        async with member(connection, queue.name, source=queue) as idle:
+            assert {delivery.body for delivery in await idle.take(2)} == {b"2", b"3"}
+            assert source.gauges()["open"] == 2
+
+
 async def test_a_consumer_goes_on_if_it_was_done_before_it_could_give_back(rabbit, monkeypatch):
     name = new_name()
     asked = asyncio.Event()

@@ -12,11 +12,12 @@ import pytest
 from streamfw import App, Message, subscriber
 from streamfw.broker import Delivery, Settlement, Subscription
 from streamfw.errors import BrokerRefused, BrokerUnavailable, StaleDelivery
-from streamfw.outcome import ACK, Drop, Retry
+from streamfw.outcome import ACK, Drop, Outcome, Retry
 from streamfw.testing.conformance import Member
 from streamfw_rabbit import Exchange, MessageProperties, RabbitBroker, RabbitQueue, RoutingKey
 from streamfw_rabbit.amqp.channel import Channel, Properties
 from streamfw_rabbit.connection import RabbitConnection
+from streamfw_rabbit.consume.consumer import Consumer
 from streamfw_rabbit.consume.delivery import RabbitDelivery
 from streamfw_rabbit.errors import NotFound
 from tests.helpers import PATIENCE, eventually, pumps_of
@@ -107,6 +108,30 @@ async def test_what_is_settled_twice_ends_no_channel(connection: RabbitConnectio
         assert source_of(taker).stale_settlements == 3
         await taker.flush()
         assert channel_of(taker).closed is None
+
+
+@pytest.mark.parametrize("second", [ACK, Retry(3600)], ids=["ack", "retry"])
+async def test_a_retry_cannot_be_settled_again(connection: RabbitConnection, second: Outcome) -> None:
+    """Neither while its copy is being published, nor afterwards."""
+    name = new_name()
+    async with member(connection, name) as taker:
+        await fill(connection, name, 1)
+        taken = await taker.take(1)
+        assert await taker.settle(taken, Retry(3600)) == []
+        assert [type(error) for error in await taker.settle(taken, second)] == [StaleDelivery]
+        await eventually(lambda: channel_of(taker).counters.acks == 1)
+        await taker.flush()
+        assert [type(error) for error in await taker.settle(taken, second)] == [StaleDelivery]
+
+
+async def test_a_retry_is_open_until_its_copy_is_stored(connection: RabbitConnection) -> None:
+    name = new_name()
+    async with member(connection, name) as taker:
+        await fill(connection, name, 1)
+        assert await taker.settle(await taker.take(1), Retry(3600)) == []
+        assert taker.source.gauges()["open"] == 1
+        await eventually(lambda: channel_of(taker).counters.acks == 1)
+        assert taker.source.gauges()["open"] == 0
 
 
 async def test_a_stale_settlement_settles_no_other_message(rabbit: Rabbit, connection: RabbitConnection) -> None:
@@ -238,6 +263,29 @@ async def test_a_consumer_whose_queue_is_deleted_declares_it_again(
         assert taker.source.health().ok
         assert len(await taker.settle(before)) == 3
         await taker.acknowledge(taken)
+
+
+async def test_a_consumer_that_ends_while_it_starts_is_not_live(
+    connection: RabbitConnection, other: Raw, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the source would be healthy without a consumer, and its fetch would wait for ever."""
+    name = new_name()
+    start = Consumer.start
+
+    async def start_and_lose_the_queue(consumer: Consumer) -> None:
+        await start(consumer)
+        await other.delete(f"{name}.shop")
+        await eventually(lambda: "was deleted" in taker.source.health().detail)
+
+    async with member(connection, name) as taker:
+        with monkeypatch.context() as patch:
+            patch.setattr(Consumer, "start", start_and_lose_the_queue)
+            await taker.source.reopen()
+        assert not taker.source.health().ok
+        with pytest.raises(BrokerUnavailable, match="it was deleted"):
+            await taker.source.fetch(1, 1000)
+        await taker.source.reopen()
+        assert taker.source.health().ok
 
 
 async def test_a_queue_that_is_broken_on_the_server_stops_nobody_else(rabbit: Rabbit, transport: TransportName) -> None:
