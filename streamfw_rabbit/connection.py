@@ -191,9 +191,14 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
             )
         else:
             plan = topology.plan_of(subscription, self.settings)
-            has_retry_queues = topology.can_use_retry_queues(subscription, self.settings)
             source = RabbitSource(
-                subscription, plan, self.settings, consuming, self.publisher, self._route_monitor, has_retry_queues
+                subscription,
+                plan,
+                self.settings,
+                consuming=consuming,
+                publisher=self.publisher,
+                route_monitor=self._route_monitor,
+                has_retry_queues=topology.can_use_retry_queues(subscription, self.settings),
             )
         self._channel_allocator.reserve(consuming, source, channel_count)
         return source

@@ -5,7 +5,7 @@ message is delivered to the channel, even if no handler has started. When it exp
 From 4.3 on, it ends the consumer instead, and only for quorum queues. The source then opens a new channel in both
 cases.
 
-`TimeoutClock` triggers a check 32 times per timeout. `DeliveryAges` finds the deliveries that have used almost half of
+`TimeoutGuard` starts a check 32 times per timeout. `DeliveryAges` finds the deliveries that have used almost half of
 it. Usually the source then requeues the messages that no handler has started. A consumer that cannot requeue single
 messages, such as an ordered one, keeps the timeout from applying instead:
 
@@ -17,11 +17,9 @@ messages, such as an ordered one, keeps the timeout from applying instead:
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import re
 from collections import deque
-from collections.abc import Callable
 from typing import Final
 
 from streamfw_rabbit.errors import CloseReason, PreconditionFailed
@@ -50,43 +48,6 @@ def parse_server_timeout(closed: CloseReason) -> float | None:
 def is_lift_refused(error: PreconditionFailed) -> bool:
     """Return whether the server has refused `LIFTED_TIMEOUT`, because the queue is no quorum queue."""
     return "invalid arg 'x-consumer-timeout'" in str(error)
-
-
-class TimeoutClock:
-    """Calls `check` with the loop's time, `CHECKS_PER_TIMEOUT` times per timeout. It outlasts the channels of its
-    source.
-
-    `seconds` is the configured timeout, or the server's, once that has reported a shorter one.
-    """
-
-    def __init__(self, where: str, seconds: float, check: Callable[[float], None]) -> None:
-        self.seconds = seconds
-        self._where = where
-        self._check = check
-        self._timer: asyncio.TimerHandle | None = None
-
-    def start(self) -> None:
-        """Check now, and again at intervals until `stop`."""
-        self._set_timer()
-        self._check(asyncio.get_running_loop().time())
-
-    def _set_timer(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(self.seconds / CHECKS_PER_TIMEOUT, self.start)
-
-    def adopt_server_timeout(self, server_seconds: float) -> None:
-        """Follow the timeout that the server has named, if it is shorter and the clock has started."""
-        if server_seconds >= self.seconds or self._timer is None:
-            return
-        text = "%s: the server's consumer_timeout is %g s; set the broker's option of that name, which is %g s"
-        log.warning(text, self._where, server_seconds, self.seconds)
-        self.seconds = server_seconds
-        self._timer.cancel()
-        self._set_timer()
-
-    def stop(self) -> None:
-        """Stop checking."""
-        if self._timer is not None:
-            self._timer.cancel()
 
 
 class DeliveryAges:

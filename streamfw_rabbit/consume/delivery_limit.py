@@ -1,7 +1,9 @@
-"""Warns that messages are near the delivery limit of their quorum queue.
+"""`DeliveryLimit`: keeps messages that no handler has started away from the delivery limit of their quorum queue.
 
 A quorum queue counts how often a message comes back unsettled, such as by a crash or a restart. Beyond the limit, the
-queue dead-letters the message. `RabbitSource` warns before that, at most once per channel.
+queue dead-letters the message. Before RabbitMQ 4.3, a requeue counts too. So a message near the limit is not requeued.
+It is published again through the retry queues, and that copy starts from zero. If the count still rises, the source
+warns, at most once per channel.
 """
 
 from __future__ import annotations
@@ -11,25 +13,106 @@ import shlex
 
 from streamfw.broker import Subscription
 from streamfw.util.printable import one_line
+from streamfw_rabbit.amqp.channel import RawDelivery
+from streamfw_rabbit.settings import MIN_DELIVERY_LIMIT
 from streamfw_rabbit.topology.declarations import TopologyPlan
 
-from .delivery import RabbitDelivery, return_count
+from .delivery import DeliveryFactory, RabbitDelivery, return_count
+from .retry_publisher import RetryPublisher
+from .source_state import RabbitSourceState
+from .unsettled import UnsettledDeliveries
 
 log = logging.getLogger("streamfw.rabbit")
 
 
-def warn_near_delivery_limit(plan: TopologyPlan, subscription: Subscription, oldest: RabbitDelivery) -> None:
-    """Log a warning that names the message that has returned most often (`oldest`), and the remedies."""
-    # The limit of a queue that others declare is unknown.
-    limit = plan.arguments.get("x-delivery-limit") if plan.declare == "declare" else "20 by default"
-    remedy = "Let it finish before more restarts"
-    if oldest.message_id:
-        words = ["streamfw", "discard", subscription.name, oldest.message_id, "--group", subscription.group]
-        remedy += f", or stop the group and run `{one_line(shlex.join(words))} --dead-letter --app MODULE:APP`"
-    log.warning(
-        "%s: message %r (key %r) has returned to queue %r %d times, by restarts, crashes or timeouts. Beyond the "
-        "delivery limit (%s), it and the fetched messages that wait behind it become dead letters, or are deleted if "
-        "the queue has no dead letter exchange. %s. To prevent this, set attempts=, or move to a new queue with a "
-        "higher delivery_limit=",
-        plan.where, oldest.message_id, oldest.key, plan.queue, return_count(oldest.raw), limit, remedy,
-    )  # fmt: skip
+def near_limit_count(plan: TopologyPlan) -> int:
+    """Return the ``x-delivery-count`` from which a message is near the delivery limit of this queue."""
+    limit = plan.arguments.get("x-delivery-limit")
+    if not isinstance(limit, int):
+        limit = MIN_DELIVERY_LIMIT
+    return limit // 2
+
+
+class DeliveryLimit:
+    """Requeues the messages of one source with regard to that limit. `retry_publisher`: None without retry queues."""
+
+    def __init__(
+        self,
+        subscription: Subscription,
+        plan: TopologyPlan,
+        state: RabbitSourceState,
+        make_delivery: DeliveryFactory,
+        retry_publisher: RetryPublisher | None,
+    ) -> None:
+        self._subscription = subscription
+        self._plan = plan
+        self._state = state
+        self._make_delivery = make_delivery
+        self._retry_publisher = retry_publisher
+        self._near_limit_count = near_limit_count(plan)
+
+    # Requeueing
+
+    async def requeue_at_stop(self, unsettled: UnsettledDeliveries) -> None:
+        """Return all messages that no handler has started. The consumer must be cancelled."""
+        self._republish_near_limit(unsettled)
+        await unsettled.requeue_unstarted(lambda raw: True)
+
+    async def requeue_for_others(self, unsettled: UnsettledDeliveries) -> None:
+        """Return messages that no handler has started, so that an idle process gets them. The consumer must be paused.
+
+        Without retry queues, a message's count cannot be reset, and the limit may be unknown. Then only messages that
+        have never come back are requeued.
+        """
+        self._republish_near_limit(unsettled)
+        await unsettled.requeue_unstarted(lambda raw: self._retry_publisher is not None or not return_count(raw))
+
+    def _republish_near_limit(self, unsettled: UnsettledDeliveries) -> None:
+        """Publish the messages again that are near the limit, and that no handler has started."""
+        if self._retry_publisher is None or self._state.unsettled is not unsettled:
+            return
+        unfetched = [
+            self._make_delivery(raw, unsettled.channel_id) for raw in unsettled.take_unfetched(self._is_near_limit)
+        ]
+        unstarted = unsettled.take_unstarted(lambda delivery: self._is_near_limit(delivery.raw))
+        for delivery in (*unstarted, *unfetched):
+            self._retry_publisher.republish(delivery)
+
+    def _is_near_limit(self, raw: RawDelivery) -> bool:
+        return return_count(raw) >= self._near_limit_count
+
+    # Warning
+
+    def check_return_counts(self, deliveries: list[RabbitDelivery]) -> None:
+        """Record how often these messages have come back, and warn if they are the channel's first near the limit."""
+        unsettled = self._state.unsettled
+        if unsettled is None or not deliveries:
+            return
+        warn_at = self._near_limit_count
+        if self._retry_publisher is not None and self._subscription.ordered_by is None:
+            # Such a message is usually published again at that count, so only a higher one is worth a warning.
+            warn_at = warn_at * 3 // 2
+
+        most_returned = max(deliveries, key=lambda delivery: return_count(delivery.raw))
+        returns = return_count(most_returned.raw)
+        if unsettled.max_return_count < warn_at <= returns:
+            self._warn(most_returned)
+        unsettled.record_return_count(returns)
+
+    def _warn(self, delivery: RabbitDelivery) -> None:
+        """Log a warning that names this message and the remedies."""
+        plan = self._plan
+        subscription = self._subscription
+        # The limit of a queue that others declare is unknown.
+        limit = plan.arguments.get("x-delivery-limit") if plan.declare == "declare" else "20 by default"
+        remedy = "Let it finish before more restarts"
+        if delivery.message_id:
+            words = ["streamfw", "discard", subscription.name, delivery.message_id, "--group", subscription.group]
+            remedy += f", or stop the group and run `{one_line(shlex.join(words))} --dead-letter --app MODULE:APP`"
+        log.warning(
+            "%s: message %r (key %r) has returned to queue %r %d times, by restarts, crashes or timeouts. Beyond the "
+            "delivery limit (%s), it and the fetched messages that wait behind it become dead letters, or are deleted "
+            "if the queue has no dead letter exchange. %s. To prevent this, set attempts=, or move to a new queue with "
+            "a higher delivery_limit=",
+            plan.where, delivery.message_id, delivery.key, plan.queue, return_count(delivery.raw), limit, remedy,
+        )  # fmt: skip

@@ -276,6 +276,10 @@ class PrefetchTuner:
             self.must_yield = True
             self._wake()
 
+    def clear_must_yield(self) -> None:
+        """Record that the source has acted on `must_yield`. A later check sets it again if that has not helped."""
+        self.must_yield = False
+
     def _has_retries(self) -> bool:
         """Return whether messages are held here, or run as a retry.
 

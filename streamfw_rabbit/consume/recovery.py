@@ -356,6 +356,17 @@ class Recovery:
                 AttemptRecord(0) if entry.record is None else AttemptRecord(entry.record.count, entry.recovered),
             )
 
+    def due_messages(self) -> Sequence[Hashable]:
+        """Return a marker for the first queued message if it should start now, for `Source.due_messages`.
+
+        These messages start one after another, so the next is only due when none runs or waits in the pump.
+        """
+        pump = self._subscription.pump
+        held_count, _ = pump.held
+        if pump.at_work() or held_count:
+            return ()
+        return [id(self.queue[0])]
+
     # Suspects
 
     def _is_near_limit(self, entry: _TrackedDelivery) -> bool:

@@ -1,6 +1,6 @@
 """`RetryPublisher`: lets a message wait for its retry on the server, instead of in this process.
 
-It publishes a copy to the retry queues, waits for the confirm, and then has the original acknowledged. The retry queues
+It publishes a copy to the retry queues, waits for the confirm, and then acknowledges the original. The retry queues
 form a *ladder*, and each of them is a *rung* that holds a message for 1, 2, 4, 8 and so on seconds; see `RetryLadder`.
 A copy with a delay of 5 seconds passes the rungs of 4 and 1 seconds, and then returns to its queue.
 
@@ -20,15 +20,15 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable
 from typing import Final
 
-from streamfw.broker import PumpControl
+from streamfw.broker import PumpControl, Settlement
 from streamfw.brokerkit.backoff import backoff
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import Blocked, BrokerClosed, BrokerError, PublishError, Rejected, Unavailable
 from streamfw.message import Outgoing
+from streamfw.outcome import Retry
 from streamfw_rabbit.amqp import properties as _content
 from streamfw_rabbit.amqp.channel import FieldValue, Properties
 from streamfw_rabbit.amqp.frame_writer import properties_fit
@@ -45,6 +45,8 @@ from streamfw_rabbit.topology.keep_alive import broken_queue_remedy
 from streamfw_rabbit.topology.retry_queues import MAX_DELAY_SECONDS, RUNG_COUNT, RetryLadder, matches_a_rung
 
 from .delivery import RabbitDelivery, remaining_delay_of
+from .source_state import RabbitSourceState
+from .unsettled import UnsettledDeliveries
 
 log = logging.getLogger("streamfw.rabbit")
 
@@ -89,21 +91,18 @@ class _RungHealth:
 class RetryPublisher:
     """Sends messages of one subscription to the retry queues, in the background.
 
-    A message stays unsettled until its copy is confirmed.
+    A message stays unsettled until its copy is confirmed. If its channel ends before that, the message may come twice.
 
-    - `is_channel_open` returns whether the channel with that id is still open.
-    - `on_stored` is called when the message can be acknowledged.
-    - `keeps_routing_key`: the server must still know the routing key of a message that has returned.
+    `keeps_routing_key`: the server must still know the routing key of a message that has returned.
     """
 
     def __init__(
         self,
         ladder: RetryLadder,
+        state: RabbitSourceState,
         supervisor: ConnectionSupervisor,
         publisher: RabbitPublisher,
         *,
-        is_channel_open: Callable[[int], bool],
-        on_stored: Callable[[RabbitDelivery], None],
         keeps_routing_key: bool,
         owner: Supervisor,
     ) -> None:
@@ -112,8 +111,7 @@ class RetryPublisher:
         self._ladder = ladder
         self._supervisor = supervisor
         self._publisher = publisher
-        self._is_channel_open = is_channel_open
-        self._on_stored = on_stored
+        self._state = state
         self.in_flight: dict[tuple[int, int], asyncio.Task[None]] = {}
         """The deliveries that are being sent to the retry queues, by channel id and tag."""
         # The deliveries in `in_flight` whose copy has failed and that the pump cannot take back, each with the rung
@@ -125,7 +123,7 @@ class RetryPublisher:
     def trouble(self) -> str | None:
         """The reason for health if a message can wait neither on the server nor in the pump, else None."""
         for (channel_id, _), rung in list(self._stuck.items()):
-            if self._is_channel_open(channel_id) and not rung.is_working:
+            if self._state.is_current(channel_id) and not rung.is_working:
                 return f"a message cannot be put aside for later: {rung.trouble.text}"
         return None
 
@@ -164,7 +162,27 @@ class RetryPublisher:
             table[CC] = [delivery.routing_key]
         return properties_for_copy(delivery.properties, table)
 
-    def start(self, delivery: RabbitDelivery, after: float, attempt: int, pump: PumpControl | None = None) -> None:
+    def start_retry(self, unsettled: UnsettledDeliveries, settlement: Settlement, pump: PumpControl) -> bool:
+        """Begin to send a delivery that is settled with a `Retry` to the retry queues.
+
+        Return False if it was settled before, or does not belong to `unsettled`, the current channel.
+        """
+        delivery = settlement.delivery
+        retry = settlement.outcome
+        assert isinstance(delivery, RabbitDelivery)
+        assert isinstance(retry, Retry)
+        is_open = delivery.channel_id == unsettled.channel_id and unsettled.tags.is_unsettled(delivery.tag)
+        if not is_open or (delivery.channel_id, delivery.tag) in self.in_flight:
+            return False
+        next_attempt = delivery.attempt + 1 if retry.counted else delivery.attempt
+        self._start(delivery, retry.after or 0.0, next_attempt, pump)
+        return True
+
+    def republish(self, delivery: RabbitDelivery) -> None:
+        """Send a copy through the shortest retry queue, as the same attempt. That resets its ``x-delivery-count``."""
+        self._start(delivery, 1.0, delivery.attempt)
+
+    def _start(self, delivery: RabbitDelivery, after: float, attempt: int, pump: PumpControl | None = None) -> None:
         """Begin to send a copy that comes back after `after` seconds, as this attempt.
 
         `pump` takes the retry back if the copy cannot be stored. Without it, storing is tried until it works.
@@ -181,7 +199,7 @@ class RetryPublisher:
         for delivery in taken:
             remaining = remaining_delay_of(delivery, self._ladder) if delivery.was_retried else 0.0
             if remaining > 0:
-                self.start(delivery, remaining, delivery.attempt)
+                self._start(delivery, remaining, delivery.attempt)
             else:
                 ready.append(delivery)
         return ready
@@ -197,15 +215,16 @@ class RetryPublisher:
             return pump is not None and pump.keep_retry(delivery, due - time.monotonic(), attempt)
 
         tries = 0
-        while self._is_channel_open(delivery.channel_id):
+        while self._state.is_current(delivery.channel_id):
             rung, seconds = self._first_rung(delay)  # `seconds` is less than `delay` if the copy begins at a lower rung
             if rung.is_cooling_down and leave_to_pump():
                 return
             is_stored = await self._try_to_store(rung, delivery, seconds, delay - seconds, attempt)
-            if not self._is_channel_open(delivery.channel_id):
+            unsettled = self._state.unsettled
+            if unsettled is None or unsettled.channel_id != delivery.channel_id:
                 return
             if is_stored:
-                self._on_stored(delivery)
+                unsettled.acknowledge(delivery.tag)
                 return
             if leave_to_pump():
                 return
@@ -245,7 +264,7 @@ class RetryPublisher:
                     return rung.record_result(
                         await self._publish_copy(delivery, seconds, remaining, attempt, on_own_channel=True)
                     )
-        if not rung.is_working or not self._is_channel_open(delivery.channel_id):
+        if not rung.is_working or not self._state.is_current(delivery.channel_id):
             return False
         return rung.record_result(await self._publish_copy(delivery, seconds, remaining, attempt, on_own_channel=False))
 

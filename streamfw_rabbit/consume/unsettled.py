@@ -3,8 +3,8 @@ acknowledgement.
 
 A delivery passes these places: the channel's inbox, this object's `_inbox`, perhaps `Recovery`, and the *pump*, which
 is the subscriber's loop that runs handlers. It is *unfetched* in the two inboxes, and *unstarted* after that until its
-handler begins. When it is settled, `tags` records that, and `flush_acks` tells the server. All deliveries are lost when
-the channel ends.
+handler begins. `record_outcomes` settles it, and `flush_acks` tells the server. All deliveries are lost when the
+channel ends.
 
 - A *gap* is an unsettled tag that delays the acknowledgement of later ones. To *step over* it is to acknowledge the
   later tags singly; see `acknowledgements`.
@@ -17,14 +17,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Final, cast
 
-from streamfw.broker import Delivery, Subscription
+from streamfw.broker import Delivery, Settlement, Subscription
 from streamfw.errors import BrokerError
+from streamfw.outcome import ACK, Reject
 from streamfw_rabbit.amqp.channel import Channel, RawDelivery
 from streamfw_rabbit.topology.declarations import TopologyPlan
+from streamfw_rabbit.topology.server_versions import Version
 
 from .acknowledgements import DeliveryTags
 from .consumer import Consumer, PrefetchWindow
@@ -32,9 +34,11 @@ from .consumer_timeout import DeliveryAges
 from .delivery import RabbitDelivery
 from .parking import Parking, can_park
 from .recovery import Recovery
+from .rejections import LOST_ROUTING_KEY_REASON, must_withhold_rejection
 
 log = logging.getLogger("streamfw.rabbit")
 
+_ACK_LINGER_SECONDS: Final = 0.25  # until a quorum queue has certainly got what its channel has read
 _MAX_GAP_SECONDS: Final = 0.05  # how long a gap may delay acknowledgements
 _REPLY_TIMEOUT_SECONDS: Final = 2.0  # for the server's reply when the consumer is displaced
 
@@ -54,22 +58,22 @@ class UnsettledDeliveries:
         "_gap_timer",
         "_has_ended",
         "_inbox",
+        "_last_ack_at",
         "_last_taken_tag",
         "_may_park",
         "_parking",
+        "_plan",
         "_recovery",
         "_rejected",
+        "_settled_count",
         "_subscription",
         "_tags_to_requeue",
         "_timeout",
-        "_where",
         "_window",
         "channel",
         "channel_id",
         "consumer",
-        "last_ack_at",
         "max_return_count",
-        "settled_count",
         "tags",
         "withheld_count",
     )  # fmt: skip
@@ -77,15 +81,15 @@ class UnsettledDeliveries:
     def __init__(
         self,
         channel: Channel,
-        server_version: tuple[int, ...],
+        subscription: Subscription,
         plan: TopologyPlan,
         window: PrefetchWindow,
-        subscription: Subscription,
-        timeout: float,
-        on_acks_allowed: Callable[[], None],
-        recovery: Recovery | None,
         *,
+        server_version: Version,
+        timeout: float,
         lifts_timeout: bool,
+        recovery: Recovery | None,
+        on_acks_allowed: Callable[[], None],
     ) -> None:
         self.channel = channel
         self.channel_id = channel.channel_id
@@ -100,15 +104,15 @@ class UnsettledDeliveries:
             on_acks_allowed=on_acks_allowed,
             lifts_timeout=lifts_timeout,
         )
-        self.settled_count = 0  # deliveries that were settled or requeued
+        self._settled_count = 0  # deliveries that were settled or requeued
         # Rejected deliveries whose rejection is not sent, because the server might lose them. They stay unsettled, and
         # return with the channel.
         self.withheld_count = 0
         self.max_return_count = 0  # the highest ``x-delivery-count`` so far
-        self.last_ack_at = float("-inf")  # loop time
+        self._last_ack_at = float("-inf")  # loop time
         self._window = window
         self._subscription = subscription
-        self._where = plan.where
+        self._plan = plan
         self._timeout = timeout
         self._may_park = not window.can_replace_consumer and can_park(server_version)
         self._parking: Parking | None = None  # set from the first late delivery on
@@ -146,23 +150,24 @@ class UnsettledDeliveries:
     @property
     def open_count(self) -> int:
         """The number of unsettled deliveries."""
-        return self.last_tag() - self.settled_count + self.withheld_count  # tags count the deliveries from 1
+        return self.last_tag() - self._settled_count + self.withheld_count  # tags count the deliveries from 1
 
     def last_tag(self) -> int:
         """Return the tag of the last delivery that has arrived."""
         inbox = self.channel.inbox
         return inbox[-1].tag if inbox else self._last_taken_tag
 
-    def take(self, limit: int, max_bytes: int, may_resize: bool) -> list[RawDelivery]:
+    def take(self, limit: int, max_bytes: int) -> list[RawDelivery]:
         """Return at most `limit` messages with at most `max_bytes` in total, but at least one if there is one.
-        `may_resize`: the prefetch may be changed now."""
+
+        When the inbox is used up, this also adjusts the prefetch. So do not call it after the source has stopped.
+        """
         if not self._inbox:
             self._inbox = self.channel.take()
             if self._inbox:
                 self._last_taken_tag = self._inbox[-1].tag
                 self._window.record_body_size(len(self._inbox[-1].body))  # one body per batch is enough for the average
-            if may_resize:
-                self.consumer.adjust_prefetch(not self._inbox, self.settled_count)
+            self.consumer.adjust_prefetch(is_buffer_empty=not self._inbox, settled_count=self._settled_count)
         inbox = self._inbox
         count = 0
         for raw in inbox:
@@ -173,6 +178,10 @@ class UnsettledDeliveries:
         taken = inbox[:count]
         del inbox[:count]
         return taken
+
+    def record_return_count(self, count: int) -> None:
+        """Record the ``x-delivery-count`` of a message of this channel."""
+        self.max_return_count = max(self.max_return_count, count)
 
     def take_unfetched(self, matches: Callable[[RawDelivery], bool]) -> list[RawDelivery]:
         """Remove and return the matching messages that were not fetched. They stay unsettled."""
@@ -198,14 +207,53 @@ class UnsettledDeliveries:
             taken += self._recovery.remove_queued(matches)
         return taken
 
-    # Acknowledging
+    # Settling
 
-    def reject(self, tag: int) -> bool:
-        """Reject a delivery with the next `flush_acks`. Return False if it was settled before."""
-        if tag in self._rejected or not self.tags.is_unsettled(tag):
+    def record_outcomes(
+        self, settlements: Sequence[Settlement], being_retried: Collection[tuple[int, int]]
+    ) -> list[Delivery]:
+        """Record acks, drops and rejections for the next `flush_acks`.
+
+        Return the *stale* deliveries, which belong to another channel or were settled before. That includes those
+        `being_retried`, given by channel id and tag: they were settled with a retry, whose copy is being published.
+        """
+        stale: list[Delivery] = []
+        for settlement in settlements:
+            delivery: RabbitDelivery = settlement.delivery  # type: ignore[assignment]
+            outcome = settlement.outcome
+            is_being_retried = being_retried and (delivery.channel_id, delivery.tag) in being_retried
+            if delivery.channel_id != self.channel_id or is_being_retried:
+                was_open = False
+            elif outcome is ACK or not isinstance(outcome, Reject):  # the first test is faster, and usually enough
+                was_open = self.tags.settle(delivery.tag)
+            else:
+                was_open = self._reject(delivery)
+            if not was_open:
+                stale.append(delivery)
+        self._settled_count += len(settlements) - len(stale)
+        return stale
+
+    def _reject(self, delivery: RabbitDelivery) -> bool:
+        """Reject a delivery with the next `flush_acks`, unless it might get lost. Return False if it is stale."""
+        if must_withhold_rejection(self._plan, delivery):
+            # Log that once per channel. Health fails meanwhile.
+            if not self.withheld_count:
+                text = "%s: %s (its key was %.300r)"
+                log.error(text, self._plan.where, LOST_ROUTING_KEY_REASON, delivery.routing_key)
+            self.withheld_count += 1
+            return True
+        if delivery.tag in self._rejected or not self.tags.is_unsettled(delivery.tag):
             return False
-        self._rejected.add(tag)
+        self._rejected.add(delivery.tag)
         return True
+
+    def acknowledge(self, tag: int) -> None:
+        """Settle one delivery, and send the acknowledgements that are possible now."""
+        if self.tags.settle(tag):
+            self._settled_count += 1
+            self.flush_acks()
+
+    # Sending acknowledgements
 
     def flush_acks(self, step_over: bool = False) -> None:
         """Send the acknowledgements that are possible now. `step_over`: include deliveries behind a gap."""
@@ -219,7 +267,7 @@ class UnsettledDeliveries:
             rejected = tags.take_for_reject(sorted(self._rejected), max(self._rejected))
             self._rejected.clear()
         if acks or rejected:
-            self.last_ack_at = asyncio.get_running_loop().time()
+            self._last_ack_at = asyncio.get_running_loop().time()
             if self._parking is not None:
                 self._parking.acknowledge(acks, rejected)
             else:
@@ -239,6 +287,20 @@ class UnsettledDeliveries:
         self.flush_acks(step_over=True)
         if self._parking is not None:
             await self._parking.wait_for_commits()
+
+    async def wait_until_acks_arrive(self, deadline: float) -> None:
+        """Wait until the queue has the acknowledgements that were sent, at most until `deadline` (loop time).
+
+        AMQP does not confirm them. But a round trip proves that the server's channel has read them, and a quorum queue
+        gets them soon after that.
+        """
+        with suppress(TimeoutError, BrokerError):  # unacknowledged messages are delivered again
+            async with asyncio.timeout_at(deadline):
+                await self.channel.flush()
+                linger = self._last_ack_at + _ACK_LINGER_SECONDS - asyncio.get_running_loop().time()
+                if linger > 0:
+                    await self.consumer.round_trip()
+                    await asyncio.sleep(linger)
 
     def _start_gap_timer(self, gap: int) -> None:
         self._gap_timer = asyncio.get_running_loop().call_later(_MAX_GAP_SECONDS, self._on_gap_timer, gap)
@@ -273,7 +335,7 @@ class UnsettledDeliveries:
         self.flush_acks(step_over=True)
         requeued_tags = self.tags.take_for_reject(sorted(self._tags_to_requeue), self._last_taken_tag)
         self._tags_to_requeue.clear()
-        self.settled_count += len(requeued_tags)
+        self._settled_count += len(requeued_tags)
         # A nack, because from RabbitMQ 4.3 on it does not count towards the delivery limit. Retries must not use it,
         # because they have to count.
         for tag in requeued_tags:
@@ -339,7 +401,7 @@ class UnsettledDeliveries:
         log.warning(
             "%s: %d messages have waited here for so long that RabbitMQ might take them back (consumer_timeout is %.0f "
             "s); they are given back, and fewer are asked for",
-            self._where,
+            self._plan.where,
             count,
             self._timeout,
         )

@@ -381,14 +381,12 @@ class StreamSource(Source):
         The app reports a stall if the same marker keeps coming back.
         """
         membership = self._membership
-        pump = self._subscription.pump
         reader = membership.reader
         reading = membership.reading
         if reader is None or reading is None or reading.is_full or membership.resume_point.is_blocked:
             return ()
-        # These messages start one after another, so the next is only due when none runs or waits in the pump.
         if self._recovery is not None and self._recovery.queue:
-            return () if pump.at_work() or pump.held[0] else [id(self._recovery.queue[0])]
+            return self._recovery.due_messages()
         position = reading.watermark.end
         return [position] if reader.buffered_count or position < await membership.current_end() else []
 

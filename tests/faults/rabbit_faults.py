@@ -193,8 +193,8 @@ class Faults:
         found: list[tuple[str, Channel]] = []
         for pump in pumps_of(self._app):
             source = pump.source
-            if isinstance(source, RabbitSource) and source._unsettled is not None:
-                found.append((source._plan.queue, source._unsettled.channel))
+            if isinstance(source, RabbitSource) and source._state.unsettled is not None:
+                found.append((source._plan.queue, source._state.unsettled.channel))
             elif isinstance(source, StreamSource) and (reader := source._membership.reader) is not None:
                 found.append((source._membership._plan.queue, reader._channel))
         return found

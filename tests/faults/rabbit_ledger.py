@@ -29,8 +29,8 @@ import msgspec
 
 from streamfw import Message
 from streamfw_rabbit.amqp.channel_base import BaseChannel
+from streamfw_rabbit.consume.channel_lifecycle import ChannelLifecycle
 from streamfw_rabbit.consume.delivery import RabbitDelivery
-from streamfw_rabbit.consume.source import RabbitSource
 from streamfw_rabbit.errors import CloseReason
 from streamfw_rabbit.stream.stream import ReadSession, StreamDelivery
 from tests.faults.lines import LineFile, lines_of
@@ -88,7 +88,7 @@ def recording(ledger: RabbitLedger) -> Iterator[None]:
         mock.patch.object(BaseChannel, "ack", _acknowledging(ledger, BaseChannel.ack)),
         mock.patch.object(BaseChannel, "_mark_closed", _ending(ledger, BaseChannel._mark_closed)),
         mock.patch.object(
-            RabbitSource, "_on_consumer_cancelled", _cancelling(ledger, RabbitSource._on_consumer_cancelled)
+            ChannelLifecycle, "_on_consumer_cancelled", _cancelling(ledger, ChannelLifecycle._on_consumer_cancelled)
         ),
     ):
         yield
@@ -133,7 +133,7 @@ def _ending(ledger: RabbitLedger, ended: Callable[..., None]) -> Callable[..., N
 
 def _cancelling(ledger: RabbitLedger, cancelled: Callable[..., None]) -> Callable[..., None]:
     @wraps(cancelled)
-    def recorded(self: RabbitSource, *arguments: Any) -> None:
+    def recorded(self: ChannelLifecycle, *arguments: Any) -> None:
         cancelled(self, *arguments)
         ledger.ended()
 

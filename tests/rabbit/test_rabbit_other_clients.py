@@ -249,7 +249,7 @@ async def test_a_rejection_of_a_message_that_has_waited_beyond_the_consumer_time
     app = app_of(rabbit, ship, consumer_timeout=0.4)
     async with app.running():
         if version_of(app.connection()) < (4, 3):
-            await eventually(lambda: pumps_of(app)[0].source._unsettled._parking is not None)
+            await eventually(lambda: pumps_of(app)[0].source._state.unsettled._parking is not None)
         go_on.set()
         assert (await letter_of(other)).body == b"1"
         await eventually(lambda: len(handled) == 3)

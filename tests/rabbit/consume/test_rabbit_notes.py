@@ -336,7 +336,7 @@ async def test_a_consumer_that_went_on_for_one_free_worker_also_serves_the_next_
         for number in range(8):
             await app.publish(name, number)
         await eventually(lambda: len(gates) == 4)
-        consumer = pumps_of(app)[0].source._unsettled.consumer
+        consumer = pumps_of(app)[0].source._state.unsettled.consumer
         consumer.shrink(lambda: asyncio.sleep(0))
         await eventually(lambda: consumer.is_paused)
         gates[0].set()

@@ -113,10 +113,10 @@ async def test_health_fails_if_the_waiting_messages_cannot_go_back(rabbit, monke
 async def test_a_consumer_that_is_not_displaced_keeps_its_channel(rabbit):
     replicas = Replicas(rabbit, 1.0)
     async with replicas.app(0).running() as active, replicas.app(0).running():
-        held = pumps_of(active)[0].source._unsettled
+        held = pumps_of(active)[0].source._state.unsettled
         await active.publish("orders", 0, key="waits")
         await eventually(lambda: len(replicas.attempts) > 3)
-        assert pumps_of(active)[0].source._unsettled is held
+        assert pumps_of(active)[0].source._state.unsettled is held
 
 
 @pytest.mark.long

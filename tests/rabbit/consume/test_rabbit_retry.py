@@ -406,7 +406,7 @@ async def test_what_nobody_has_fetched_is_published_again_before_the_limit(
     for _ in range(4):
         async with member(connection, name) as one:
             source = source_of(one)
-            source._republish_threshold = 2
+            source._delivery_limit._near_limit_count = 2
             await eventually(partial(_has_unread, source, 3))
             await one.source.stop()
             await one.source.flush(asyncio.get_running_loop().time() + 10)
@@ -424,7 +424,7 @@ def _returns(deliveries: Iterable[Delivery]) -> set[int]:
 
 
 def _has_unread(source: RabbitSource, count: int) -> bool:
-    return source._unsettled is not None and source._unsettled.unfetched_count == count
+    return source._state.unsettled is not None and source._state.unsettled.unfetched_count == count
 
 
 async def test_what_waits_in_an_app_for_a_worker_is_published_again_before_the_limit(rabbit: Rabbit) -> None:
@@ -433,7 +433,7 @@ async def test_what_waits_in_an_app_for_a_worker_is_published_again_before_the_l
 
     @subscriber(RabbitQueue(name, prefetch=5))
     async def slow(message: Message) -> None:
-        await eventually(lambda: pumps_of(app)[0].source._is_stopped, 120)
+        await eventually(lambda: pumps_of(app)[0].source._state.is_stopped, 120)
 
     def waiting() -> list[Delivery]:
         return [*pump.worker_pool.ready, *(case.delivery for case in source._recovery.queue)]
@@ -447,7 +447,7 @@ async def test_what_waits_in_an_app_for_a_worker_is_published_again_before_the_l
             if not seen:
                 await app.publish_many(name, range(left))
             source, pump = pumps_of(app)[0].source, pumps_of(app)[0]
-            source._republish_threshold = 2
+            source._delivery_limit._near_limit_count = 2
             await eventually(partial(has, left))
             seen.append(_returns(waiting()))
             counts_returns = version_of(app.connection()) < (4, 3)

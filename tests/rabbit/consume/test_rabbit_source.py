@@ -45,7 +45,7 @@ async def fill(connection: RabbitConnection, name: str, count: int) -> None:
 
 
 def channel_of(one: object) -> Channel:
-    held = source_of(one)._unsettled  # type: ignore[arg-type]
+    held = source_of(one)._state.unsettled  # type: ignore[arg-type]
     assert held is not None
     return held.channel
 

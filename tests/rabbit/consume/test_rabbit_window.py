@@ -32,7 +32,7 @@ def window(source: RabbitQueue | None = None, timeout: float = 1800.0, **options
 
 
 def consumer_of(taker: Member) -> Consumer:
-    held = source_of(taker)._unsettled
+    held = source_of(taker)._state.unsettled
     assert held is not None
     return held.consumer
 
