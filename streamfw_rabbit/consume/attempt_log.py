@@ -2,8 +2,8 @@
 
 RabbitMQ cannot change a message in its queue. So if a message waits for its third attempt in this process and the
 process stops, the next process would run it at once, as attempt 1. The attempt log keeps the attempt and the delay
-under a name for each message. `Recovery` writes and reads these records, and `PrefetchTuner` also stores a prefetch
-there.
+under a name for each message. `Recovery` writes and reads these records, and `PrefetchAgreement` also stores a
+prefetch there.
 
 A writer publishes its changed records as one message, a *page*, and does not need to read first. A reader takes all
 pages, and the newest record of each name counts. It then *compacts* the log: it publishes the result as one page, and

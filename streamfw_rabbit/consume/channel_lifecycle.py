@@ -77,6 +77,7 @@ class ChannelLifecycle:
         self._setup = setup
         self._window = window
         self._prefetch_tuner = prefetch_tuner
+        self._prefetch_agreement = prefetch_tuner.agreement
         self._timeout_guard = timeout_guard
         self._recovery = recovery
         self._tasks = owner
@@ -112,7 +113,7 @@ class ChannelLifecycle:
         try:
             await self._setup.probe_if_damaged()
             await self._declare_and_consume(connection)
-            while await self._prefetch_tuner.has_missed_larger_prefetch() and not self._state.is_stopped:
+            while await self._prefetch_agreement.has_missed_larger_prefetch() and not self._state.is_stopped:
                 await self.close_channel()
                 await self._declare_and_consume(connection)
         except ChannelGone as error:
@@ -124,7 +125,7 @@ class ChannelLifecycle:
         await self._setup.declare(connection.server_version)
         if self._recovery is not None and self._subscription.ordered_by is not None:
             await self._recovery.attempt_log.create()
-        await self._prefetch_tuner.sync_prefetch()
+        await self._prefetch_agreement.sync()
         try:
             lifts_timeout = self._timeout_guard.should_lift(connection.server_version)
             await self._open_channel(connection, lifts_timeout)
@@ -138,7 +139,7 @@ class ChannelLifecycle:
     async def _open_channel(self, connection: ServerConnection, lifts_timeout: bool) -> None:
         """Open a channel, and start its consumer. After an error, the channel is closed again."""
         channel = await connection.channel(timeout=self._consuming.options.timeout)
-        self._window.start_channel()
+        self._window.start_channel(self._prefetch_agreement.size)
         try:
             # A queue that was deleted just now is declared again by the next try.
             with missing_as_transient(self._plan):
@@ -266,7 +267,7 @@ class ChannelLifecycle:
 
         The running handlers are cancelled for that.
         """
-        if self._prefetch_tuner.adopt_stored_prefetch(records) and not self._state.is_stopped:
+        if self._prefetch_agreement.adopt(records) and not self._state.is_stopped:
             self._subscription.pump.hold()
             await self._subscription.pump.hand_over(self._timeout_guard.seconds / 2)
             await self.reopen()

@@ -134,8 +134,6 @@ class PrefetchWindow:
         self._cooldown_until = float("-inf")  # the prefetch does not change before this time
         self.held_count = 0
         """How many messages wait in the process for a retry or a limit."""
-        self.agreed_size = 0
-        """The larger prefetch that all consumers of an ordered queue use; see `PrefetchTuner`."""
 
     def record_body_size(self, size: int) -> None:
         """Add the size of a received body, in bytes, to the average."""
@@ -151,9 +149,9 @@ class PrefetchWindow:
         """
         return max(2, int(self._max_bytes / self._average_body_bytes)) if self._average_body_bytes else _MAX_PREFETCH
 
-    def start_channel(self) -> None:
-        """Switch to the agreed prefetch, if that is larger, because a new channel starts."""
-        self.size = max(self.size, self.agreed_size)
+    def start_channel(self, agreed_size: int) -> None:
+        """Switch to the prefetch of the `PrefetchAgreement`, if that is larger, because a new channel starts."""
+        self.size = max(self.size, agreed_size)
 
     def warn_of_bytes(self, where: str) -> None:
         """Warn if the bytes of the whole prefetch would far exceed the limit. The warning ends `must_check_bytes`."""
@@ -357,6 +355,15 @@ class Consumer:
         Not allowed while `is_changing`.
         """
         self._start_change(self._shrink(after_pause))
+
+    def pause_until_worker_is_free(self, after_pause: Callable[[], Awaitable[None]]) -> None:
+        """Do the same as `shrink`, but also stay paused until `record_free_worker`."""
+        self.waits_for_worker = True
+        self.shrink(after_pause)
+
+    def record_free_worker(self) -> None:
+        """Record that a worker could start a new delivery, so that `resume` may start the consumer again."""
+        self.waits_for_worker = False
 
     def resume(self) -> None:
         """Start a paused consumer again if the prefetch has free capacity. Call it after each acknowledgement."""

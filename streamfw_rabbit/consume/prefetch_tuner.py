@@ -7,25 +7,14 @@ Each `RabbitSource` has one. While the source has unsettled deliveries, the tune
   behind a message of their key that does.
 - *Ready* messages still wait in the queue.
 - A *standby* is a consumer that waits for its turn as the queue's single active consumer.
-- The *attempt log* is a queue in which all processes share records; see `AttemptLog`.
 
 **Without ordering**, messages that have waited here for half a second are requeued if another process can start them.
 That is likely if the queue has another consumer and nothing ready. Before RabbitMQ 4.3 a requeue counts towards the
 delivery limit, so it is not done without these signs.
 
 **With ordering**, the held messages of one key can fill the prefetch, and then no other key arrives. The prefetch of
-such a consumer cannot change. So the channel is replaced by one with a larger prefetch.
-
-All consumers must agree on that prefetch. A quorum queue puts a returned message behind those returned earlier. So a
-consumer with a smaller prefetch, which takes a part of the returned messages and returns it again, changes their order.
-They agree as follows:
-
-- The size is stored in the attempt log. When the channel closes, the standbys become active one after another, before
-  the new channel does. Each reads the record, and replaces its channel too.
-- Processes may also be configured with different sizes. So each stores its own before it consumes, unless it finds a
-  larger one. It reads the record again when its consumer has started, because the size may have grown meanwhile.
-  Consumers become active in the order of their starts, so none follows one with a larger prefetch.
-- The record is removed when a process finds the queue short and without consumers.
+such a consumer cannot change. So the channel is replaced by one with a larger prefetch. All consumers must agree
+on that prefetch; see `PrefetchAgreement`.
 
 **Displacement.** From RabbitMQ 4.0 on, a consumer with a higher priority *displaces* the active one. The queue then
 delivers nothing until the displaced consumer has settled all its messages, so one waiting key would stop all others.
@@ -40,9 +29,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
-from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
@@ -53,8 +40,9 @@ from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.topology.declarations import TopologyPlan
 from streamfw_rabbit.topology.server_versions import ACTIVE_BY_PRIORITY
 
-from .attempt_log import AttemptLog, AttemptRecord
+from .attempt_log import AttemptLog
 from .consumer import PrefetchWindow
+from .prefetch_agreement import PrefetchAgreement
 from .retry_publisher import RetryPublisher
 from .unsettled import UnsettledDeliveries
 
@@ -65,7 +53,6 @@ _MAX_CHECKS_WHILE_FULL: Final = 5  # the time that a full prefetch gets to grow,
 _QUERY_INTERVAL_SECONDS: Final = 0.5  # between two queries of the queue's counts
 _COOLDOWN_SECONDS: Final = 5.0  # until the next attempt, if handlers have prevented a larger prefetch
 _DELIVERIES_FOR_RESTARTS: Final = 8  # the part of the queue's delivery limit that a larger prefetch leaves unused
-_PREFETCH_RECORD: Final = "prefetch"  # its name in the attempt log
 _IDLE_CHECKS_PER_QUERY: Final = 5  # checks without an arrival before each query whether the consumer is displaced
 _CANNOT_YIELD_REASON: Final = (
     "a consumer with a higher priority waits for them, but they may be near their delivery limit"
@@ -76,6 +63,7 @@ class PrefetchTuner:
     """Watches the prefetch of one source while it has unsettled deliveries; see the top of the module.
 
     - `plan` describes the queue, and `window` computes its prefetch.
+    - `attempt_log` stores the prefetch of the `agreement` between the queue's consumers.
     - `retries` sends messages to the retry queues.
     - `requeue_unstarted` requeues the messages whose handlers have not started.
     - `wake` is called when the source should replace its channel: after `must_yield` is set, or after
@@ -101,9 +89,7 @@ class PrefetchTuner:
         self._requeue_unstarted = requeue_unstarted
         self._wake = wake
         self._retries = retries
-        # None: the prefetch is not shared, and never grows by a new channel. That includes a consumer with a priority,
-        # whose new channel would become active before the standbys have read the record.
-        self._attempt_log = attempt_log if window.can_replace_channel and not plan.source.consumer_priority else None
+        self.agreement = PrefetchAgreement(plan, window, attempt_log, self.queue_counts)
         self._task: asyncio.Task[None] | None = None  # runs `_watch`
         self._next_query_at = 0.0  # loop time before which `_may_query` is false
         self.is_watching = False  # `_task` is running
@@ -137,46 +123,56 @@ class PrefetchTuner:
     async def _watch(self, unsettled: UnsettledDeliveries) -> StepResult:
         """Check the prefetch at intervals, and report to health if it is stuck. Ends when nothing is left to watch."""
         pump = self._subscription.pump
-        window = self._window
-        last_tags = deque([unsettled.last_tag()], maxlen=2)  # the last received tag at each of the two latest checks
-        size = window.size
-        full_checks = 0  # successive checks that have found the prefetch full at this size
+        previous_tag = unsettled.last_tag()  # the last tag that had arrived at the previous check
+        overdue_tag = 0  # the same at the check before that
+        previous_size = self._window.size
+        full_checks = 0  # successive checks at which held messages have filled the prefetch, at the same size
         while True:
             await asyncio.sleep(_CHECK_SECONDS)
-            held_count, max_held = pump.held
-            # Count up while held messages fill the prefetch, and its size is the same as at the last check.
-            full_checks = full_checks + 1 if held_count >= window.size == size else 0
-            size = window.size
-            # Step 1: report to health whether the prefetch is stuck. `crowded` makes health fail with that reason, and
-            # None withdraws it.
-            if full_checks > _MAX_CHECKS_WHILE_FULL:
-                pump.crowded(f"they fill RabbitMQ's prefetch of {size}")
-            elif self._is_displaced and not self._may_requeue(unsettled):
-                pump.crowded(_CANNOT_YIELD_REASON)
+            held_count, _ = pump.held
+            if held_count >= self._window.size and self._window.size == previous_size:
+                full_checks += 1
             else:
-                pump.crowded(None)
+                full_checks = 0
+            previous_size = self._window.size
+            pump.crowded(self._stuck_reason(unsettled, full_checks))  # a reason fails health, and None withdraws it
+
             try:
-                # Step 2: try to get messages moving.
-                if self._can_be_displaced:
-                    await self._check_displacement(unsettled, last_tags[-1])
-                if not window.is_fixed:
-                    blocked_retries = 0 if self._retries is None else self._retries.blocked_count
-                    # These messages also occupy the prefetch without needing a worker: dead letters that cannot be
-                    # published, rejections that are withheld, and retries that cannot be stored.
-                    stuck = pump.stuck_letters + min(unsettled.withheld_count + blocked_retries, max_held)
-                    await self._share_with_other_consumers(
-                        unsettled, held_count + stuck, last_tags[0] if len(last_tags) > 1 else 0
-                    )
-                # A fixed prefetch is full, and at least three quarters of its messages are held.
-                elif unsettled.open_count >= window.size and held_count * 4 >= window.size * 3:
-                    await self._propose_larger_prefetch(unsettled, max_held)
+                await self._get_messages_moving(unsettled, previous_tag, overdue_tag)
             except BrokerError as error:
                 log.debug("%s: %s", self._plan.where, error)
+
             if not unsettled.open_count and not unsettled.consumer.waits_for_worker:
                 pump.crowded(None)
                 self.is_watching = False
                 return DONE
-            last_tags.append(unsettled.last_tag())
+            overdue_tag = previous_tag
+            previous_tag = unsettled.last_tag()
+
+    def _stuck_reason(self, unsettled: UnsettledDeliveries, full_checks: int) -> str | None:
+        """Return why held messages keep all others from arriving, if the tuner has found no remedy."""
+        if full_checks > _MAX_CHECKS_WHILE_FULL:
+            return f"they fill RabbitMQ's prefetch of {self._window.size}"
+        if self._is_displaced and not self._may_requeue(unsettled):
+            return _CANNOT_YIELD_REASON
+        return None
+
+    async def _get_messages_moving(self, unsettled: UnsettledDeliveries, previous_tag: int, overdue_tag: int) -> None:
+        """Apply the remedies that suit this consumer. The tags are the last that had arrived one and two checks ago."""
+        pump = self._subscription.pump
+        window = self._window
+        held_count, max_held = pump.held
+        if self._can_be_displaced:
+            await self._check_displacement(unsettled, previous_tag)
+        if not window.is_fixed:
+            blocked_retries = 0 if self._retries is None else self._retries.blocked_count
+            # These messages also occupy the prefetch without needing a worker: dead letters that cannot be published,
+            # rejections that are withheld, and retries that cannot be stored.
+            stuck = pump.stuck_letters + min(unsettled.withheld_count + blocked_retries, max_held)
+            await self._share_with_other_consumers(unsettled, held_count + stuck, overdue_tag)
+        elif unsettled.open_count >= window.size and held_count * 4 >= window.size * 3:
+            # The fixed prefetch is full, and at least three quarters of its messages are held.
+            await self._propose_larger_prefetch(unsettled, max_held)
 
     async def queue_counts(self) -> tuple[int, int]:
         """Return the numbers of the queue's ready messages and consumers."""
@@ -220,7 +216,8 @@ class PrefetchTuner:
         # subscriptions of a template share its workers, so they may also be occupied by another subscription.
         is_occupied = running > (subscription.workers - 1) * batch_size or unstarted > subscription.workers * batch_size
         is_occupied |= subscription.pump.template_is_occupied
-        consumer.waits_for_worker &= is_occupied
+        if not is_occupied:
+            consumer.record_free_worker()
         consumer.grow_beside_held(waiting)
         # Messages start in their order, so the unstarted ones are the newest. If there are no more of them than have
         # arrived after `overdue_tag`, none is overdue.
@@ -234,8 +231,7 @@ class PrefetchTuner:
         ready, consumers = await self.queue_counts()
         # Another consumer is probably idle.
         if consumers > 1 and not ready and not consumer.is_changing and not consumer.is_paused:
-            consumer.waits_for_worker = True
-            consumer.shrink(partial(self._requeue_unstarted, unsettled))
+            consumer.pause_until_worker_is_free(partial(self._requeue_unstarted, unsettled))
 
     # With a single active consumer
 
@@ -302,7 +298,7 @@ class PrefetchTuner:
         """Ask the source for a new channel with a larger prefetch, if ready messages wait behind the full one."""
         window = self._window
         if (
-            self._attempt_log is None
+            not self.agreement.is_possible
             or self.proposed_prefetch
             or window.size_for_next_channel(0, max_held) <= window.size  # the prefetch is at its limit already
             or not self._may_query()
@@ -324,57 +320,7 @@ class PrefetchTuner:
         """
         proposed = self.proposed_prefetch
         self.proposed_prefetch = 0
-        if can_replace_channel and proposed and self._attempt_log is not None:
-            # A record with an infinite pause never expires.
-            self._attempt_log.put(_PREFETCH_RECORD, AttemptRecord(proposed, pause=math.inf))
-            if await self._attempt_log.flush():
-                text = "%s: waiting messages fill its prefetch of %d; it starts again with %d"
-                log.info(text, self._plan.where, self._window.size, proposed)
-                self._window.agreed_size = proposed
-                return True
-            # Not stored in time, so take the proposal back.
-            self._attempt_log.put(_PREFETCH_RECORD, AttemptRecord(self._window.agreed_size, pause=math.inf))
+        if can_replace_channel and proposed and await self.agreement.store(proposed):
+            return True
         self._next_query_at = asyncio.get_running_loop().time() + _COOLDOWN_SECONDS
         return False
-
-    def adopt_stored_prefetch(self, records: Mapping[str, AttemptRecord]) -> bool:
-        """Take over a larger prefetch that another process has stored.
-
-        Return whether the present channel's is smaller.
-        """
-        window = self._window
-        if (
-            self._attempt_log is None
-            or _PREFETCH_RECORD not in records
-            or records[_PREFETCH_RECORD].count <= window.agreed_size
-        ):
-            return False
-        window.agreed_size = records[_PREFETCH_RECORD].count
-        return window.agreed_size > window.size
-
-    async def has_missed_larger_prefetch(self) -> bool:
-        """After a consumer has started, return whether one with a larger prefetch may have started before it."""
-        if self._attempt_log is None:
-            return False
-        await self.sync_prefetch()
-        return self._window.agreed_size > self._window.size
-
-    async def sync_prefetch(self) -> None:
-        """Before a channel is opened, find the largest prefetch of all consumers, and store ours if it is that one."""
-        window = self._window
-        attempt_log = self._attempt_log
-        if attempt_log is None:
-            return
-        records = await attempt_log.read()
-        # At the first start, drop a larger stored prefetch that is no longer needed: nobody consumes, and the queue's
-        # messages fit into our own.
-        if not window.agreed_size and _PREFETCH_RECORD in records and records[_PREFETCH_RECORD].count > window.size:
-            ready, consumers = await self.queue_counts()
-            if not consumers and ready <= window.size:
-                attempt_log.remove(_PREFETCH_RECORD)
-            records = await attempt_log.read()  # again, because a consumer that was counted may have removed it
-        self.adopt_stored_prefetch(records)
-        window.agreed_size = max(window.agreed_size, window.size)
-        if _PREFETCH_RECORD not in records or records[_PREFETCH_RECORD].count < window.agreed_size:
-            attempt_log.put(_PREFETCH_RECORD, AttemptRecord(window.agreed_size, pause=math.inf))
-            await attempt_log.flush()

@@ -10,8 +10,8 @@ The way of a message
 
        - On the server. `settle` gets a `Retry`, and `RetryPublisher` publishes a copy to the retry queues. The original
          is acknowledged when the copy is confirmed. After its delay, the copy arrives as in step 1.
-       - In the pump, if the retry must keep its place in an order, if its delay is under a second, or if no retry queue
-         can store it. The message stays unsettled, and the source only gets `note_attempt`.
+       - In the pump, if the message is ordered, if its delay is under a second, or if no retry queue can store it.
+         The message stays unsettled, and `note_attempt` stores its attempt and delay for the next process.
 
     4. `settle` records the final outcome in `UnsettledDeliveries`, which sends as few acknowledgements as possible.
 

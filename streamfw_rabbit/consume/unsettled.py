@@ -276,7 +276,7 @@ class UnsettledDeliveries:
                 for tag in rejected:
                     self.channel.reject(tag, requeue=False)
             if consumer.is_paused:  # the acknowledgements have freed capacity
-                consumer.waits_for_worker = False
+                consumer.record_free_worker()
                 consumer.resume()
         if self._gap_timer is None and tags.gap is not None:
             self._start_gap_timer(tags.gap)

@@ -286,7 +286,7 @@ async def test_without_retry_queues_a_returned_message_does_not_go_back(rabbit, 
         await first.send(queue.name, b"0", b"1")
         await first.take(2)
     await other.left(queue.name, 2)
-    monkeypatch.setattr(PrefetchWindow, "start_channel", lambda window: setattr(window, "size", 4))
+    monkeypatch.setattr(PrefetchWindow, "start_channel", lambda window, _: setattr(window, "size", 4))
     async with app_of(rabbit, hangs).running() as busy:
         await busy.publish_many(queue.name, [2, 3])
         source = pumps_of(busy)[0].source
@@ -313,7 +313,7 @@ async def test_a_consumer_goes_on_if_it_was_done_before_it_could_give_back(rabbi
 
     monkeypatch.setattr(PrefetchTuner, "queue_counts", late_answer)
     monkeypatch.setattr(PrefetchTuner, "is_passed_over", AsyncMock(return_value=False))  # it would ask too
-    monkeypatch.setattr(PrefetchWindow, "start_channel", lambda window: setattr(window, "size", 3))
+    monkeypatch.setattr(PrefetchWindow, "start_channel", lambda window, _: setattr(window, "size", 3))
     async with app_of(rabbit, handle).running() as app:
         for number in range(3):
             await app.publish(name, number)
