@@ -94,7 +94,7 @@ class ChannelLifecycle:
     async def open(self) -> None:
         """Open the first channel. The server must be reachable. Raises a `BrokerError`."""
         connection = await self._consuming.connected(self._consuming.options.timeout)
-        await self._start_consuming(connection)
+        await self._open_on(connection)
 
     async def reopen(self) -> None:
         """Close the channel, and open another. Waits for the server until the source is stopped."""
@@ -105,10 +105,10 @@ class ChannelLifecycle:
                 connection = await self._consuming.connected(_STOP_POLL_SECONDS)
             except BrokerUnavailable:
                 continue
-            await self._start_consuming(connection)
+            await self._open_on(connection)
             return
 
-    async def _start_consuming(self, connection: ServerConnection) -> None:
+    async def _open_on(self, connection: ServerConnection) -> None:
         """Declare and consume. Do that again if another process has stored a larger prefetch meanwhile."""
         try:
             await self._setup.probe_if_damaged()
@@ -229,7 +229,8 @@ class ChannelLifecycle:
     async def replace_if_asked(self) -> bool:
         """Try to replace the channel if the prefetch tuner asks for that.
 
-        Return True if the caller must check the source's state again, because it may have changed meanwhile.
+        That waits for the running handlers. Return True if the channel may have ended or the source may have stopped
+        meanwhile, so that `fetch` must begin again.
         """
         if self._prefetch_tuner.proposed_prefetch and await self._grow_prefetch():
             return True
@@ -265,7 +266,7 @@ class ChannelLifecycle:
     async def follow_stored_prefetch(self, records: Mapping[str, AttemptRecord]) -> None:
         """Replace the channel if these records of the attempt log say that all consumers must use a larger prefetch.
 
-        The running handlers are cancelled for that.
+        If the source is ordered, its running handlers are cancelled first, because another process gets their keys.
         """
         if self._prefetch_agreement.adopt(records) and not self._state.is_stopped:
             self._subscription.pump.hold()
@@ -326,7 +327,7 @@ class ChannelLifecycle:
             self._subscription.pump.release()
 
     def _drop_from_pump(self, channel_id: int) -> None:
-        """Let the pump continue without the deliveries of this channel. It cancels their handlers if it is ordered."""
+        """Let the pump continue without the deliveries of this channel. An ordered pump cancels their handlers."""
 
         def is_lost(delivery: Delivery) -> bool:
             assert isinstance(delivery, RabbitDelivery)

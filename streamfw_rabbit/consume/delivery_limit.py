@@ -1,9 +1,11 @@
 """`DeliveryLimit`: keeps messages that no handler has started away from the delivery limit of their quorum queue.
 
 A quorum queue counts how often a message comes back unsettled, such as by a crash or a restart. Beyond the limit, the
-queue dead-letters the message. Before RabbitMQ 4.3, a requeue counts too. So a message near the limit is not requeued.
-It is published again through the retry queues, and that copy starts from zero. If the count still rises, the source
-warns, at most once per channel.
+queue dead-letters the message. Before RabbitMQ 4.3, a requeue counts too. So a message near the limit is published
+again through the retry queues instead, and that copy starts from zero.
+
+That is not possible without retry queues, or for an ordered message, which must keep its position. The source warns of
+a high count, at most once per channel.
 """
 
 from __future__ import annotations

@@ -38,7 +38,7 @@ def _stored_size(records: Mapping[str, AttemptRecord]) -> int:
 
 
 def _put_size(attempt_log: AttemptLog, size: int) -> None:
-    attempt_log.put(_PREFETCH_RECORD, AttemptRecord(size, pause=math.inf))  # with that pause, it never expires
+    attempt_log.put(_PREFETCH_RECORD, AttemptRecord(size, pause=math.inf))  # an infinite pause never expires
 
 
 class PrefetchAgreement:
@@ -65,11 +65,11 @@ class PrefetchAgreement:
 
     @property
     def is_possible(self) -> bool:
-        """Whether the source shares its prefetch. Otherwise that never grows by a new channel."""
+        """Whether the source takes part in the agreement. Only then may it open a channel with a larger prefetch."""
         return self._attempt_log is not None
 
     async def sync(self) -> None:
-        """Before a channel is opened, find the largest prefetch of all consumers, and store ours if it is that one."""
+        """Raise `size` to the largest prefetch of all consumers. Store it if the attempt log has a smaller one."""
         attempt_log = self._attempt_log
         if attempt_log is None:
             return

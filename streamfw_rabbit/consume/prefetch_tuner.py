@@ -66,8 +66,8 @@ class PrefetchTuner:
     - `attempt_log` stores the prefetch of the `agreement` between the queue's consumers.
     - `retries` sends messages to the retry queues.
     - `requeue_unstarted` requeues the messages whose handlers have not started.
-    - `wake` is called when the source should replace its channel: after `must_yield` is set, or after
-      `proposed_prefetch` is set. In the second case the source then calls `store_larger_prefetch`.
+    - `wake` is called after `must_yield` or `proposed_prefetch` is set. `ChannelLifecycle.replace_if_asked` acts on
+      them, and answers with `clear_must_yield` or `store_larger_prefetch`.
     """
 
     def __init__(

@@ -359,7 +359,8 @@ class Recovery:
     def due_messages(self) -> Sequence[Hashable]:
         """Return a marker for the first queued message if it should start now, for `Source.due_messages`.
 
-        These messages start one after another, so the next is only due when none runs or waits in the pump.
+        These messages start one after another, so the next is only due when none runs or waits in the pump. Call this
+        only while there is a `queue`.
         """
         pump = self._subscription.pump
         held_count, _ = pump.held

@@ -15,6 +15,8 @@ The way of a message
 
     4. `settle` records the final outcome in `UnsettledDeliveries`, which sends as few acknowledgements as possible.
 
+    A source without retry queues has no `Recovery`. Its retries all wait in the pump, and no attempt is stored.
+
 A delivery can only be settled on its own channel. If that has ended, `settle` returns `StaleDelivery` and sends
 nothing, and the server delivers the message again. `ChannelLifecycle` opens the next channel.
 
@@ -80,7 +82,7 @@ class RabbitSource(Source):
 
     Its parts are:
 
-    - `_state`: the phase, and the current channel with its deliveries. `_channels`: changes that channel.
+    - `_state`: the phase, and the current channel with its deliveries. `_channels`: opens and ends the channels.
     - `_setup`: declares the queue, and restores its bindings.
     - `_retry_publisher`: sends retries to the retry queues.
     - `_delivery_limit`: requeues messages so that they do not reach the queue's delivery limit.

@@ -80,7 +80,7 @@ class RabbitSourceState:
         self.away_reason = reason
 
     def record_away(self, reason: str) -> None:
-        """Record why no consumer runs, so that `fetch` raises that reason."""
+        """Record why the channel was lost, so that `fetch` raises that reason. Call it after `forget_channel`."""
         self.away_reason = reason
 
     def forget_channel(self) -> None:
