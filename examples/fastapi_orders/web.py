@@ -16,7 +16,7 @@ api.add_route("/health/ready", readiness(app))
 
 
 async def get_carrier() -> AsyncClient:
-    return next(value for value in app.state if isinstance(value, AsyncClient))
+    return next(value for value in app.state if type(value) is AsyncClient)  # not a subclass
 
 
 @api.get("/shipping-cost/{city}")
