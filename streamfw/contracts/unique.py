@@ -16,8 +16,6 @@ SQL.
 A program can notice these limits:
 
 - The window of an expired message stays open if the message has left the store, or a subscriber has dropped it.
-- If the broker is another database than the store, a delayed message keeps out only those with a ``delay`` or a
-  ``window``.
 - In a queue with several groups, a replacement can cancel a running job. A new job can also stay ``waiting`` there
   although another group has handled it.
 """
