@@ -290,7 +290,7 @@ class NatsPublisher:
             self._has_reader_until.clear()
         if not message.kept:
             if not set(readers) - {placeholder_of(stream, name)}:  # the placeholder consumer is no group
-                return Unroutable("no group has subscribed to this name")
+                return Unroutable("no group has subscribed to this subject")
             self._has_reader_until[name] = time.monotonic() + _READER_TTL_SECONDS
         self._stream_backed.add(name)
         return _Route.STREAM

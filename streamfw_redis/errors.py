@@ -82,7 +82,7 @@ _NO_RIGHT_PATTERN: Final = "^NOPERM|user executing the script|ACL failure"
 # By a pattern for the server's error.
 _PERMANENT_ADVICE: Final = {
     _NO_RIGHT_PATTERN: "; docs/brokers/redis.md lists the permissions that streamfw needs",
-    "^WRONGTYPE": "; a name is the key of its stream, so use another name or another database",
+    "^WRONGTYPE": "; a queue's name is the key of its stream, so use another name or another database",
     "^ERR unknown (sub)?command|Unknown Redis command": "; Redis 7.0 or later is needed, with its commands' own names",
     "^(ERR )?CROSSSLOT": f"; {_PROXY_ADVICE}",
     "^(ERR )?MOVED": f"; {CLUSTER_ADVICE}",

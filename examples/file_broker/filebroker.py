@@ -3,7 +3,7 @@
 ``docs/project/writing-a-broker.md`` explains the contract that it keeps.
 
     DIRECTORY/
-      orders/                        one folder for each name
+      orders/                        one folder for each queue
         lock                         shared by publishers; exclusive while a group registers
         new/                         files that are being written
         kept/ready/                  published before there was any group
@@ -227,7 +227,7 @@ class FileConnection(Connection):
                 os.close(descriptor)
 
     def home(self, name: str) -> Path:
-        """Return the folder of a name."""
+        """Return the folder of a queue."""
         home = self.made(self._directory / folder_name(name))
         with locked(home / "lock", fcntl.LOCK_SH):  # a new group may be renaming them
             for part in ("new", "groups", "kept", "kept/ready"):

@@ -3,7 +3,7 @@
     python -m examples.webhooks.service        # memory://, or what streamfw.toml or STREAMFW_BROKERS__DEFAULT__URL say
 
 Events of one repository are handled one after another, in the order GitHub sent them, whatever they are: that is
-why all of them come by one name, and `handle` finds the handler by the type of the event.
+why all of them come by one queue, and `handle` finds the handler by the type of the event.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ from streamfw.util.quantities import format_size
 
 from .output import age, console, counted, number, say, table
 
-_TEXT_COLUMNS: Final = ("name", "group", "state", "host", "version", "queues")  # the other columns have numbers
+_TEXT_COLUMNS: Final = ("queue", "group", "state", "host", "version", "queues")  # the other columns have numbers
 
 
 class QueueReading(NamedTuple):
@@ -88,7 +88,7 @@ def _queue_row(reading: QueueReading) -> dict[str, str]:
     depth = reading.depth
     failed_rate = sum(subscriber.failed_rate or 0.0 for subscriber in reading.rated_subscribers)
     cells = {
-        "name": depth.name,
+        "queue": depth.name,
         "group": f"{depth.group} (paused)" if depth.paused else depth.group or "(none yet)",
         "waiting": number(depth.waiting),
         "delayed": number(depth.delayed),
@@ -102,7 +102,7 @@ def _queue_row(reading: QueueReading) -> dict[str, str]:
         "state": "" if reading.diagnosis is None else reading.diagnosis.state,
     }
     if depth.refused_name:  # outbox rows that the target broker has refused
-        cells |= {"name": depth.refused_name, "group": "(outbox)", "state": "refused"}
+        cells |= {"queue": depth.refused_name, "group": "(outbox)", "state": "refused"}
     if depth.unstarted and depth.in_work:  # fetched by a process, but their handlers have not started
         cells["in work"] += f" ({min(depth.unstarted, depth.in_work):,} wait)"
     # Change data capture has no queue. Show the rows that it still has to copy, or the size of its unread log.

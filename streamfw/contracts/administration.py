@@ -47,7 +47,7 @@ class LogStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class QueueStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The messages of one name for one group. None: the broker does not know.
+    """The messages of one queue for one group. None: the broker does not know.
 
     - `group`: empty for messages that wait for the first group of this name. Dead letters usually have no group either.
     - `waiting`: messages that are due, including those behind an earlier message of their key. `delayed`: those whose
@@ -82,7 +82,7 @@ LETTERS_PER_PAGE: Final = 500
 
 
 class DeadLetters(ABC):
-    """The dead letters at one name, for the command line and for programs."""
+    """The dead letters in one queue, for the command line and for programs."""
 
     @abstractmethod
     async def list(self, limit: int = 100) -> Sequence[Message]:

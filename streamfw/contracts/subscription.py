@@ -217,7 +217,7 @@ Route: TypeAlias = Callable[[str | None, Headers], bool]
 
 @runtime_checkable
 class Routed(Protocol):
-    """A source object that knows under which other names messages reach it. Any object with this method counts.
+    """A source object that also gets messages that are published to other queues. Any object with this method counts.
 
     If the server routes messages by rules (bindings, patterns), `streamfw.testing.TestApp` applies the same rules in
     memory.

@@ -67,7 +67,7 @@ async def _retry_now(site: Site, request: Request, form: QueryParams) -> Respons
     async with request_connection(broker) as connection:
         retried = await Retrying.of(connection).retry_now(broker.subscription_of(key), [message_id])
     if not retried:
-        raise HTTPException(409, "This retry has begun meanwhile, or it waits where the broker cannot end its pause.")
+        raise HTTPException(409, "This retry has begun meanwhile, or it waits where the broker cannot end its delay.")
     logger.info("dashboard: message %r of %r on %s is retried now", message_id, key.name, broker.url)
     broker.hurry()
     await site.refresh(WAIT_AFTER_CHANGE_SECONDS)

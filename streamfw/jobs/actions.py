@@ -138,5 +138,5 @@ async def retry_jobs_now(connection: Connection, subscription: Subscription, key
     batches = [keys] if is_task_queue(subscription.name) else [[key] for key in keys]
     for batch in batches:
         if not isinstance(connection, Retrying) or not await connection.retry_now(subscription, batch):
-            unchanged |= dict.fromkeys(batch, "its retry has begun, or it waits where the broker cannot end its pause")
+            unchanged |= dict.fromkeys(batch, "its retry has begun, or it waits where the broker cannot end its delay")
     return unchanged

@@ -104,8 +104,8 @@ def no_group_finding(
         return Finding(wait.state, wait.title, f"{_describe_backlog(queue)} {wait.advice}")
     if pattern := next((name for name in read_names if would_match(name, queue.name)), None):
         reason = (
-            f"{_describe_backlog(queue)} The subscriber of {pattern} does not get them, because a name is no pattern. "
-            f"Subscribe to {queue.name} itself."
+            f"{_describe_backlog(queue)} The subscriber of {pattern} does not get them, because a plain queue has no "
+            f"wildcards. Subscribe to {queue.name} itself."
         )
         return Finding("no group", f"No group reads {queue.name}", reason)
     reason = f"{_describe_backlog(queue)} Its subscriber has never run, or the name is misspelt."

@@ -310,7 +310,7 @@ def refuse_extra_sources(extra: Sequence[object]) -> None:
     """Raise `TypeError` for `@subscriber` with further positional arguments."""
     if not extra:
         return
-    remedy = "put one @subscriber per name above the function, and give options by keyword"
+    remedy = "put one @subscriber per queue above the function, and give options by keyword"
     if type(extra[0]).__name__.endswith("Exchange"):  # the habit of FastStream: ``subscriber(queue, exchange)``
         remedy = 'write RabbitQueue("a queue", exchange=Exchange(..), bind="a key")'
     raise TypeError(f"@subscriber takes one source, not {1 + len(extra)}: {remedy}")

@@ -86,7 +86,7 @@ async def _stop_publishes(connection: asyncpg.Connection, schema: str, subject: 
         await connection.execute("rollback to unlocked")
         log.warning(
             "%s becomes a queue while a long transaction or a vacuum uses the table of the queues. If a transaction "
-            "that is open now has published to this name, its messages reach only the log: publish them again",
+            "that is open now has published to this queue, its messages reach only the log: publish them again",
             subject,
         )
 

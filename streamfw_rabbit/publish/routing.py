@@ -223,8 +223,8 @@ class Routing:
             ) from error
         except TopologyMismatch as error:
             text = (
-                f"delay={message.delay}: {message.name!r} is an exchange that routes by keys, which the pause takes "
-                "the place of; publish it to the name of a queue, or without delay="
+                f"delay={message.delay}: {message.name!r} is an exchange that routes by keys, and a delay would "
+                "replace the routing key; publish it to the name of a queue, or without delay="
             )
             raise publish_error(Rejected, message, text if error.argument == "type" else str(error)) from error
         except BrokerClosed:

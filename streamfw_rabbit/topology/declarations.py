@@ -323,7 +323,7 @@ async def _declare_marker(supervisor: ConnectionSupervisor, plan: TopologyPlan) 
                 marker_exchange_of(plan.queue), exchange_type="fanout", durable=True, internal=True
             )
     except AccessRefused as error:
-        log.warning("%s; without it, a publish to the name %r reaches this group", error, plan.queue)
+        log.warning("%s; without it, a publish to %r reaches this group", error, plan.queue)
 
 
 async def is_group_queue(supervisor: ConnectionSupervisor, queue: str) -> bool:

@@ -32,10 +32,10 @@ async def subscriber_warning(supervisor: ConnectionSupervisor, plan: TopologyPla
         if not await _has_foreign_queue(supervisor, name):
             return None
         return (
-            f"{plan.where}: the server has a queue {name!r}, whose messages this subscriber does not get. A plain name "
-            f"is an exchange, which also takes streamfw's publishes away from that queue. To read the queue, subscribe "
-            f"to RabbitQueue({name!r}, declare='passive'), and delete the queue {plan.queue!r}, and the exchange "
-            f"{name!r} if streamfw has made it"
+            f"{plan.where}: the server has a queue {name!r}, whose messages this subscriber does not get. It reads "
+            f"from an exchange of that name, which also takes streamfw's publishes away from that queue. To read the "
+            f"queue, subscribe to RabbitQueue({name!r}, declare='passive'), and delete the queue {plan.queue!r}, and "
+            f"the exchange {name!r} if streamfw has made it"
         )
     # A `RabbitQueue`. Warn if an exchange of the same name takes its publishes, and is not known to lead to it.
     name = plan.queue

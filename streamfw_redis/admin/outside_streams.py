@@ -49,7 +49,7 @@ class OutsideStreams:
             if our_key == key or await cluster.call_primary_of(key, "TYPE", key) != b"stream":
                 return
         _log.warning(
-            "the cluster has a stream %r, but this broker uses the key %r for that name. To share the stream with "
+            "the cluster has a stream %r, but this broker uses the key %r for that queue. To share the stream with "
             "other clients, use a broker whose URL has ?hash_tag=%s",
             name,
             to_text(our_key),

@@ -231,11 +231,11 @@ class StreamPublisher:
     def _refusal(self, reason: str, message: Outgoing) -> PublishError:
         """Return the error for a message that the script has reported with this text."""
         if not reason:
-            return _publish_error(Unroutable, "no group has subscribed to this name", message)
+            return _publish_error(Unroutable, "no group has subscribed to this queue", message)
         if reason.endswith("NODELAY"):
             return _publish_error(Rejected, "a channel has no delays", message)
         if reason.startswith("WRONGTYPE"):
-            reason = "the key of this name holds something else than a stream; use another name or another database"
+            reason = "the key of this queue holds something else than a stream; use another name or another database"
             return _publish_error(Rejected, f"{self._client.server}: {reason}", message)
         error = translate_error(reason, self._client.server)
         return _publish_error(Unavailable if error.transient else Rejected, error, message)

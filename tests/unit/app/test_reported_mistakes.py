@@ -194,7 +194,7 @@ async def two_handlers_of_one_name() -> None:
     await start(shipping(), bill)
 
 
-@reported(FASTSTREAM + "pull/2814", "put one @subscriber per name above the function")
+@reported(FASTSTREAM + "pull/2814", "put one @subscriber per queue above the function")
 async def a_list_of_names() -> None:
     @subscriber(["orders", "returns"])
     async def ship(order: Order) -> None: ...

@@ -101,11 +101,11 @@ def _name_mistakes(declaration: Declaration) -> Iterator[tuple[str, str]]:
         yield name, f"there is no such option{_unknown_option_advice(name)}{attempts_remedy(name, value)}"
     if not declaration.name:
         advice = (
-            "; put one @subscriber per name above the function"
+            "; put one @subscriber per queue above the function"
             if isinstance(declaration.source, list | tuple | set)
             else ""
         )
-        yield "source", f"{declaration.source!r} is neither a name nor a source object with a name{advice}"
+        yield "source", f"{declaration.source!r} is neither a queue's name nor a source object with a name{advice}"
 
 
 def _text_mistakes(declaration: Declaration) -> Iterator[tuple[str, str]]:

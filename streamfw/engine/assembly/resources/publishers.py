@@ -43,7 +43,7 @@ class PublisherBuilder:
         elif (name := _name_of_source(entry.name)) is not None:
             class_name = type(entry.name).__name__
             self._findings.add_mistake(
-                "publishers", f"a Publisher takes a name, not a {class_name}: write Publisher({name!r})"
+                "publishers", f"a Publisher takes a queue's name, not a {class_name}: write Publisher({name!r})"
             )
         else:
             self._add(entry, repr(entry))

@@ -156,7 +156,7 @@ def _store_name(name: str | None, brokers: Mapping[str, Broker], findings: Findi
     if mistakes:
         return None
     if brokers[name].process_local and not all(broker.process_local for broker in brokers.values()):
-        consequence = "so its marks, delayed messages and outbox are lost when the process ends"
+        consequence = "so its inbox, delayed messages and outbox are lost when the process ends"
         findings.warn(f"the store {name!r} is in memory, {consequence}: give it the URL of a database")
     return name
 

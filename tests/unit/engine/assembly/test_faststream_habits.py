@@ -99,7 +99,7 @@ def test_an_option_with_another_place(option, remedy):
 
 def test_two_sources_in_one_decorator():
     for mark in (subscriber, Router().subscriber, App().subscriber):
-        with pytest.raises(TypeError, match="one @subscriber per name"):
+        with pytest.raises(TypeError, match="one @subscriber per queue"):
             mark("orders", "refunds")
         with pytest.raises(TypeError, match="exchange="):
             mark(RabbitQueue("orders"), Exchange("events"))
