@@ -1,8 +1,9 @@
-"""Errors that come only with the commit, and the hooks that follow it."""
+"""Errors that come only with the commit, the hooks that follow it, and the rollback of a shared commit."""
 
 import logging
 import sqlite3
 from contextvars import ContextVar
+from uuid import uuid4
 
 import asyncpg
 import django.db
@@ -17,6 +18,7 @@ from streamfw.errors import BrokerRefused
 from streamfw.inbox import Inbox
 from streamfw.orm.django import Database
 from streamfw.unit_of_work import current_unit
+from tests.helpers import eventually, pumps_of
 from tests.services.django import alias_of
 
 from .sites import KINDS
@@ -176,6 +178,37 @@ async def test_hooks_of_the_orm_run_only_after_a_commit(site, kind):
     async with site.subscriber(kind, work, attempts=1, middleware=[failing_afterwards]) as (handler, components):
         await site.handled(App(handler, broker=site.with_options(), components=components), [1, 2, 3, 4])
     assert hooks == site.sales() == [4]
+
+
+@pytest.mark.parametrize("site", ["sqlite", "mysql", "postgres"], indirect=True)
+@pytest.mark.parametrize("queue_in", ["the store", "another broker"])
+async def test_the_rollback_of_a_shared_commit_restores_every_body(site, queue_in):
+    bodies = []
+
+    async def times_ten(message, call_next):
+        bodies.append(int(bytes(message.body)))
+        message.body = bytes(message.body) + b"0"
+        return await call_next(message)
+
+    async def work(n, access):
+        await access.write(n)
+        if len(bodies) == 3:
+            raise ValueError
+
+    brokers = {"default": site.with_options()}
+    store = "default"
+    if queue_in == "another broker":
+        brokers = {"default": f"memory://{uuid4().hex}", "db": site.with_options()}
+        store = "db"
+    async with App(broker=brokers["default"]).running() as loading:
+        await loading.publish_many("orders", [1, 2, 3])
+    async with (
+        site.subscriber("raw", work, middleware=[times_ten], commit=SHARED, workers=1) as (handler, _),
+        App(handler, name="shop", brokers=brokers, store=store).running() as app,
+    ):
+        await eventually(lambda: pumps_of(app)[0].counters.acked == 3)
+    assert bodies == [1, 2, 3, 1, 2, 3]
+    assert site.sales() == [10, 20, 30]
 
 
 def _abort():
