@@ -11,6 +11,7 @@ GUARANTEES = {
     "workers": [
         f"streamfw/engine/runtime/{module}.py"
         for module in (
+            "handler_timeouts",
             "handler_transaction",
             "key_handover",
             "key_lanes",
@@ -20,8 +21,12 @@ GUARANTEES = {
             "message_snapshots",
             "middleware_savepoints",
             "postponed_deliveries",
+            "ready_queue",
             "retry_queue",
+            "start_checks",
+            "time_slices",
             "worker_context",
+            "worker_drain",
             "worker_pauses",
             "worker_pool*",
         )

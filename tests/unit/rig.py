@@ -299,7 +299,7 @@ class Rig:
         """Nothing is left behind in the pump."""
         pump = self.pump
         assert (pump.in_flight, pump.lanes.held, pump.lanes.parked_count) == (0, 0, 0)
-        assert (pump.lanes.active, pump.lanes.delayed_lanes, list(pump.worker_pool.ready)) == ({}, set(), [])
+        assert (pump.lanes.active, pump.lanes.delayed_lanes, list(pump.queue.ready)) == ({}, set(), [])
         assert pump.worker_pool.busy_workers == 0
 
     async def drain(self, seconds: float = 5.0) -> None:

@@ -2,23 +2,27 @@
 
 A *delivery* is a message as a source hands it over. To *settle* it is to tell the broker its outcome, and to *release*
 it is to give it back without counting an attempt. Each subscriber has one `Pump` (in `pump`), the loop that moves its
-deliveries. The pump connects the parts below, starts them and drains them. Start there. A delivery takes five steps:
+deliveries. The pump starts the parts below and drains them, and `pump_parts` creates and connects the central ones.
+Start with `pump`. A delivery takes five steps:
 
 1. Fetch. `Fetcher` (`fetcher`) fetches while `FetchBudget` (`fetch_budget`) allows it, and `prefetch_size` adapts that
    budget. `prefetch_release` and `start_failure_breaker` release what this process cannot start soon.
-2. Wait for its key. `Lanes` (`key_lanes`) parks a delivery behind the earlier ones of its key, and keeps it during the
-   delay of a retry. `retry_queue` puts due retries first. `postponed_deliveries` continues a delay that began in
-   another process.
-3. Run. A worker of `WorkerPool` (`worker_pool`, `worker_pool_batches`, `worker_pool_shared_commit`) checks
-   `message_expiry`, and calls the handler through `handler_transaction`, `middleware_savepoints` and `lease_check`.
-   `offload/` runs a blocking handler in a thread or a child process. `worker_context` and `message_snapshots` keep one
-   call from changing the next.
+2. Wait. `ReadyQueue` (`ready_queue`) keeps the delivery until a worker is free. `Lanes` (`key_lanes`) parks it behind
+   the earlier ones of its key.
+3. Run. A worker of `WorkerPool` (`worker_pool`, `worker_pool_batches`, `worker_pool_shared_commit`) asks
+   `start_checks` and `message_expiry`, and calls the handler through `handler_transaction`, `middleware_savepoints` and
+   `lease_check`. `offload/` runs a blocking handler in a thread or a child process. `handler_timeouts` cancels an
+   overdue one. `worker_context` and `message_snapshots` keep one call from changing the next, and `time_slices` lets
+   the event loop run between calls.
 4. Decide. `streamfw.outcome` turns the handler's result into an outcome. `OutcomeDispatcher` (`outcome_dispatcher`)
-   carries out each outcome but an acknowledgement: it keeps the delivery for a retry, or passes it on.
+   carries out each outcome but an acknowledgement. A retry waits at its source if that is possible, and otherwise in
+   `local_retries`. `retry_queue` then puts it before the new messages of step 2. `postponed_deliveries` continues a
+   delay that began in another process.
 5. Settle. `Settler` (`settler`) gives the outcomes to the source in groups, which frees the budget for step 1.
 
 Beside these steps:
 
+- The stop: `Pump.drain` lists its steps, and `worker_drain` says what it does to a running handler.
 - State of a pump: `pump_plan` (its settings and counters), `pump_lifecycle` (its phase) and `troubles` (its current
   problems, which health reports).
 - Control by the source: `pump_controller`, which pauses the workers by `worker_pauses`, and cancels their handlers by

@@ -23,13 +23,12 @@ from typing import Final, Literal, TypeAlias
 from streamfw.brokerkit.signal import Signal
 from streamfw.observe.logs import SubscriberLog
 
-from .key_lanes import Lanes
 from .prefetch_size import PrefetchSize
 from .pump_plan import PumpCounters, PumpPlan
+from .ready_queue import ReadyQueue
 from .retry_queue import RetryQueue
 from .settler import Settler
 from .troubles import STARTING_HANDLERS, Troubles
-from .worker_pool import WorkerPool
 
 WARNING_INTERVAL: Final = 60.0  # seconds between two warnings about waiting messages
 MIN_FREE_SHARE: Final = 0.25  # the share of the capacity that must be free for a fetch while a settlement runs
@@ -52,8 +51,8 @@ class FetchBudget:
 
     It reads these other parts of the pump:
 
-    - `lanes`: how many deliveries are held, or wait behind a running delivery of their key.
-    - `worker_pool`: whether a worker is idle.
+    - `queue`: whether a worker is idle. Its lanes tell how many deliveries are held, or wait behind a running delivery
+      of their key.
     - `settler`: whether a settlement runs, and how many dead letters cannot be published at present.
     - `retry_queue`: whether due retries keep new messages out.
 
@@ -63,17 +62,17 @@ class FetchBudget:
     def __init__(
         self,
         plan: PumpPlan,
-        lanes: Lanes,
-        worker_pool: WorkerPool,
-        settler: Settler,
+        log: SubscriberLog,
+        *,
+        queue: ReadyQueue,
         retry_queue: RetryQueue,
+        settler: Settler,
         counters: PumpCounters,
         troubles: Troubles,
-        log: SubscriberLog,
     ) -> None:
         self._plan = plan
-        self._lanes = lanes
-        self._pool = worker_pool
+        self._queue = queue
+        self._lanes = queue.lanes
         self._settler = settler
         self._counters = counters
         self._troubles = troubles
@@ -90,7 +89,7 @@ class FetchBudget:
         # Set if the pump's fetches are limited by the quota of its template. They are not if the user has set
         # `prefetch=`, which applies to each subscription. Nor are they if the source cannot take deliveries back,
         # because such a source has its messages anyway.
-        self.quota_member = worker_pool.quota_member if self.can_release and plan.prefetch is None else None
+        self.quota_member = queue.quota_member if self.can_release and plan.prefetch is None else None
         self.in_flight = 0  # deliveries that were fetched and are not settled yet
         self.capacity_signal = Signal()  # the fetcher waits on it while it may fetch nothing
         self.block_reasons: set[BlockReason] = set()  # no fetch starts while there is one
@@ -133,47 +132,58 @@ class FetchBudget:
     def messages_to_fetch(self) -> int:
         """Return how many messages to fetch now, or 0 if the fetcher must wait.
 
-        If waiting messages have used up the capacity, ask the source to store them, or log a warning.
+        If held messages have used up the capacity, ask the source to store them, or log a warning.
         """
+        # The rare cases, which override the prefetch.
         if self.block_reasons:
             return 0
         if self.expects_failure:
             return 1
-        if self.is_probing:  # One probe at a time: 1 if no probe is in flight, and otherwise 0.
-            return int(self.in_flight <= self.in_flight_before_probe)
-        # Due retries run first. If they fill the prefetch, they keep new messages out for as long as they fail. So
-        # fetch one new message beyond the prefetch, if the limits on held messages and on bytes allow it.
-        if (
-            self._retry_queue.needs_backlog_message
-            and self.in_flight < self._plan.held
-            and self.prefetch.free_capacity(0, self.in_flight) > 0
-        ):
+        if self.is_probing:
+            is_probe_in_flight = self.in_flight > self.in_flight_before_probe
+            return 0 if is_probe_in_flight else 1
+        if self._retry_queue.needs_backlog_message and self._may_exceed_prefetch():
             return 1  # The fetcher lets this message join the retry queue.
-        plan = self._plan
-        lanes = self._lanes
-        if plan.batch and self.can_release and self.prefetch.is_minimal and self._are_all_workers_busy:
+        if self._plan.batch and self.can_release and self.prefetch.is_minimal and self._are_all_workers_busy():
             # All workers are busy with slow batches. If those batches are not full, there seems to be capacity, but a
             # further message would find no worker and be released.
             return 0
-        # The usual case: fill the free part of the prefetch, unless too many deliveries are held.
-        held = lanes.held
-        fetch_count = 0 if held >= plan.held else self._fetch_count_beside(held)
-        if not fetch_count and lanes.active and self._pool.has_idle_worker and not self._pool.ready:
+
+        # The usual case: fill the free part of the prefetch.
+        held = self._lanes.held
+        fetch_count = self._fetch_count_beside(held)
+        if not fetch_count and self._lanes.active and self._queue.is_starved:
             # A worker is idle, although the prefetch is full: the fetched messages wait behind running messages of
             # their keys. Count them as held instead of against the prefetch, so that the idle worker gets other keys.
-            held += lanes.parked_behind_running
-            fetch_count = 0 if held >= plan.held else self._fetch_count_beside(held)
-        if not fetch_count and lanes.held and self.on_crowded is not None and self.is_full_of_held:
-            self.on_crowded()  # Ask the source to store the held deliveries.
-        elif held >= plan.held:
-            self._warn_of_waiting(held)
-        if fetch_count and self.quota_member is not None:
+            held += self._lanes.parked_behind_running
+            fetch_count = self._fetch_count_beside(held)
+
+        if not fetch_count:
+            if held:
+                self._report_held(held)
+            return 0
+        if self.quota_member is not None:
             return min(fetch_count, self.quota_member.fetch_allowance())
         return fetch_count
 
-    @property
+    def _may_exceed_prefetch(self) -> bool:
+        """Return whether the limits on held messages and on bytes allow one message beyond the prefetch.
+
+        Due retries run first. If they fill the prefetch, they would keep new messages out for as long as they fail.
+        """
+        return self.in_flight < self._plan.held and self.prefetch.free_capacity(0, self.in_flight) > 0
+
     def _are_all_workers_busy(self) -> bool:
-        return not self._pool.has_idle_worker and self._pool.busy_workers == self._plan.workers
+        if self._queue.has_idle_worker:
+            return False
+        return sum(worker.is_busy for worker in self._queue.workers) == self._plan.workers
+
+    def _report_held(self, held: int) -> None:
+        """If the `held` deliveries have stopped the fetching, ask the source to store them, or else log a warning."""
+        if self.on_crowded is not None and self.is_full_of_held:
+            self.on_crowded()
+        elif held >= self._plan.held:
+            self._warn_of_waiting(held)
 
     @property
     def is_full_of_held(self) -> bool:
@@ -188,16 +198,17 @@ class FetchBudget:
         enough. But while a settlement runs, `MIN_FREE_SHARE` must be free even then, because more will be free in a
         moment.
         """
+        if held >= self._plan.held:
+            return 0
         # `stuck_letters` counts the deliveries whose dead letters cannot be published at present. Like held deliveries,
         # they count only against the limit on bytes.
-        free = self.prefetch.free_capacity(
-            self.in_flight - held - self._settler.stuck_letters, held + self._settler.stuck_letters
-        )
+        set_aside = held + self._settler.stuck_letters
+        free = self.prefetch.free_capacity(self.in_flight - set_aside, set_aside)
         if free <= 0:
             return 0
         capacity = self.prefetch.capacity
         if free * 2 < capacity:
-            if not self._pool.has_idle_worker or self._pool.ready:
+            if not self._queue.is_starved:
                 return 0
             if free < MIN_FREE_SHARE * capacity and self._settler.is_busy:
                 return 0

@@ -16,15 +16,17 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Sequence
 
+from streamfw.broker import Delivery
 from streamfw.brokerkit.backoff import backoff
 from streamfw.brokerkit.signal import Signal
 from streamfw.errors import BrokerClosed, BrokerError
 
 from .key_handover import Handover
-from .outcome_dispatcher import OutcomeDispatcher
 from .prefetch_release import PrefetchRelease
 from .pump_lifecycle import Lifecycle
+from .pump_parts import PumpParts
 from .pump_plan import PumpPlan
 from .worker_pauses import WorkerPauses
 
@@ -40,14 +42,12 @@ class SourceReopener:
     delivered a message, or has worked for `STABLE_AFTER_SECONDS` seconds.
     """
 
-    def __init__(
-        self, plan: PumpPlan, lifecycle: Lifecycle, dispatcher: OutcomeDispatcher, pauses: WorkerPauses
-    ) -> None:
+    def __init__(self, plan: PumpPlan, lifecycle: Lifecycle, parts: PumpParts, pauses: WorkerPauses) -> None:
         self._plan = plan
         self._lifecycle = lifecycle
         self._pauses = pauses
-        self._counters = dispatcher.counters
-        self._troubles = dispatcher.troubles  # the current problems that health reports
+        self._counters = parts.counters
+        self._troubles = parts.troubles  # the current problems that health reports
         self._stop_signal = Signal()
         self._attempts = 0  # the tries to reopen, which determine the backoff
         self._fetched_before = 0  # the count of fetched messages at the last reopening
@@ -98,7 +98,7 @@ class Fetcher:
     after a fetch whose messages may have to wait for a worker.
 
     - `lifecycle`: has the source, and tells when the pump stops.
-    - `dispatcher`: owns the budget, the workers and the retries.
+    - `parts`: has the budget, the workers and the retries.
     - `prefetch_release`: gives fetched messages back to the broker, so that other processes can start them.
     - `reopener`: reopens the source after an error.
     - `handover`: cancels ordered handlers whose keys go to another process. It needs to know of a blocked event loop,
@@ -109,20 +109,20 @@ class Fetcher:
         self,
         plan: PumpPlan,
         lifecycle: Lifecycle,
-        dispatcher: OutcomeDispatcher,
+        parts: PumpParts,
         prefetch_release: PrefetchRelease,
         reopener: SourceReopener,
         handover: Handover,
     ) -> None:
         self._plan = plan
         self._lifecycle = lifecycle
-        self._dispatcher = dispatcher
+        self._parts = parts
+        self._queue = parts.queue
         self._prefetch_release = prefetch_release
         self._reopener = reopener
         self._handover = handover
-        self._budget = dispatcher.budget
-        self._pool = dispatcher.worker_pool
-        self._counters = dispatcher.counters
+        self._budget = parts.budget
+        self._counters = parts.counters
         self._last_seen = (0, plan.clock())  # the count of fetched messages, and the time when a tick first saw it
         # Whether retries wait, and a worker was idle until the current fetch returned. The prefetch does not shrink
         # then.
@@ -134,23 +134,18 @@ class Fetcher:
         """Fetch whenever the budget allows it, until the pump stops. Raises a `BrokerError` that is not transient."""
         lifecycle = self._lifecycle
         budget = self._budget
-        pool = self._pool
-        prefetch_release = self._prefetch_release
-        handover = self._handover
         fetch = lifecycle.source.fetch
-        prefetch = budget.prefetch
-        known_retries = self._dispatcher.known_retries
-        workers = self._plan.workers
         while not self._lifecycle.is_stopping:
             fetch_count = budget.messages_to_fetch()
             if not fetch_count:
                 await budget.capacity_signal.wait()
                 continue
-            if prefetch_release.released_lanes:  # This fetch cannot overtake releases that are already settled.
-                prefetch_release.forget_released_lanes()
+
+            if self._prefetch_release.released_lanes:  # This fetch cannot overtake releases that are already settled.
+                self._prefetch_release.forget_released_lanes()
             budget.expects_failure = False  # A source sets this to get one call of `fetch`, which now follows.
             try:
-                batch = await fetch(fetch_count, prefetch.bytes_left(budget.in_flight))
+                batch = await fetch(fetch_count, budget.prefetch.bytes_left(budget.in_flight))
             except BrokerError as error:
                 if lifecycle.is_stopping:
                     return
@@ -163,47 +158,61 @@ class Fetcher:
                 return  # Closing the source releases the fetched messages.
             if not batch:  # `fetch` returns nothing only after the source was stopped.
                 raise BrokerClosed(f"{self._plan.where}: its source was stopped by somebody else")
-            # Start the tick timer and the detection of a blocked event loop, which both rest while the pump is idle.
-            if self._tick_timer is None:
-                self._tick_timer = asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick)
-                handover.record_tick(TICK_SECONDS)
-            if handover.needs_probing:
-                handover.start_probing()
-            # Show the deliveries to the observers (`FetchObserver`), and keep the observers that want to see more.
-            if observers := self._plan.watches:
-                observers[:] = [watch for watch in observers if watch(batch)]
-            count = len(batch)
-            budget.add_in_flight(count)
-            if known_retries.by_id:
-                # A fetch is slow if the broker must skip many keys that wait for a retry. A smaller fetch would be
-                # just as slow, so the prefetch must not shrink.
-                self._was_starved = pool.has_idle_worker and not pool.ready
-                # Forget the retries that have come back, except those whose delay is not over.
-                known_retries.forget([delivery for delivery in batch if not self._dispatcher.delay_left(delivery)])
-            # Lanes were released during this fetch, so release their later messages too.
-            if prefetch_release.released_lanes:
-                pool.enqueue(prefetch_release.release_overtakers(batch))
-            else:
-                pool.enqueue(batch)
-            if self._dispatcher.retry_queue.needs_backlog_message:  # Let one new message run among the due retries.
-                self._dispatcher.retry_queue.admit_fetched()
-            if pool.quota_member is not None:  # The pump shares its workers with other subscriptions.
-                pool.quota_member.record_fetch()
-                self._schedule_early_check()  # The workers may be busy with other subscriptions.
-            if count > workers:
+
+            self._record_fetch(batch)
+            self._give_to_workers(batch)
+            if len(batch) > self._plan.workers:
                 self._schedule_early_check()
             else:
                 # Let the handlers begin before the next fetch, which may take as long as many handler calls.
                 await asyncio.sleep(0)
-            # Measure a sample of the bodies for the limit on bytes. A body that is no buffer counts as one byte.
-            sample = batch[:: prefetch.sample_step]
-            sizes = [
-                len(delivery.body) if type(delivery.body) is bytes else getattr(delivery.body, "nbytes", 1)
-                for delivery in sample
-            ]
-            prefetch.record_bodies(len(sample), sum(sizes))
+            self._measure_bodies(batch)
             self._adapt_prefetch()
             self._was_starved = False
+
+    def _record_fetch(self, batch: Sequence[Delivery]) -> None:
+        """Tell the timers, the observers, the budget and the known retries that deliveries have arrived."""
+        # The tick timer and the detection of a blocked event loop both rest while the pump is idle.
+        if self._tick_timer is None:
+            self._tick_timer = asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick)
+            self._handover.record_tick(TICK_SECONDS)
+        if self._handover.needs_probing:
+            self._handover.start_probing()
+
+        observers = self._plan.watches
+        if observers:  # Each `FetchObserver` returns whether it wants to see more.
+            observers[:] = [watch for watch in observers if watch(batch)]
+        self._budget.add_in_flight(len(batch))
+
+        known_retries = self._parts.known_retries
+        if known_retries.by_id:
+            # A fetch is slow if the broker must skip many keys that wait for a retry. A smaller fetch would be just as
+            # slow, so the prefetch must not shrink.
+            self._was_starved = self._queue.is_starved
+            # Forget the retries that have come back, except those whose delay is not over.
+            delay_left = self._parts.local_retries.delay_left
+            known_retries.forget([delivery for delivery in batch if not delay_left(delivery)])
+
+    def _give_to_workers(self, batch: Sequence[Delivery]) -> None:
+        """Put fetched deliveries into the queue of the workers."""
+        if self._prefetch_release.released_lanes:  # Lanes were released during this fetch. Their later messages follow.
+            batch = self._prefetch_release.release_overtakers(batch)
+        self._queue.put(batch)
+        if self._parts.retry_queue.needs_backlog_message:  # Let one new message run among the due retries.
+            self._parts.retry_queue.admit_fetched()
+        if self._queue.quota_member is not None:  # The pump shares its workers with other subscriptions.
+            self._queue.quota_member.record_fetch()
+            self._schedule_early_check()  # The workers may be busy with other subscriptions.
+
+    def _measure_bodies(self, batch: Sequence[Delivery]) -> None:
+        """Measure a sample of the bodies for the limit on bytes. A body that is no buffer counts as one byte."""
+        prefetch = self._budget.prefetch
+        sample = batch[:: prefetch.sample_step]
+        size = 0
+        for delivery in sample:
+            body = delivery.body
+            size += len(body) if type(body) is bytes else getattr(body, "nbytes", 1)
+        prefetch.record_bodies(len(sample), size)
 
     def stop(self) -> None:
         """Cancel the timers, and wake `run` so that it returns. The drain must have begun."""
@@ -226,7 +235,7 @@ class Fetcher:
         self._handover.record_tick(TICK_SECONDS if in_flight else math.inf)
         if self._counters.fetched != self._last_seen[0]:
             self._last_seen = self._counters.fetched, self._plan.clock()
-        self._pool.postponed.prune()  # Forget the postponed deliveries that are due or lost.
+        self._parts.checks.postponed.prune()  # Forget the postponed deliveries that are due or lost.
         self._adapt_prefetch()
         self._prefetch_release.release_excess()
         self._budget.wake_fetcher()
@@ -245,18 +254,18 @@ class Fetcher:
         self._adapt_prefetch()
         self._prefetch_release.release_excess()
         # Check again while messages wait for a worker, because the next handler may be slow.
-        if self._budget.can_release and self._pool.ready and not self._lifecycle.is_stopping:
+        if self._budget.can_release and self._queue.ready and not self._lifecycle.is_stopping:
             self._schedule_early_check()
 
     def _adapt_prefetch(self) -> None:
         """Give the prefetch the count of finished messages, if a new measurement is due."""
         now = self._plan.clock()
-        pool = self._pool
+        queue = self._queue
         prefetch = self._budget.prefetch
         # Finished messages are not counted directly. The workers have taken all fetched messages that were not released
         # and do not wait. Of those, all have finished that do not run now.
-        waiting = len(pool.ready) + len(pool.paused_buffer or ()) + self._dispatcher.lanes.parked_count
+        waiting = len(queue.ready) + len(queue.paused_buffer) + queue.lanes.parked_count
         taken = self._counters.fetched - self._prefetch_release.released_count - waiting
         if prefetch.should_adapt(taken, now):
-            had_idle_worker = self._was_starved or (pool.has_idle_worker and not pool.ready)
-            prefetch.adapt(taken - pool.running_messages, now, had_idle_worker)
+            had_idle_worker = self._was_starved or queue.is_starved
+            prefetch.adapt(taken - self._parts.worker_pool.running_messages, now, had_idle_worker)

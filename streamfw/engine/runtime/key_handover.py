@@ -36,7 +36,7 @@ from typing import Final
 from streamfw.broker import Delivery
 from streamfw.contracts.worker_state import CANCELLED_BY_HANDOVER, CURRENT_WORKER, WorkerState
 
-from .worker_pool import CANCEL_INTERVAL
+from .handler_timeouts import CANCEL_INTERVAL
 
 BLOCK_THRESHOLD: Final = 0.75  # seconds by which a timer is late if the event loop was blocked
 _PROBE_INTERVAL: Final = 0.25  # seconds; so every block is noticed that can end the shortest lease

@@ -24,10 +24,18 @@ import asyncio
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Hashable, Sequence
+from typing import Literal, TypeAlias
 
 from streamfw.broker import Delivery, Waiting
 
-__all__ = ["Lanes"]
+__all__ = ["LaneUse", "Lanes"]
+
+LaneUse: TypeAlias = Literal["keeps lane", "frees lane"]
+"""What a delivery does with its lane, if it has one, after its outcome.
+
+- "keeps lane": the delivery waits in this process, and the later deliveries of its lane wait behind it.
+- "frees lane": the next delivery of the lane may start.
+"""
 
 
 class Lanes:

@@ -38,7 +38,7 @@ class Refused(BaseException):
 def check_lease() -> None:
     """Raise `Refused` unless the handler of the current worker may start. Call it in the event loop."""
     if (worker := CURRENT_WORKER.get(None)) is not None:
-        if worker.pool.needs_claim_check(worker):
+        if worker.pool.checks.needs_claim_check(worker):
             worker.pool.run_claim_check(worker)  # The source sets `lost` on the deliveries whose claims have ended.
         _admit_or_refuse(worker)
 
@@ -49,8 +49,8 @@ def check_lease_from_thread() -> None:
     A source is not thread-safe, so the event loop checks the claims.
     """
     if (worker := CURRENT_WORKER.get(None)) is not None:
-        if worker.pool.needs_claim_check(worker) and not _check_in_loop(worker):  # Without an answer, assume the worst.
-            worker.mark_refused()
+        if worker.pool.checks.needs_claim_check(worker) and not _check_in_loop(worker):
+            worker.mark_refused()  # Without an answer, assume the worst.
         _admit_or_refuse(worker)
 
 
@@ -72,7 +72,7 @@ def _check_in_loop(worker: WorkerState) -> bool:
 
 def _admit_or_refuse(worker: WorkerState) -> None:
     """Mark the call as handling if the worker still owns its messages. Otherwise raise `Refused`."""
-    if worker.phase == "refused" or not worker.pool.owns_messages(worker):
+    if worker.phase == "refused" or not worker.pool.checks.owns_messages(worker):
         worker.mark_refused()
         raise Refused(
             f"message {worker.format_ids(3)} may belong to another process by now, so its handler is not called"
@@ -89,11 +89,11 @@ def with_lease_check(handler: Callable[..., Awaitable[object]]) -> Callable[...,
     @wraps(handler, updated=())
     async def call(*args: object, **kwargs: object) -> object:
         if (worker := CURRENT_WORKER.get(None)) is not None:
-            # Inline the common case of `check_lease`, which saves its four calls: the workers are not paused, the
-            # source's claims are still valid, and the single message is not lost. A batch has no attribute `lost`, so
-            # it gets the full check.
-            pool = worker.pool
-            is_current = pool.paused_buffer is None and worker.clock() <= pool.skip_checks_until
+            # Inline the common case of `check_lease`, which saves its four calls: the source has no doubts, its claims
+            # are still valid, and the single message is not lost. A batch has no attribute `lost`, so it gets the full
+            # check.
+            checks = worker.pool.checks
+            is_current = not checks.in_doubt and worker.clock() <= checks.skip_until
             if is_current and worker.phase == "preparing" and not getattr(worker.message, "lost", True):
                 worker.mark_handling()
             else:

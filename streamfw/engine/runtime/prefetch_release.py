@@ -17,8 +17,9 @@ from typing import Final
 from streamfw.broker import Delivery, Source
 from streamfw.outcome import RELEASE
 
-from .outcome_dispatcher import NOT_BEGUN_DELAY_RANGE, OutcomeDispatcher
+from .outcome_dispatcher import NOT_BEGUN_DELAY_RANGE
 from .pump_lifecycle import Lifecycle
+from .pump_parts import PumpParts
 from .pump_plan import PumpPlan
 from .start_failure_breaker import StartFailureBreaker
 
@@ -37,22 +38,22 @@ class PrefetchRelease:
     is settled. A fetch that is already under way may bring such messages, and these are released as well.
     """
 
-    def __init__(self, plan: PumpPlan, lifecycle: Lifecycle, dispatcher: OutcomeDispatcher) -> None:
+    def __init__(self, plan: PumpPlan, lifecycle: Lifecycle, parts: PumpParts) -> None:
         self._plan = plan
         self._lifecycle = lifecycle
-        self._dispatcher = dispatcher
-        self._pool = dispatcher.worker_pool
-        self._budget = dispatcher.budget
+        self._parts = parts
+        self._queue = parts.queue
+        self._budget = parts.budget
         self.released_count = 0
         self.released_lanes: set[Hashable] = set()  # the lanes that were released since the current fetch started
         # The ids of the messages that were released although they had priority.
         self._released_retries: set[str] = set()
-        self._breaker = StartFailureBreaker(plan, lifecycle, dispatcher, self._release_for_breaker)
+        self._breaker = StartFailureBreaker(plan, lifecycle, parts, self._release_for_breaker)
 
     def release_excess(self) -> None:
         """Release the messages that will not start soon, because the handlers are slow, or because none can start."""
         self._breaker.check()
-        ready_count = len(self._pool.ready)
+        ready_count = len(self._queue.ready)
         surplus = self._budget.prefetch.surplus(ready_count)
         quota_member = self._budget.quota_member
         if quota_member is None:
@@ -62,7 +63,7 @@ class PrefetchRelease:
         # the quota if some of them had to stay, and let it check whether this pump still needs its turn.
         excess = quota_member.messages_to_release(surplus)
         self._release_last(excess)
-        quota_member.must_keep_ready = len(self._pool.ready) > ready_count - excess
+        quota_member.must_keep_ready = len(self._queue.ready) > ready_count - excess
         quota_member.review_soon()
 
     def release_unstarted(self) -> None:
@@ -70,17 +71,17 @@ class PrefetchRelease:
 
         Implements `PumpControl.give_back_unbegun`.
         """
-        if self._plan.prefetch is None and not self._pool.has_idle_worker:
-            self._release_last(len(self._pool.ready))
+        if self._plan.prefetch is None and not self._queue.has_idle_worker:
+            self._release_last(len(self._queue.ready))
 
     def release_paused(self) -> None:
         """Release the messages of a paused pump, except those behind a key that runs or waits for a retry."""
         self._released_retries.clear()  # No retry has priority during a pause.
-        # A paused pool keeps its messages in a separate buffer. Resume it for a moment to make them ready. No worker
+        # A paused queue keeps its messages in a separate buffer. Resume it for a moment to make them ready. No worker
         # starts meanwhile, because nothing is awaited.
-        self._pool.resume()
-        self._release_last(len(self._pool.ready))
-        self._pool.pause()
+        self._queue.resume()
+        self._release_last(len(self._queue.ready))
+        self._queue.pause()
 
     def _release_for_breaker(self) -> None:
         """Release the ready messages, and those that wait because they could not start.
@@ -88,7 +89,7 @@ class PrefetchRelease:
         `StartFailureBreaker` calls this when it trips. A message that could not start is recognized by its short delay.
         Messages with longer delays stay here.
         """
-        lanes = self._dispatcher.lanes
+        lanes = self._parts.lanes
 
         def failed_to_start(delivery: Delivery) -> bool:
             return (
@@ -100,8 +101,8 @@ class PrefetchRelease:
         if self._budget.can_release:
             self._released_retries.clear()
             delayed, behind = lanes.cancel_delays(failed_to_start)
-            self._pool.enqueue_first([*delayed, *behind])
-            self._release_last(len(self._pool.ready))
+            self._queue.put_first([*delayed, *behind])
+            self._release_last(len(self._queue.ready))
 
     def forget_released_lanes(self) -> None:
         """Forget the released lanes, because a new fetch starts."""
@@ -117,9 +118,9 @@ class PrefetchRelease:
         if not self._budget.can_release or self._lifecycle.is_stopping or not count:
             return
         if self._plan.subscription.ordered_by:
-            self._release(self._pool.take_last_lanes(count, self._must_stay))
+            self._release(self._queue.remove_last_lanes(count, self._must_stay))
         else:
-            self._release(self._pool.take_last(count, self._must_stay))
+            self._release(self._queue.remove_last(count, self._must_stay))
 
     def _must_stay(self, delivery: Delivery) -> bool:
         """Return whether a delivery is a retry with priority that must not be released (again)."""
@@ -142,12 +143,12 @@ class PrefetchRelease:
             self._released_retries.clear()
         self._released_retries.update(delivery.message_id for delivery in deliveries if delivery.has_turn)
         self.released_count += len(deliveries)
-        self._dispatcher.counters.released += sum(not delivery.lost for delivery in deliveries)
+        self._parts.counters.released += sum(not delivery.lost for delivery in deliveries)
         for delivery in deliveries:
             if delivery.lost:  # The claim has ended already, so there is nothing to release.
-                self._dispatcher.forget_lost(delivery)
+                self._parts.dispatcher.forget_lost(delivery)
                 continue
-            self._dispatcher.queue_settlement(delivery, RELEASE)
+            self._parts.settler.add(delivery, RELEASE)
             if delivery.lane is not None:
                 self.released_lanes.add(delivery.lane)
                 self._budget.block("releasing lanes")

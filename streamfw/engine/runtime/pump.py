@@ -2,8 +2,8 @@
 
 A pump has three kinds of tasks:
 
-- The *fetcher* gets deliveries from the source, and appends them to the deque `ready`.
-- Each *worker* takes a delivery from `ready`, runs the handler, and appends the outcome to the list `settle_queue`.
+- The *fetcher* gets deliveries from the source, and puts them into the `ReadyQueue`.
+- Each *worker* takes a delivery from that queue, runs the handler, and appends the outcome to `Settler.queue`.
 - The *settler* sends these outcomes to the source. That lowers `budget.in_flight`, which lets the fetcher fetch more.
 
 The app calls `Pump.open`, `Pump.start` and finally `Pump.drain`, which is a graceful stop. Everything runs in one
@@ -30,11 +30,11 @@ from streamfw.util.quantities import counted
 
 from .fetcher import Fetcher, SourceReopener
 from .key_handover import Handover
-from .outcome_dispatcher import OutcomeDispatcher
 from .prefetch_release import PrefetchRelease
 from .pump_controller import PumpController
 from .pump_diagnosis import PumpDiagnoser
 from .pump_lifecycle import Lifecycle, PumpPhase
+from .pump_parts import PumpParts
 from .pump_plan import PumpPlan
 from .stall_evidence import StallEvidence
 from .unstarted_messages import UnstartedMessages
@@ -61,43 +61,42 @@ class Pump:
         self.log = SubscriberLog(plan.where, plan.subscription)
         lifecycle = Lifecycle(on_failure)
         self._lifecycle = lifecycle
-        # The dispatcher acts on outcomes, and creates the central parts. Observers read them through these attributes.
-        dispatcher = OutcomeDispatcher(plan, lifecycle, self.log)
-        self.counters = dispatcher.counters
-        self.troubles = dispatcher.troubles  # the current errors that health reports
-        self.known_retries = dispatcher.known_retries
-        self.lanes = dispatcher.lanes  # keeps the deliveries of each key in order
-        self.worker_pool = dispatcher.worker_pool
-        self.settler = dispatcher.settler
-        self.budget = dispatcher.budget
-        self.prefetch = dispatcher.budget.prefetch
+        parts = PumpParts(plan, lifecycle, self.log)  # Observers read them through the following attributes.
+        self.counters = parts.counters
+        self.troubles = parts.troubles  # the current errors that health reports
+        self.known_retries = parts.known_retries
+        self.lanes = parts.lanes  # keeps the deliveries of each key in order
+        self.queue = parts.queue  # the messages that wait for a worker
+        self.worker_pool = parts.worker_pool
+        self.worker_drain = parts.worker_drain
+        self.settler = parts.settler
+        self.budget = parts.budget
+        self.prefetch = parts.budget.prefetch
         # `Handover` cancels a handler whose key moves to another process. An order needs that. So does a limit per key
         # on a log, because such a source enforces the limit only by owning the key's partition.
         limits_keys = plan.limiter is not None and plan.limiter.counts_running_by_key
         by_key = limits_keys and plan.capabilities.settlement == "positional"
         self.handover = Handover(self.worker_pool.workers, plan.subscription.ordered_by is not None, plan.clock, by_key)
-        pauses = WorkerPauses(plan, dispatcher, self.handover)
+        pauses = WorkerPauses(plan, parts, self.handover)
         self._pauses = pauses
-        prefetch_release = PrefetchRelease(plan, lifecycle, dispatcher)  # gives surplus messages back to the broker
+        prefetch_release = PrefetchRelease(plan, lifecycle, parts)  # gives surplus messages back to the broker
         self._prefetch_release = prefetch_release
         self._fetcher = Fetcher(
             plan,
             lifecycle,
-            dispatcher,
+            parts,
             prefetch_release,
-            SourceReopener(plan, lifecycle, dispatcher, pauses),
+            SourceReopener(plan, lifecycle, parts, pauses),
             self.handover,
         )
-        self.control = PumpController(
-            plan, solo or Solo(), lifecycle, dispatcher, pauses, prefetch_release, self.handover
-        )
+        self.control = PumpController(plan, solo or Solo(), lifecycle, parts, pauses, prefetch_release, self.handover)
         self.pause = pauses.pause
         self.resume = pauses.resume
         self.stall_evidence = StallEvidence(self._progress)  # detects that due messages are left untouched
-        self.unstarted = UnstartedMessages(plan, dispatcher)  # counts the waiting messages for observers
-        self._diagnoser = PumpDiagnoser(plan, lifecycle, dispatcher, self._fetcher, self.control, self.stall_evidence)
+        self.unstarted = UnstartedMessages(plan, parts)  # counts the waiting messages for observers
+        self._diagnoser = PumpDiagnoser(plan, lifecycle, parts, self._fetcher, self.control, self.stall_evidence)
         if plan.recorder is not None:
-            plan.recorder.ready = self.worker_pool.ready
+            plan.recorder.ready = self.queue.ready
         plan.subscription.pump = self.control
 
     # -- what observers read
@@ -123,7 +122,7 @@ class Pump:
 
         The source then stays open, because closing it would give the messages of these handlers to other processes.
         """
-        return self.worker_pool.has_stuck_threads
+        return self.worker_drain.has_stuck_threads
 
     def diagnose(self) -> Diagnosis:
         """Return the state of the subscriber, with its reason. Thread-safe."""
@@ -156,12 +155,12 @@ class Pump:
         if self.plan.limiter is not None:
             # The limiter gets a function that wakes a delayed delivery, a view of the ready messages, and a supervisor
             # for its tasks.
-            self.plan.limiter.open(self.lanes.end_delay, lambda: self.worker_pool.ready, supervisor_of(self.source))
+            self.plan.limiter.open(self.lanes.end_delay, lambda: self.queue.ready, supervisor_of(self.source))
         if self.plan.streak is not None:  # The streak detects that every message fails.
             self.plan.streak.start(lambda: self.counters.acked)
-        if (quota_member := self.worker_pool.quota_member) is not None:  # Workers are shared with other subscriptions.
+        if (quota_member := self.queue.quota_member) is not None:  # Workers are shared with other subscriptions.
             per_call = self.plan.batch.size if self.plan.batch else 1
-            quota_member.open(self.worker_pool, per_call, self.budget.capacity_signal.set)
+            quota_member.open(self.queue, per_call, self.budget.capacity_signal.set)
         self.worker_pool.start()
         self._lifecycle.spawn("fetching", self._fetcher.run())
         self._lifecycle.spawn("settling", self.settler.run(self.source))
@@ -183,8 +182,8 @@ class Pump:
     async def drain(self, deadline: float, leave_threads: bool = False) -> None:
         """Stop fetching, let handlers finish until `deadline`, and cancel the others. Then flush and close the source.
 
-        Handlers in threads are awaited, however long they take. With `leave_threads` they are left running; see
-        `WorkerPool.stop`.
+        `WorkerDrain` says what that does to a running handler. Handlers in threads are awaited, however long they take.
+        With `leave_threads` they are left running.
 
         `Source.close` releases the messages that have not started, without counting an attempt. Errors of the source
         are logged, and the drain continues.
@@ -195,22 +194,22 @@ class Pump:
             self.plan.limiter.interrupt(close=True)
             self.plan.limiter.deadline = deadline
         if leave_threads:
-            self.worker_pool.abandon_threads_after = deadline
+            self.worker_drain.abandon_threads_after(deadline)
         if self._lifecycle.has_started and self.plan.capabilities.settlement == "positional":
             await self._finish_gaps_in_log(deadline)
         # Step 2: stop the source, and discard the messages that have not started. They are only paused at first,
         # because the source may take them back while it stops.
         self._pauses.pause_for_source()
         await self._run_drain_step("stop", self.source.stop(), GRACE_SECONDS)
-        self.worker_pool.discard_unstarted()
+        self.queue.close()
         # Step 3: let the running handlers end, and settle their messages.
         if self._lifecycle.has_started:
             settle_deadline = await self._stop_tasks(deadline)
             seconds_left = settle_deadline - asyncio.get_running_loop().time()
             await self._run_drain_step("flush", self.source.flush(settle_deadline), seconds_left + GRACE_SECONDS)
         # Step 4: give back the shares of workers and limits, close the source, and cancel the timers.
-        if self.worker_pool.quota_member is not None:
-            self.worker_pool.quota_member.close()
+        if self.queue.quota_member is not None:
+            self.queue.quota_member.close()
         if self.plan.limiter is not None:
             await self._run_drain_step("giving its rate back", self.plan.limiter.close(), GRACE_SECONDS)
         if not self.has_stuck_threads:
@@ -238,7 +237,7 @@ class Pump:
         remainder = self.source.remainder(deadline - loop.time())
         while True:
             self.budget.add_in_flight(len(remainder))
-            self.worker_pool.enqueue(remainder)
+            self.queue.put(remainder)
             # Of the paused messages, run only those that keep the position from advancing (`holds_back`).
             is_idle = await self._pauses.quiesce(deadline - loop.time(), self.source.holds_back)
             if not is_idle or not (remainder := self.source.remainder(deadline - loop.time())):
@@ -248,7 +247,7 @@ class Pump:
         """Stop the workers, the fetcher and the settler. Return the deadline for the last settlements."""
         loop = asyncio.get_running_loop()
         self._fetcher.stop()
-        await self.worker_pool.stop(deadline)
+        await self.worker_drain.stop(deadline)
         settle_deadline = max(deadline, loop.time() + GRACE_SECONDS)
         await self.settler.drain(settle_deadline)
         if not await self._lifecycle.tasks.wait(settle_deadline - loop.time() + 1.0):

@@ -22,9 +22,9 @@ from streamfw.errors import BrokerError
 from streamfw.outcome import DeadLetter, Drop, Outcome
 
 from .key_handover import Handover
-from .outcome_dispatcher import OutcomeDispatcher
 from .prefetch_release import PrefetchRelease
 from .pump_lifecycle import Lifecycle
+from .pump_parts import PumpParts
 from .pump_plan import PumpPlan
 from .worker_pauses import WorkerPauses
 
@@ -45,7 +45,7 @@ class PumpController:
         plan: PumpPlan,
         solo: Solo,
         lifecycle: Lifecycle,
-        dispatcher: OutcomeDispatcher,
+        parts: PumpParts,
         pauses: WorkerPauses,
         prefetch_release: PrefetchRelease,
         handover: Handover,
@@ -58,10 +58,11 @@ class PumpController:
         self.waits_for_share = False
         self._plan = plan
         self._lifecycle = lifecycle
-        self._dispatcher = dispatcher
+        self._parts = parts
         self._handover = handover
-        self._pool = dispatcher.worker_pool
-        self._counters = dispatcher.counters
+        self._pool = parts.worker_pool
+        self._queue = parts.queue
+        self._counters = parts.counters
         # The parts implement these methods themselves. Binding them here saves a call each time.
         self.hold = pauses.pause_for_source
         self.quiesce = pauses.quiesce
@@ -71,30 +72,30 @@ class PumpController:
         self.take_waiting = pauses.take_waiting
         self.pause_for_solo = pauses.pause_for_solo
         self.resume_after_solo = pauses.resume_after_solo
-        self.freeze_retries = dispatcher.freeze_retries
-        self.pause_left = dispatcher.delay_left
-        self.postpone = dispatcher.postpone
-        self.keep_retry = dispatcher.keep_retry
+        self.freeze_retries = parts.local_retries.freeze
+        self.pause_left = parts.local_retries.delay_left
+        self.postpone = parts.local_retries.postpone
+        self.keep_retry = parts.local_retries.keep_retry
         self.give_back_unbegun = prefetch_release.release_unstarted
-        self.has_room_after = dispatcher.budget.has_room_after
+        self.has_room_after = parts.budget.has_room_after
 
     # -- the callbacks that a source may set
 
     @property
     def on_crowded(self) -> Callable[[], None] | None:
-        return self._dispatcher.budget.on_crowded
+        return self._parts.budget.on_crowded
 
     @on_crowded.setter
     def on_crowded(self, callback: Callable[[], None] | None) -> None:
-        self._dispatcher.budget.on_crowded = callback
+        self._parts.budget.on_crowded = callback
 
     @property
     def on_idle(self) -> Callable[[], object] | None:
-        return self._dispatcher.on_idle
+        return self._parts.on_idle
 
     @on_idle.setter
     def on_idle(self, callback: Callable[[], object] | None) -> None:
-        self._dispatcher.on_idle = callback
+        self._parts.on_idle = callback
 
     # -- queries
 
@@ -106,17 +107,17 @@ class PumpController:
     @property
     def held(self) -> tuple[int, int]:
         """The number of held deliveries, and the limit of that number."""
-        return self._dispatcher.lanes.held, self._plan.held
+        return self._parts.lanes.held, self._plan.held
 
     @property
     def stuck_letters(self) -> int:
         """The number of deliveries that stay unsettled, because their dead letters cannot be published."""
-        return self._dispatcher.settler.stuck_letters
+        return self._parts.settler.stuck_letters
 
     @property
     def has_idle_worker(self) -> bool:
         """Whether a worker would take a new delivery at once, within this process's share of the limits."""
-        if not self._pool.has_idle_worker or self._pool.paused_buffer is not None:
+        if not self._queue.has_idle_worker or self._queue.is_paused:
             return False
         limiter = self._plan.limiter
         return limiter is None or not limiter.share_is_used
@@ -124,7 +125,7 @@ class PumpController:
     @property
     def template_is_occupied(self) -> bool:
         """Whether the pump belongs to a template, and slow handlers have all workers of that template."""
-        quota_member = self._pool.quota_member
+        quota_member = self._queue.quota_member
         return quota_member is not None and quota_member.quota.is_saturated
 
     def reserve_workers(self, wake: Callable[[], object]) -> int:
@@ -133,9 +134,9 @@ class PumpController:
         A plain subscriber gets all its workers. A subscription of a template gets one at its turn, and otherwise none.
         `wake` is called at its turn.
         """
-        if self._pool.quota_member is None:
+        if self._queue.quota_member is None:
             return self._plan.workers
-        return int(self._pool.quota_member.reserve(wake))
+        return int(self._queue.quota_member.reserve(wake))
 
     def in_handler(self) -> bool:
         """Return whether the calling code runs for one of this pump's handlers."""
@@ -148,7 +149,7 @@ class PumpController:
         ]
         # `uncalled` messages have expired or cannot be decoded. They are settled with the running batch.
         uncalled = [message for worker in self._pool.workers for message in worker.uncalled]
-        return [*running, *uncalled, *self._dispatcher.settler.not_yet_at_source]
+        return [*running, *uncalled, *self._parts.settler.not_yet_at_source]
 
     def not_yet_begun(self) -> Sequence[Delivery]:
         """Return the deliveries that are still in middleware, or wait for a limit, a transaction or a thread."""
@@ -168,8 +169,8 @@ class PumpController:
 
     def fetch_failure(self) -> None:
         """Let the fetcher call `Source.fetch` even without capacity, because that call will raise an error."""
-        self._dispatcher.budget.expects_failure = True
-        self._dispatcher.budget.wake_fetcher()
+        self._parts.budget.expects_failure = True
+        self._parts.budget.wake_fetcher()
 
     def crowded(self, why: str | None) -> None:
         """Record that waiting deliveries fill the limit of the source that `why` names. None: there is room again."""
@@ -182,12 +183,12 @@ class PumpController:
     def claims_valid_for(self, seconds: float, check: Callable[[], None]) -> None:
         """Record that no lease ends within `seconds`. Before a handler starts later than that, `check` is called."""
         self._handover.record_claims_valid(seconds)
-        self._pool.check_claims_after(self._plan.clock() + seconds, check)
+        self._parts.checks.check_claims_after(self._plan.clock() + seconds, check)
 
     def end_unhandled(self, delivery: Delivery, outcome: DeadLetter) -> None:
         """Make a dead letter of a delivery that was never fetched."""
-        self._dispatcher.budget.add_in_flight(1)  # Its settlement subtracts it again.
-        self._dispatcher.dispatch(delivery, self._plan.policy.outcome(delivery, outcome))
+        self._parts.budget.add_in_flight(1)  # Its settlement subtracts it again.
+        self._parts.dispatcher.dispatch(delivery, self._plan.policy.outcome(delivery, outcome))
 
     async def ending(self, delivery: Delivery, outcome: DeadLetter) -> DeadLetter:
         """Store the job's record of a message that the source is about to end without a handler.

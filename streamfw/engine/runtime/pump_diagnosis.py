@@ -28,10 +28,10 @@ from streamfw.util.quantities import age, counted
 
 from .fetcher import Fetcher
 from .known_retries import MAX_KNOWN_RETRIES
-from .outcome_dispatcher import OutcomeDispatcher
 from .owner_health import owner_health
 from .pump_controller import PumpController
 from .pump_lifecycle import Lifecycle
+from .pump_parts import PumpParts
 from .pump_plan import PumpPlan
 from .stall_evidence import StallEvidence
 
@@ -46,19 +46,19 @@ class PumpDiagnoser:
         self,
         plan: PumpPlan,
         lifecycle: Lifecycle,
-        dispatcher: OutcomeDispatcher,
+        parts: PumpParts,
         fetcher: Fetcher,
         control: PumpController,
         stall_evidence: StallEvidence,
     ) -> None:
         self._plan = plan
         self._lifecycle = lifecycle
-        self._dispatcher = dispatcher
+        self._parts = parts
         self._fetcher = fetcher
         self._control = control
         self._stall_evidence = stall_evidence
-        self._pool = dispatcher.worker_pool
-        self._budget = dispatcher.budget
+        self._pool = parts.worker_pool
+        self._budget = parts.budget
 
     def diagnose(self) -> Diagnosis:
         """Return the state of the pump. The state is not `ok` if no message can make progress."""
@@ -87,7 +87,7 @@ class PumpDiagnoser:
 
     def _pump_trouble(self) -> Diagnosis | None:
         """Describe the first activity of the pump that fails, such as fetching, or else a problem of its limiter."""
-        for activity, error in list(self._dispatcher.troubles.items()):  # Only the first entry is used.
+        for activity, error in list(self._parts.troubles.items()):  # Only the first entry is used.
             return _diagnosis_from_health(Health.of_error(error, f"{activity}: {error}"))
         if self._plan.limiter is not None and (trouble := self._plan.limiter.trouble):
             return Diagnosis("away", trouble, False)
@@ -103,10 +103,10 @@ class PumpDiagnoser:
         streak = self._plan.streak
         if streak is None or not streak.blocked_messages.by_id:
             return None
-        waiting_ids = {retry.message_id for retry in self._dispatcher.known_retries.waiting()}
+        waiting_ids = {retry.message_id for retry in self._parts.known_retries.waiting()}
         busy = [worker for worker in list(self._pool.workers) if worker.message is not None]
         started_at_by_id = {message_id: worker.started_at for worker in busy for message_id in worker.message_ids}
-        return streak.blocked_messages.diagnosis(waiting_ids, started_at_by_id, self._dispatcher.counters.acked)
+        return streak.blocked_messages.diagnosis(waiting_ids, started_at_by_id, self._parts.counters.acked)
 
     def _stalled(self) -> Diagnosis | None:
         """Describe a stall that `StallMonitor` has found."""
@@ -126,7 +126,7 @@ class PumpDiagnoser:
         worker = max(overdue, key=lambda candidate: candidate.ignores_cancellation)  # Prefer the worse case.
         seconds = self._plan.clock() - worker.started_at
         reason = f"a handler has run for {seconds:.0f} s and cannot be cancelled: message {worker.format_ids(3)}"
-        if (quota_member := self._pool.quota_member) is not None:
+        if (quota_member := self._parts.queue.quota_member) is not None:
             # The workers of the whole template.
             overdue = [other for other in quota_member.quota.slots() if _is_overdue(other)]
         diagnosis = Diagnosis("overdue", reason, not worker.ignores_cancellation and len(overdue) < self._plan.workers)
@@ -135,7 +135,7 @@ class PumpDiagnoser:
 
     def _full_of_held(self) -> Diagnosis | None:
         """Describe the waiting messages if they keep all others from being fetched."""
-        lanes = self._dispatcher.lanes
+        lanes = self._parts.lanes
         if (
             not (self._control.source_full_reason or self._budget.is_full_of_held)
             or (largest := lanes.most_held_key()) is None
@@ -184,7 +184,7 @@ class PumpDiagnoser:
 
         if diagnosis := self._failing_or_slow(running, slowest) or self._waiting_for_limit():
             return diagnosis
-        if len(busy) == workers and self._pool.ready:
+        if len(busy) == workers and self._parts.queue.ready:
             return self._without_free_worker("")
         if len(busy) < workers and (diagnosis := self._waiting_for_lock()):
             return diagnosis
@@ -210,7 +210,7 @@ class PumpDiagnoser:
         The order of importance is: retries after an error, then slow handlers, then retries that a handler has asked
         for without an error. `slowest` is the result of `_slowest_clause`.
         """
-        retries = self._dispatcher.known_retries.waiting()
+        retries = self._parts.known_retries.waiting()
         waiting = diagnose_retries(retries, has_more=len(retries) == MAX_KNOWN_RETRIES) if retries else None
         if retrying := self._running_retry(running):
             return most_severe([retrying, waiting] if waiting else [retrying])
@@ -225,11 +225,11 @@ class PumpDiagnoser:
             return None
         if self._plan.limiter.waits_for_quota:
             return Diagnosis("busy", f"all workers of its template are busy ({self._plan.workers})")
-        count = self._plan.limiter.waiting_count + self._dispatcher.lanes.held
+        count = self._plan.limiter.waiting_count + self._parts.lanes.held
         if not count:
             return None
         reason = f"{counted(count, 'message')} waiting for a limit"
-        largest = self._dispatcher.lanes.most_held_key()  # (a delivery of that key, their number)
+        largest = self._parts.lanes.most_held_key()  # (a delivery of that key, their number)
         if largest and largest[0].key is not None:
             reason += f", most of them of key {largest[0].key!r:.200}"
         return Diagnosis("limited", reason)
@@ -253,7 +253,7 @@ class PumpDiagnoser:
         """Describe the running message that has failed most often. More workers would not help that message."""
         retries = [(worker, delivery) for worker in running for delivery in worker.messages if delivery.attempt > 1]
         for worker, message in sorted(retries, key=lambda pair: -pair[1].attempt):  # the highest attempt first
-            if not (error := self._dispatcher.known_retries.last_error(message)):
+            if not (error := self._parts.known_retries.last_error(message)):
                 continue
             seconds = max(0.0, self._plan.clock() - worker.started_at)
             facts = f"{error}; attempt {message.attempt} has run for {age(seconds)}"

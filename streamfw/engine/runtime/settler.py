@@ -36,7 +36,7 @@ from streamfw.brokerkit.backoff import backoff
 from streamfw.brokerkit.signal import Signal
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import Blocked, BrokerError, PublishError, Rejected, SettleBlocked, SettleError, Unroutable
-from streamfw.outcome import ACK, RELEASE, Ack, DeadLetter, Drop
+from streamfw.outcome import ACK, RELEASE, Ack, DeadLetter, Drop, Outcome
 from streamfw.util.printable import one_line
 
 from .pump_plan import OutcomeRecorder
@@ -61,7 +61,10 @@ def _needs_operator(error: BaseException | None) -> bool:
 
 
 class Settler:
-    """The task that settles the deliveries in `settle_queue`. `settle_signal` wakes it.
+    """The task that settles the deliveries in its `queue`.
+
+    A worker appends an acknowledgement to `queue` and sets `queue_signal` itself, which saves a call per message. Every
+    other outcome comes by `add`.
 
     - `on_settled`: called with the size of a settled group, and with how many of its settlements were no
       acknowledgements.
@@ -79,8 +82,6 @@ class Settler:
 
     def __init__(
         self,
-        settle_queue: list[Settlement],
-        settle_signal: Signal,
         *,
         on_settled: Callable[[int, int], None],
         on_errors: Callable[[Sequence[SettleError], int], None],
@@ -101,8 +102,8 @@ class Settler:
         self._source_moves_letters = source_moves_letters
         self._reachability = reachability
         self._recorder = recorder
-        self._queue = settle_queue  # the finished deliveries that no group has taken yet
-        self._settle_signal = settle_signal
+        self.queue: list[Settlement] = []  # the finished deliveries that no group has taken yet
+        self.queue_signal = Signal()  # wakes the task
         self._linger_signal = Signal()  # ends the lingering of a small group
         self._retry_signal = Signal()  # ends the backoff after a failed settlement
         self._on_settled = on_settled
@@ -133,14 +134,14 @@ class Settler:
     @property
     def is_busy(self) -> bool:
         """Whether a finished delivery is not settled yet. Refused dead letters do not count."""
-        return bool(self._settling or self._queue or self._blocked) or len(self._letter_tasks.tasks) > len(
+        return bool(self._settling or self.queue or self._blocked) or len(self._letter_tasks.tasks) > len(
             self._refused_tasks
         )
 
     @property
     def unsettled(self) -> list[Delivery]:
         """The deliveries whose settlements the source has not confirmed yet."""
-        return [settlement.delivery for settlement in (*self._settling, *self._queue, *self._blocked)]
+        return [settlement.delivery for settlement in (*self._settling, *self.queue, *self._blocked)]
 
     @property
     def not_yet_at_source(self) -> list[Delivery]:
@@ -150,23 +151,29 @@ class Settler:
         blocked. Only this list tells a source not to claim them again.
         """
         lost = [settlement for settlement in self._blocked if settlement.delivery.lost]
-        return [settlement.delivery for settlement in (*self._queue, *self._recording, *lost)]
+        return [settlement.delivery for settlement in (*self.queue, *self._recording, *lost)]
 
     @property
     def has_pending_release(self) -> bool:
         """Whether a release waits for its settlement. It is valid only between two groups."""
-        return any(settlement.outcome is RELEASE for settlement in (*self._queue, *self._blocked))
+        return any(settlement.outcome is RELEASE for settlement in (*self.queue, *self._blocked))
+
+    def add(self, delivery: Delivery, outcome: Outcome) -> None:
+        """Queue an outcome that is not a handler's acknowledgement."""
+        self.queue.append(Settlement(delivery, outcome))
+        self.not_acked += 1
+        self.queue_signal.set()
 
     def hurry(self) -> None:
         """End the lingering of a small group, because a worker is idle. Settling lets more messages be fetched."""
         if self._linger_signal.waiter is not None:
             self._linger_signal.set()
-        elif self._ready is not None and self._queue:  # `_gather` may be waiting on this signal.
-            self._settle_signal.set()
+        elif self._ready is not None and self.queue:  # `_gather` may be waiting on this signal.
+            self.queue_signal.set()
 
     async def run(self, source: Source) -> None:
         """Settle one group after another, until the drain is over. Raises a `BrokerError` that is not transient."""
-        queue = self._queue
+        queue = self.queue
         clock = self._clock
         settled_at = -math.inf
         linger_seconds = 0.0
@@ -177,12 +184,12 @@ class Settler:
                 self._settling = ()
                 self._notify_idle_waiters()
                 if not self._is_final_round:
-                    await self._settle_signal.wait()
+                    await self.queue_signal.wait()
                     continue
                 seconds_left = (self.give_up_at or 0.0) - asyncio.get_running_loop().time()
                 if not self._blocked or seconds_left <= 0:
                     return
-                await self._settle_signal.wait_for(seconds_left)
+                await self.queue_signal.wait_for(seconds_left)
                 continue
             # Let a small group grow, as the module's docstring describes.
             if self._ready is not None:
@@ -213,11 +220,11 @@ class Settler:
 
     async def _gather(self, ready: Sized, deadline: float) -> None:
         """Let acknowledgements gather until `deadline`, while four times as many messages are ready."""
-        while len(self._queue) * 4 <= len(ready) and not (self._is_final_round or self.idle_waiters or self.not_acked):
+        while len(self.queue) * 4 <= len(ready) and not (self._is_final_round or self.idle_waiters or self.not_acked):
             seconds_left = deadline - self._clock()
             if seconds_left <= 0:
                 return
-            await self._settle_signal.wait_for(seconds_left)
+            await self.queue_signal.wait_for(seconds_left)
 
     def _convert_to_dead_letters(self, group: list[Settlement]) -> tuple[list[Settlement], int]:
         """Turn acknowledgements and drops into dead letters, for the subscription of ``on_dead_letter=``.
@@ -292,9 +299,9 @@ class Settler:
     def _requeue_blocked(self, settlements: list[Settlement]) -> None:
         """Put deferred settlements back into the queue. They are the oldest of the blocked ones."""
         del self._blocked[: len(settlements)]
-        self._queue += settlements
+        self.queue += settlements
         self.not_acked += sum(settlement.outcome is not ACK for settlement in settlements)
-        self._settle_signal.set()
+        self.queue_signal.set()
 
     async def _back_off(self, attempt: int) -> bool:
         """Wait before another attempt. Return False if there is no time left."""
@@ -361,9 +368,9 @@ class Settler:
         self._refused_tasks.discard(task)
         if attempt:
             self._on_trouble(activity, None)
-        self._queue.append(Settlement(delivery, PASSED_ON_PUBLISHED if outcome is PASSED_ON else DEAD_LETTERED))
+        self.queue.append(Settlement(delivery, PASSED_ON_PUBLISHED if outcome is PASSED_ON else DEAD_LETTERED))
         self.not_acked += 1
-        self._settle_signal.set()
+        self.queue_signal.set()
 
     async def _back_off_letter(self, attempt: int) -> None:
         """Wait before the next attempt for a dead letter. A drain ends a wait that has begun."""
@@ -386,7 +393,7 @@ class Settler:
         loop = asyncio.get_running_loop()
         self._is_draining = True
         if self._passes_on:  # Start to publish their dead letters now, so that the wait below includes them.
-            self._queue[:], _ = self._convert_to_dead_letters(self._queue)
+            self.queue[:], _ = self._convert_to_dead_letters(self.queue)
         for woken in self._backoff_signals:
             woken.set()
         await self._letter_tasks.wait(max(0.0, deadline - loop.time()))
@@ -394,6 +401,6 @@ class Settler:
         # The workers have ended, but their last callbacks may still run.
         self._is_final_round = True
         self.give_up_at = deadline
-        self._settle_signal.set()
+        self.queue_signal.set()
         self._linger_signal.set()
         self._retry_signal.set()

@@ -38,7 +38,7 @@ import time
 from collections.abc import Callable, Collection, Hashable, Sequence
 from typing import Final
 
-from streamfw.broker import Source
+from streamfw.broker import Delivery, Source
 from streamfw.component import Component, Sender
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.util.printable import one_line
@@ -140,13 +140,17 @@ async def _due_messages_of(pump: Pump) -> tuple[Collection[Hashable], str | None
     if not _may_start(pump):
         return (), None
     pool = pump.worker_pool
+    queue = pool.queue
     occupied = pool.busy_workers or pump.lanes.held  # `held` counts messages that wait for a retry or a limit.
     # A source pauses the pump while it waits for running handlers, or for the other members of its group.
-    if pool.paused_buffer is not None and (pool.busy_workers or _may_wait_for_others(pump.source)):
+    if queue.is_paused and (pool.busy_workers or _may_wait_for_others(pump.source)):
         return (), None
     # Look for a fetched message that could start: a ready one, or one in the buffer of a pause. If no worker is busy, a
     # message that waits behind another of its key counts too, because nothing runs before it.
-    if fetched := pool.ready or pool.paused_buffer or (None if pool.busy_workers else pump.lanes.first_parked_queue()):
+    fetched: Sequence[Delivery] = queue.ready or queue.paused_buffer
+    if not fetched and not pool.busy_workers:
+        fetched = pump.lanes.first_parked_queue()
+    if fetched:
         return [id(fetched[0])], fetched[0].message_id
     # The fetcher waits for a reason: `prefetch=`, `max_bytes=` or `held=` allows no further fetch.
     if occupied and pump.budget.capacity_signal.waiter is not None:

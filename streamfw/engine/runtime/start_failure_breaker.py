@@ -29,8 +29,8 @@ from typing import Protocol, runtime_checkable
 from streamfw.errors import CodecUnavailable
 from streamfw.observe.logs import SubscriberLog
 
-from .outcome_dispatcher import OutcomeDispatcher
 from .pump_lifecycle import Lifecycle
+from .pump_parts import PumpParts
 from .pump_plan import PumpPlan
 from .troubles import STARTING_HANDLERS
 
@@ -49,13 +49,11 @@ class _HasShare(Protocol):
 class StartFailureBreaker:
     """The breaker of one pump. `release_all` releases the pump's waiting messages."""
 
-    def __init__(
-        self, plan: PumpPlan, lifecycle: Lifecycle, dispatcher: OutcomeDispatcher, release_all: Callable[[], None]
-    ) -> None:
+    def __init__(self, plan: PumpPlan, lifecycle: Lifecycle, parts: PumpParts, release_all: Callable[[], None]) -> None:
         self._plan = plan
         self._lifecycle = lifecycle
-        self._dispatcher = dispatcher
-        self._budget = dispatcher.budget
+        self._parts = parts
+        self._budget = parts.budget
         self._release_all = release_all
         self._is_on_database = plan.capabilities.release and plan.capabilities.transactions
         self._failing_since = math.inf  # infinite while handlers can start
@@ -78,22 +76,19 @@ class StartFailureBreaker:
         # Handlers still fail to start: health has that error, a start has failed since the last trip, and the pump has
         # messages.
         elif (
-            STARTING_HANDLERS in self._dispatcher.troubles
-            and self._dispatcher.counters.released != self._releases_seen
+            STARTING_HANDLERS in self._parts.troubles
+            and self._parts.counters.released != self._releases_seen
             and self._budget.in_flight
         ):
             self._failing_since = min(self._failing_since, self._plan.clock())
-            if (
-                self._plan.clock() - self._failing_since >= TRIP_AFTER_SECONDS
-                and self._dispatcher.worker_pool.paused_buffer is None  # The workers are not paused.
-            ):
+            if self._plan.clock() - self._failing_since >= TRIP_AFTER_SECONDS and not self._parts.queue.is_paused:
                 self._trip()
         elif not self._budget.is_probing:
             self._failing_since = math.inf
 
     def _has_handler_started(self) -> bool:
         """Return whether a handler has ended since the last check, or has started since the failures began."""
-        counters = self._dispatcher.counters
+        counters = self._parts.counters
         before = self._outcomes_seen
         self._outcomes_seen = counters.acked + counters.retried + counters.dropped + counters.dead
         if self._outcomes_seen != before:
@@ -101,7 +96,7 @@ class StartFailureBreaker:
         # `started_at` is infinite while a call still waits for its transaction.
         return any(
             worker.is_busy and self._failing_since < worker.started_at < math.inf
-            for worker in self._dispatcher.worker_pool.workers
+            for worker in self._parts.worker_pool.workers
         )
 
     def _waits_for_codec(self) -> bool:
@@ -109,7 +104,7 @@ class StartFailureBreaker:
 
         A codec may lack the schema of only one message. As the probe, that message would keep all others out.
         """
-        trouble = self._dispatcher.troubles.get(STARTING_HANDLERS)
+        trouble = self._parts.troubles.get(STARTING_HANDLERS)
         return trouble is not None and isinstance(trouble.__cause__, CodecUnavailable)
 
     def _trip(self) -> None:
@@ -120,7 +115,7 @@ class StartFailureBreaker:
         self._budget.is_probing = True
         self._budget.block("stranded")
         self._release_all()
-        self._releases_seen = self._dispatcher.counters.released
+        self._releases_seen = self._parts.counters.released
         self._leave_share(COOLDOWN_SECONDS)
         self._after_cooldown(self._resume_fetching)
 
@@ -137,7 +132,7 @@ class StartFailureBreaker:
     def _forget_trouble(self) -> None:
         """Stop reporting the failure to start in health, if the pump has no message that could show a recovery."""
         if not self._budget.in_flight:
-            self._dispatcher.troubles.pop(STARTING_HANDLERS, None)
+            self._parts.troubles.pop(STARTING_HANDLERS, None)
 
     def _reset(self) -> None:
         """End the probing, and fetch as usual at once."""

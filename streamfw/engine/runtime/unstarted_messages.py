@@ -17,7 +17,7 @@ from streamfw.observe.due_times import earliest_due
 from streamfw.observe.outbox_queues import outbox_wait
 from streamfw.util.clock import wall_time
 
-from .outcome_dispatcher import OutcomeDispatcher
+from .pump_parts import PumpParts
 from .pump_plan import PumpPlan
 
 
@@ -28,10 +28,11 @@ class UnstartedMessages:
     a message counts from the first reading that has found it waiting.
     """
 
-    def __init__(self, plan: PumpPlan, dispatcher: OutcomeDispatcher) -> None:
-        self._dispatcher = dispatcher
-        self._pool = dispatcher.worker_pool
-        self._lanes = dispatcher.lanes
+    def __init__(self, plan: PumpPlan, parts: PumpParts) -> None:
+        self._parts = parts
+        self._queue = parts.queue
+        self._postponed = parts.checks.postponed
+        self._lanes = parts.lanes
         self._is_relay = outbox_wait(plan.subscription.name) is not None  # The name is that of an outbox's queue.
         self._is_own_table = isinstance(plan.subscription.source, QueueTable)
         self._first_seen: dict[tuple[str, int], float] = {}  # by message id and attempt, in seconds since 1970
@@ -57,20 +58,20 @@ class UnstartedMessages:
 
         Each collection is copied in one step, because this may be another thread.
         """
-        pool = self._pool
+        queue = self._queue
         lanes = self._lanes
-        messages = [*pool.ready, *(pool.paused_buffer or ())]
+        messages = [*queue.ready, *queue.paused_buffer]
         for parked in list(lanes.active.values()):  # messages behind an earlier one of their key
             messages.extend(parked or ())
-        for worker in list(pool.workers):
+        for worker in list(queue.workers):
             messages.extend(worker.reserved)  # messages that the worker will start next
             # An infinite `started_at` means that the call still waits, such as for a transaction. A row of the outbox
             # counts as waiting until the broker has it, however often the relay tries.
             if self._is_relay or worker.started_at == math.inf:
                 messages.extend(worker.messages)
         messages.extend(lanes.delayed_deliveries(with_retries=self._is_relay))
-        if pool.postponed and not self._is_relay:  # Leave out retries whose delay is not over.
-            messages = [message for message in messages if not pool.postponed.delay_left(message)]
+        if self._postponed and not self._is_relay:  # Leave out retries whose delay is not over.
+            messages = [message for message in messages if not self._postponed.delay_left(message)]
         return list({id(message): message for message in messages if not message.lost}.values())
 
     def _earliest_due(self, messages: list[Delivery]) -> float:
@@ -89,4 +90,4 @@ class UnstartedMessages:
         due_at = message.due_again() if self._is_own_table else message.timestamp
         if due_at <= 0:
             return False
-        return self._is_relay or (message.attempt == 1 and not self._dispatcher.known_retries.has_retried(message))
+        return self._is_relay or (message.attempt == 1 and not self._parts.known_retries.has_retried(message))

@@ -8,8 +8,8 @@ left:
   alone, so that another crash can be blamed on it.
 - An operator pauses the group. The pump is then paused while its last handlers run.
 
-Running handlers continue during a pause. The other messages lie in `WorkerPool.paused_buffer`, which workers do not
-read. So workers need no check for a pause, and `paused_buffer is not None` means that they are paused.
+Running handlers continue during a pause. The other messages lie in `ReadyQueue.paused_buffer`, which workers do not
+read.
 
 A *lane* is the fetched deliveries of one key, which run in order. A delivery is *lost* if this process's claim on it
 has ended. It is *before its handler* while its call is still in middleware, or waits for a limit, a transaction or a
@@ -25,25 +25,27 @@ from streamfw.broker import Delivery, Waiting
 from streamfw.brokerkit.signal import Signal
 
 from .key_handover import Handover
-from .outcome_dispatcher import OutcomeDispatcher
+from .pump_parts import PumpParts
 from .pump_plan import PumpPlan
 
 
 class WorkerPauses:
     """The reasons for which the workers of one pump are paused.
 
-    `dispatcher` has the parts on which a pause acts: the workers, the lanes, the settler that sends outcomes to the
-    source, and the budget that allows fetches. `handover` cancels ordered handlers whose keys go to another process.
+    A pause acts on these `parts`: the queue of the workers, the lanes, the settler that sends outcomes to the source,
+    and the budget that allows fetches. `handover` cancels ordered handlers whose keys go to another process.
     """
 
-    def __init__(self, plan: PumpPlan, dispatcher: OutcomeDispatcher, handover: Handover) -> None:
+    def __init__(self, plan: PumpPlan, parts: PumpParts, handover: Handover) -> None:
         self._plan = plan
-        self._dispatcher = dispatcher
+        self._parts = parts
         self._handover = handover
-        self._pool = dispatcher.worker_pool
-        self._lanes = dispatcher.lanes
-        self._settler = dispatcher.settler
-        self._budget = dispatcher.budget
+        self._pool = parts.worker_pool
+        self._queue = parts.queue
+        self._checks = parts.checks
+        self._lanes = parts.lanes
+        self._settler = parts.settler
+        self._budget = parts.budget
         self._by_source = False  # whether the source has paused the workers
         self._by_solo = False  # whether `Solo` has paused them
         self._by_operator = False  # whether an operator has paused them
@@ -51,7 +53,7 @@ class WorkerPauses:
 
     def _pause_workers(self) -> None:
         """Let no worker start a message, and interrupt those that wait for a limit."""
-        self._pool.pause()
+        self._queue.pause()
         if self._plan.limiter is not None:
             self._plan.limiter.interrupt()
 
@@ -64,8 +66,8 @@ class WorkerPauses:
         self._pause_workers()
 
     def resume_after_solo(self) -> None:
-        """Undo `pause_for_solo`, and let the retries run that `OutcomeDispatcher.freeze_retries` has held back."""
-        self._dispatcher.unfreeze_retries()
+        """Undo `pause_for_solo`, and let the retries run that `LocalRetries.freeze` has held back."""
+        self._parts.local_retries.unfreeze()
         if not self._by_solo:
             return
         self._by_solo = False
@@ -74,8 +76,8 @@ class WorkerPauses:
 
     def _resume_if_unpaused(self) -> None:
         """Resume the workers if no reason for a pause is left. Wake those who wait for idleness or for capacity."""
-        if not (self._by_source or self._by_solo or self._by_operator) and self._pool.paused_buffer is not None:
-            self._pool.resume()
+        if not (self._by_source or self._by_solo or self._by_operator) and self._queue.is_paused:
+            self._queue.resume()
         self._pool.notify_if_idle()
         self._budget.remove_in_flight(0)  # frees nothing, but wakes the fetcher
 
@@ -111,9 +113,9 @@ class WorkerPauses:
         """Cancel the ordered handlers of the matching deliveries. Implements `PumpControl.cancel_ordered`.
 
         If the source has paused the workers, the messages that are still before their handlers do not reach them
-        either. `WorkerPool.in_doubt` makes their last check fail.
+        either. `StartChecks.in_doubt` makes their last check fail.
         """
-        self._pool.in_doubt = self._by_source
+        self._checks.record_doubt(self._by_source)
         self._handover.cancel(is_gone)
 
     def resume_for_source(self, drop: Callable[[Delivery], bool] | None = None) -> Sequence[Delivery]:
@@ -124,8 +126,8 @@ class WorkerPauses:
         """
         was_paused_by_source = self._by_source
         self._by_source = False
-        self._pool.in_doubt = False
-        if not was_paused_by_source or self._pool.paused_buffer is None:
+        self._checks.record_doubt(False)
+        if not was_paused_by_source or not self._queue.is_paused:
             return ()
         dropped: list[Delivery] = []
         # First drop the matching deliveries that run or wait for a timer. The messages behind the latter join the
@@ -134,14 +136,14 @@ class WorkerPauses:
             self._pool.mark_lost(drop)
             self._handover.cancel(drop)
             dropped, behind = self._lanes.cancel_delays(drop)
-            self._pool.enqueue_first(behind)
+            self._queue.put_first(behind)
         # Then drop the matching deliveries in the buffer. That resumes the workers, so pause them again if another
         # reason is left.
-        dropped += self._pool.resume(drop)
-        self._dispatcher.known_retries.forget(dropped)
+        dropped += self._queue.resume(drop)
+        self._parts.known_retries.forget(dropped)
         if self._by_solo or self._by_operator:
-            self._pool.pause()
-        self._dispatcher.counters.lost += len(dropped)
+            self._queue.pause()
+        self._parts.counters.lost += len(dropped)
         self._budget.remove_in_flight(len(dropped))
         return dropped if drop is None else [*self._newly_lost_before_handlers(drop), *dropped]
 
@@ -164,12 +166,12 @@ class WorkerPauses:
     def drop_deliveries(self, drop: Callable[[Delivery], bool]) -> None:
         """Drop matching deliveries as `resume_for_source` does, but let a pause by the source continue."""
         was_paused_by_source = self._by_source
-        in_doubt = self._pool.in_doubt
+        in_doubt = self._checks.in_doubt
         self.pause_for_source()
         self.resume_for_source(drop)
         if was_paused_by_source:
             self.pause_for_source()
-            self._pool.in_doubt = in_doubt
+            self._checks.record_doubt(in_doubt)
 
     # -- waiting until nothing runs
 
@@ -185,15 +187,15 @@ class WorkerPauses:
             return True
         if not await self._wait_until_idle(deadline, until_solo_ends=True):  # No message may start during a solo run.
             return False
-        self._pool.pause(but=finish)
+        self._queue.pause(but=finish)
         try:
             return await self._wait_until_idle(deadline)
         finally:
-            self._pool.pause()
+            self._queue.pause()
 
     @property
     def _is_idle(self) -> bool:
-        return not (self._pool.busy_workers or self._pool.ready or self._settler.is_busy)
+        return not (self._pool.busy_workers or self._queue.ready or self._settler.is_busy)
 
     async def _wait_until_idle(self, deadline: float, until_solo_ends: bool = False) -> bool:
         """Wait until no message runs or waits for its settlement. Return False if `deadline` comes first.
@@ -231,8 +233,8 @@ class WorkerPauses:
         Implements `PumpControl.take_waiting`. `for_room` means that the source takes them only to free capacity.
         Deliveries that wait for a limit then get a short delay, or they would come back at once.
         """
-        was_paused = self._pool.paused_buffer is not None
-        self._pool.pause()  # This moves the messages behind them into the buffer, as `take_delayed` requires.
+        was_paused = self._queue.is_paused
+        self._queue.pause()  # This moves the messages behind them into the buffer, as `take_delayed` requires.
         limiter = self._plan.limiter
         taken = self._lanes.take_delayed(
             wanted, limiter.defer_to_source if for_room and limiter is not None else lambda _: 0.0
@@ -241,23 +243,11 @@ class WorkerPauses:
         behind = self._take_unstarted(lambda delivery: delivery.lane in lanes)
         self._budget.remove_in_flight(len(taken) + len(behind))
         if not was_paused:
-            self._pool.resume()
+            self._queue.resume()
         return [*taken, *map(Waiting, behind)]
 
     def _take_unstarted(self, wanted: Callable[[Delivery], bool]) -> list[Delivery]:
-        """Remove the matching deliveries that wait for a worker, wait behind their key, or are a worker's next
-        messages, and count them as released.
-
-        The workers are paused for a moment, because that gathers all of these in one list.
-        """
-        pool = self._pool
-        was_paused = pool.paused_buffer is not None
-        pool.pause()
-        waiting = pool.paused_buffer or []
-        taken = [delivery for delivery in waiting if wanted(delivery)]
-        if taken:
-            pool.paused_buffer = [delivery for delivery in waiting if not wanted(delivery)]
-        if not was_paused:
-            pool.resume()
-        self._dispatcher.counters.released += len(taken)
+        """Remove the matching deliveries that have not started, and count them as released."""
+        taken = self._queue.remove_unstarted(wanted)
+        self._parts.counters.released += len(taken)
         return taken

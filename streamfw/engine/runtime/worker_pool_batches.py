@@ -16,11 +16,12 @@ them is a `Verdict`. A *template* is a subscriber with many subscriptions, which
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Coroutine, Hashable, Iterable, Sequence
+from collections.abc import Collection, Coroutine, Hashable, Iterable
 from typing import Any
 
+import msgspec
+
 from streamfw.broker import Delivery, Settlement
-from streamfw.brokerkit.signal import Signal
 from streamfw.codec import KeyedDecoder, decoded, undecoded
 from streamfw.errors import CodecUnavailable
 from streamfw.message import MessageBatch
@@ -29,21 +30,31 @@ from streamfw.outcome.call_result import BATCH_CALL, BatchCall
 from streamfw.outcome.reading import Uncalled
 from streamfw.outcome.verdicts import Ending, Options, Verdict, keep_key_order
 
-from .key_lanes import Lanes
 from .pump_plan import PumpPlan
+from .ready_queue import ReadyQueue
+from .settler import Settler
+from .start_checks import StartChecks
 from .worker_context import baseline_context, context_if_unchanged
 from .worker_pool import PoolCallbacks, WorkerPool, WorkerState
 
 __all__ = ["BatchWorkerPool"]
 
 
+class _CheckedBatch(msgspec.Struct):
+    """A batch after the checks for messages that have expired or cannot be decoded."""
+
+    for_handler: list[Delivery]
+    values: list[object]  # the decoded bodies of `for_handler`
+    endings: dict[int, Ending]  # the decisions for the other messages, by their `id`
+
+
 class BatchWorkerPool(WorkerPool):
     """A worker pool for batches."""
 
     def __init__(
-        self, plan: PumpPlan, lanes: Lanes, events: PoolCallbacks, settle_signal: Signal, settle_queue: list[Settlement]
+        self, plan: PumpPlan, queue: ReadyQueue, checks: StartChecks, settler: Settler, callbacks: PoolCallbacks
     ) -> None:
-        super().__init__(plan, lanes, events, settle_signal, settle_queue)
+        super().__init__(plan, queue, checks, settler, callbacks)
         assert plan.batch is not None
         self.batch = plan.batch
         self.decode = plan.decode
@@ -51,60 +62,34 @@ class BatchWorkerPool(WorkerPool):
         self._commits_position = plan.subscription.transactional and plan.capabilities.settlement == "positional"
         self._transactional = plan.transactional
         self._retries_hold_key = plan.retries_hold_key and not plan.capabilities.overtaking
-        self.hurry_count = 0  # each call of `hurry` changes it, which ends the lingering
+        self._lanes = queue.lanes
+        self._hurry_count = 0  # each call of `hurry` changes it, which ends the lingering
         # Set if a batch has lingered, and was put back because all workers of its template were busy. The next batch
         # then does not linger again.
         self._has_lingered = False
-        # Workers that wait for more messages. Each arrival wakes all of them before idle workers. Messages that fit
-        # into none of their batches are left for an idle worker.
-        self.lingering: set[Signal] = set()
 
     def hurry(self) -> None:
         """Let lingering workers start with the messages that they have."""
-        self.hurry_count += 1
-        while self.idle_signals:
-            self.idle_signals.pop().set()
-        self._wake_lingering()
-
-    def _wake_lingering(self) -> None:
-        for woken in self.lingering:
-            woken.set()
-
-    def enqueue(self, batch: Sequence[Delivery]) -> None:
-        """Put fetched messages behind all others. Lingering workers get them first."""
-        self._wake_lingering()
-        super().enqueue(batch)
-
-    def enqueue_first(self, deliveries: list[Delivery]) -> None:
-        """Put deliveries before all other ready ones. Lingering workers get them first."""
-        self._wake_lingering()
-        super().enqueue_first(deliveries)
-
-    def discard_unstarted(self) -> None:
-        """Start nothing more, and end the lingering."""
-        super().discard_unstarted()
-        self._wake_lingering()
-
-    @property
-    def has_idle_worker(self) -> bool:
-        """Whether a worker is idle. A worker that lingers for more messages counts too."""
-        return bool(self.idle_signals or self.lingering) and (
-            self.quota_member is None or not self.quota_member.is_waiting
-        )
+        self._hurry_count += 1
+        self.queue.wake_all()
 
     def worker_loop(self, worker: WorkerState) -> Coroutine[Any, Any, None]:
         return self._work_batches(worker)
 
     async def _work_batches(self, worker: WorkerState) -> None:
         """The loop of one worker: collect a batch, linger if it is not full, and handle it."""
+        queue = self.queue
         initial_context = baseline_context()
         suspects = self.policy.suspects
         while True:
-            while not self.ready or (self.quota_member is not None and not self._has_quota()):
-                if self.is_stopping:
+            while not queue.ready or (queue.quota_member is not None and not queue.request_turn()):
+                if queue.is_closed:
                     return
-                await self.wait_for_work()
-            # The messages of this worker until the handler starts. A pause of the pool empties this list.
+                self._callbacks.on_worker_idle()
+                self.notify_if_idle()
+                await queue.wait_for_messages()
+
+            # The messages of this worker until the handler starts. A pause of the queue empties this list.
             messages: list[Delivery] = []
             worker.reserve(messages)
             self._collect(messages)
@@ -114,28 +99,30 @@ class BatchWorkerPool(WorkerPool):
                 self._has_lingered = False
             elif len(messages) < self.batch.size and self.batch.wait and messages[0].message_id not in suspects:
                 await self._linger(messages)
-                if messages and not self._has_quota():  # The template's workers became busy meanwhile.
+                if messages and not queue.request_turn():  # The template's workers became busy meanwhile.
                     self._has_lingered = True
-                    self.requeue(worker.take_reserved())
+                    queue.put_back(worker.take_reserved())
                     continue
             worker.take_reserved()
-            if self.ready and self.idle_signals:
-                self.wake()
+
+            if queue.ready and queue.idle_signals:
+                queue.wake_spare()
             if messages:
                 await self._handle_batch(worker, messages)
                 worker.finish_call()
+
             # Replace this task if the handler has changed its context, or if it was cancelled.
             if context_if_unchanged(initial_context) is None or worker.stop_reasons:
-                return self.replace_worker(worker)
-            if self.clock() > self._slice_ends_at:
-                await self._end_slice(worker)
+                return self._replace_worker(worker)
+            if self.clock() > self._slices.ends_at:
+                await self._slices.end(worker)
 
     def _collect(self, messages: list[Delivery]) -> None:
         """Fill `messages` from the ready messages, and take their lanes.
 
         A message whose lane belongs to another worker is parked in that lane. Messages of another bundle stay ready.
         """
-        if not self.lanes.active and not self.policy.suspects and self._collect_plain(messages):
+        if not self._lanes.active and not self.policy.suspects and self._collect_plain(messages):
             return
         own_lanes = {message.lane for message in messages}
         if self._collect_parked(messages, own_lanes):
@@ -149,7 +136,7 @@ class BatchWorkerPool(WorkerPool):
         """
         suspects = self.policy.suspects
         for lane in own_lanes:
-            parked = self.lanes.active.get(lane)
+            parked = self._lanes.active.get(lane)
             while parked and len(messages) < self.batch.size:
                 if suspects and parked[0].message_id in suspects:
                     return False
@@ -158,8 +145,8 @@ class BatchWorkerPool(WorkerPool):
 
     def _collect_ready(self, messages: list[Delivery], own_lanes: set[Hashable]) -> None:
         """Add ready messages until the batch is full, and take their lanes. Stop at a message that must run alone."""
-        ready = self.ready
-        active_lanes = self.lanes.active
+        ready = self.queue.ready
+        active_lanes = self._lanes.active
         size = self.batch.size
         suspects = self.policy.suspects
         skipped: list[Delivery] = []
@@ -167,7 +154,7 @@ class BatchWorkerPool(WorkerPool):
             message = ready.popleft()
             lane = message.lane
             if message.lost:
-                self._forget_lost(message)
+                self._callbacks.forget_lost(message)
                 continue
             if messages and message.bundle != messages[0].bundle:
                 skipped.append(message)
@@ -178,7 +165,7 @@ class BatchWorkerPool(WorkerPool):
                 break
             if lane is not None and lane not in own_lanes:
                 if lane in active_lanes:
-                    self.lanes.park(lane, message)
+                    self._lanes.park(lane, message)
                     continue
                 active_lanes[lane] = None
                 own_lanes.add(lane)
@@ -190,7 +177,7 @@ class BatchWorkerPool(WorkerPool):
 
         It has a third of the usual cost. If one of the next messages does not qualify, take nothing and return False.
         """
-        ready = self.ready
+        ready = self.queue.ready
         taken = [ready.popleft() for _ in range(min(self.batch.size - len(messages), len(ready)))]
         if taken:
             bundle = (messages or taken)[0].bundle
@@ -201,62 +188,58 @@ class BatchWorkerPool(WorkerPool):
         return True
 
     async def _linger(self, messages: list[Delivery]) -> None:
-        """Wait at most `Batch.wait` seconds for messages that fill the batch."""
+        """Collect arriving messages for at most `Batch.wait` seconds, until the batch is full.
+
+        `hurry`, a pause and a stop end that early.
+        """
+        queue = self.queue
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self.batch.wait
-        hurry_count = self.hurry_count
-        if self.ready and self.idle_signals:  # What is still ready belongs to another bundle.
-            self.wake()
-        woken = Signal()
-        self.lingering.add(woken)
+        hurry_count = self._hurry_count
+        if queue.ready and queue.idle_signals:  # What is still ready belongs to another bundle.
+            queue.wake_spare()
+        woken = queue.start_lingering()
         try:
-            await self._collect_until(messages, woken, deadline, hurry_count)
+            while len(messages) < self.batch.size:
+                if self._hurry_count != hurry_count or queue.is_paused or queue.is_closed:
+                    return
+                seconds_left = deadline - loop.time()
+                if seconds_left <= 0:
+                    return
+                self._callbacks.on_worker_idle()  # let more be fetched
+                await woken.wait_for(seconds_left)
+                self._collect(messages)
         finally:
-            self.lingering.discard(woken)
-
-    async def _collect_until(self, messages: list[Delivery], woken: Signal, deadline: float, hurry_count: int) -> None:
-        """Collect arriving messages until the batch is full, `deadline` has come, or the pool hurries, pauses
-        or stops.
-        """
-        loop = asyncio.get_running_loop()
-        while (
-            len(messages) < self.batch.size
-            and self.hurry_count == hurry_count
-            and self.paused_buffer is None
-            and not self.is_stopping
-        ):
-            seconds_left = deadline - loop.time()
-            if seconds_left <= 0:
-                break
-            self._on_worker_idle()  # let more be fetched
-            await woken.wait_for(seconds_left)
-            self._collect(messages)
+            queue.stop_lingering(woken)
 
     async def _handle_batch(self, worker: WorkerState, messages: list[Delivery]) -> None:
         """Check and decode a collected batch, call the handler, and settle each message."""
         # `may_start` lets the source check its claims, and removes the messages that must not start now.
-        if self.clock() > self.skip_checks_until and not self.may_start(worker, messages):
+        if self.clock() > self.checks.skip_until and not self.checks.may_start(worker, messages):
             return
         lanes = self._lanes_of(messages)
         owned = self._without_lost(messages)
         options = self.policy.options_of_batch(self._transactional, self._retries_hold_key)
-        # `endings` has the decisions for the messages that the handler does not get, by their `id`.
-        for_handler, values, endings = self._check_batch(worker, options, owned)
+        checked = self._check_batch(worker, options, owned)
+        for_handler = checked.for_handler
+        endings = checked.endings
         if for_handler and endings and self._commits_position:
             owned = self._settle_before(for_handler[-1], owned, endings)
+
         verdict: Verdict = []
         if for_handler:
-            originals = list(map(self.snapshots.take, for_handler))
+            originals = list(map(self._snapshots.take, for_handler))
             if endings:
                 worker.record_uncalled([message for message in owned if id(message) in endings])
-            result = await self._call_handler(worker, options, for_handler, values)
+            result = await self._call_handler(worker, options, for_handler, checked.values)
             worker.record_uncalled(())
             if result is None and not endings:  # The common case: every message has succeeded.
                 self._acknowledge(owned, lanes)
                 return
             verdict = self.policy.verdict(options, for_handler, result, len(for_handler))
             if not all(ending.succeeded for ending in verdict):
-                self.snapshots.restore_all(for_handler, originals)  # Undo changes to the messages.
+                self._snapshots.restore_all(for_handler, originals)  # Undo changes to the messages.
+
         # Merge both kinds of endings in the order of the batch. A message behind a retried one of its key must then be
         # repeated too.
         if endings:
@@ -266,7 +249,7 @@ class BatchWorkerPool(WorkerPool):
 
     def _lanes_of(self, messages: list[Delivery]) -> dict[Hashable, None]:
         """Return the lanes of collected messages, as an ordered set."""
-        if not self.lanes.active:
+        if not self._lanes.active:
             return {}
         return dict.fromkeys(message.lane for message in messages if message.lane is not None)
 
@@ -276,30 +259,25 @@ class BatchWorkerPool(WorkerPool):
         if len(owned) < len(messages):
             for message in messages:
                 if message.lost:
-                    self._forget_lost(message)
+                    self._callbacks.forget_lost(message)
         return owned
 
-    def _check_batch(
-        self, worker: WorkerState, options: Options, messages: list[Delivery]
-    ) -> tuple[list[Delivery], list[object], dict[int, Ending]]:
-        """Separate the messages that have expired or cannot be decoded from those that go to the handler.
-
-        Return the messages for the handler, their values, and the endings of the other messages by their `id`.
-        """
+    def _check_batch(self, worker: WorkerState, options: Options, messages: list[Delivery]) -> _CheckedBatch:
+        """Separate the messages that have expired or cannot be decoded from those that go to the handler."""
         errors: dict[int, BaseException] = {}
-        for message in self.expiry.candidates(messages):
-            if (expired := self.expiry.outcome_if_expired(worker, message)) is not None:
+        for message in self._expiry.candidates(messages):
+            if (expired := self._expiry.outcome_if_expired(worker, message)) is not None:
                 errors[id(message)] = expired
         values = self._decode_all(_without(messages, errors), errors)
         if not errors:
-            return messages, values, {}
+            return _CheckedBatch(messages, values, {})
         value_of = dict(zip(map(id, _without(messages, errors)), values, strict=True))
         # Let the policy judge the errors. `Uncalled` has one entry for each message: its error, or None. The policy may
         # also hold back messages without an error, so the verdict decides which go to the handler.
         verdict = self.policy.verdict(options, messages, Uncalled(map(errors.get, map(id, messages))), len(messages))
         endings = {id(ending.message): ending for ending in verdict if not ending.succeeded}
         for_handler = _without(messages, endings)
-        return for_handler, [value_of[id(message)] for message in for_handler], endings
+        return _CheckedBatch(for_handler, [value_of[id(message)] for message in for_handler], endings)
 
     def _decode_all(self, messages: list[Delivery], errors: dict[int, BaseException]) -> list[object]:
         """Return the values of the messages that can be decoded, and add the errors of the others to `errors`."""
@@ -354,9 +332,9 @@ class BatchWorkerPool(WorkerPool):
 
     def _acknowledge(self, messages: list[Delivery], lanes: dict[Hashable, None]) -> None:
         """Acknowledge a whole batch. The short form of `_settle_batch`."""
-        self._settle_queue += [Settlement(message, ACK) for message in messages]
-        self._settle_signal.set()
-        if not self.is_stopping:
+        self._settler.queue.extend([Settlement(message, ACK) for message in messages])
+        self._settler.queue_signal.set()
+        if not self.queue.is_closed:
             self._free_lanes(lanes)
 
     def _settle_batch(self, messages: list[Delivery], outcomes: list[Outcome], lanes: dict[Hashable, None]) -> None:
@@ -369,25 +347,27 @@ class BatchWorkerPool(WorkerPool):
             if lane is not None and lane in behind_retry:
                 behind_retry[lane].append(message)
             elif outcome is ACK:
-                self._settle_queue.append(Settlement(message, ACK))
+                self._settler.queue.append(Settlement(message, ACK))
             elif lane is None and isinstance(outcome, NotYet):
                 not_yet.append((message, outcome))
-            elif self._dispatch(message, outcome) and lane is not None:  # True: it waits here, and keeps its lane.
-                behind_retry[lane] = []
+            else:
+                lane_use = self._callbacks.dispatch(message, outcome)
+                if lane_use == "keeps lane" and lane is not None:
+                    behind_retry[lane] = []
         for message, outcome in reversed(not_yet):  # each returns to the front, so this keeps their order
-            self._dispatch(message, outcome)
-        self._settle_signal.set()
-        if self.is_stopping:
+            self._callbacks.dispatch(message, outcome)
+        self._settler.queue_signal.set()
+        if self.queue.is_closed:
             return  # everything unsettled is left to the source
         for lane, behind in behind_retry.items():
             # The retried message keeps the lane. Those behind it in this batch go before the parked ones.
-            self.lanes.park_first(lane, behind)
+            self._lanes.park_first(lane, behind)
         self._free_lanes(lane for lane in lanes if lane not in behind_retry)
 
     def _free_lanes(self, lanes: Iterable[Hashable]) -> None:
         """Give up lanes, and make their parked messages the next ready ones."""
         for lane in lanes:
-            self.enqueue_first(list(self.lanes.active.pop(lane, None) or ()))
+            self.queue.put_first(list(self._lanes.active.pop(lane, None) or ()))
 
 
 def _without(messages: list[Delivery], ids: Collection[int]) -> list[Delivery]:

@@ -18,8 +18,7 @@ import math
 from contextvars import copy_context
 from typing import Final, cast
 
-from streamfw.broker import Delivery, Settlement, UnitOfWork
-from streamfw.brokerkit.signal import Signal
+from streamfw.broker import Delivery, UnitOfWork
 from streamfw.contracts.store.transactions import LOCK_WAIT
 from streamfw.contracts.worker_state import CURRENT_WORKER, WorkerState
 from streamfw.message import MessageBatch
@@ -27,8 +26,10 @@ from streamfw.outcome import ACK, RELEASE, SETTLED, Outcome
 from streamfw.outcome.policy import MAX_REMEMBERED_MESSAGES
 from streamfw.util.clock import wall_time
 
-from .key_lanes import Lanes
 from .pump_plan import PumpPlan
+from .ready_queue import ReadyQueue
+from .settler import Settler
+from .start_checks import StartChecks
 from .worker_context import context_if_unchanged
 from .worker_pool import PoolCallbacks
 from .worker_pool_batches import BatchWorkerPool
@@ -41,9 +42,9 @@ class SharedWorkerPool(BatchWorkerPool):
     """A worker pool for ``commit=SharedCommit(..)``."""
 
     def __init__(
-        self, plan: PumpPlan, lanes: Lanes, events: PoolCallbacks, settle_signal: Signal, settle_queue: list[Settlement]
+        self, plan: PumpPlan, queue: ReadyQueue, checks: StartChecks, settler: Settler, callbacks: PoolCallbacks
     ) -> None:
-        super().__init__(plan, lanes, events, settle_signal, settle_queue)
+        super().__init__(plan, queue, checks, settler, callbacks)
         assert plan.sharing is not None
         self._group_seconds = plan.sharing.within
         self._call_in_transaction = plan.sharing.transaction(self._call_each)
@@ -58,21 +59,22 @@ class SharedWorkerPool(BatchWorkerPool):
 
         A message that is retried, lost or expired, or that has failed in a group, is taken alone.
         """
-        ready = self.ready
-        active_lanes = self.lanes.active
+        ready = self.queue.ready
+        active_lanes = self._lanes.active
         run_alone_ids = self._run_alone_ids
         # Divide the ready messages among this worker, the idle workers, and the worker that is just waking, if any.
-        size = min(self._group_size, math.ceil(len(ready) / (1 + len(self.idle_signals) + self._is_spare_waking)))
-        if self.paused_buffer is not None or self.clock() < self._contended_until:
+        free_workers = 1 + len(self.queue.idle_signals) + self.queue.is_spare_waking
+        size = min(self._group_size, math.ceil(len(ready) / free_workers))
+        if self.queue.is_paused or self.clock() < self._contended_until:
             size = 1
         own_lanes = set()
         while ready and len(messages) < size:
             message = ready[0]
             lane = message.lane
             if lane is not None and lane in active_lanes and lane not in own_lanes:  # Another worker has this key.
-                self.lanes.park(lane, ready.popleft())
+                self._lanes.park(lane, ready.popleft())
                 continue
-            may_expire = self.expiry.checks_all or (message.may_expire and message.raw_headers is not None)
+            may_expire = self._expiry.checks_all or (message.may_expire and message.raw_headers is not None)
             if (
                 message.attempt > 1
                 or message.lost
@@ -88,30 +90,28 @@ class SharedWorkerPool(BatchWorkerPool):
             messages.append(ready.popleft())
 
     def _has_expired(self, message: Delivery) -> bool:
-        return (deadline := self.expiry.deadline(message)) < math.inf and deadline < wall_time()
+        return (deadline := self._expiry.deadline(message)) < math.inf and deadline < wall_time()
 
     async def _handle_batch(self, worker: WorkerState, messages: list[Delivery]) -> None:
         """Run a group or a single message, settle the messages that have an outcome, and requeue the others."""
         started_at = self.clock()
         # `may_start` lets the source check its claims, and removes the messages that must not start now.
-        if started_at > self.skip_checks_until and not self.may_start(worker, messages):
+        if started_at > self.checks.skip_until and not self.checks.may_start(worker, messages):
             return
         lanes = self._lanes_of(messages)
         first = messages[0]
         if len(messages) > 1:
             outcomes = await self._call_group(worker, messages)
         elif first.lost:
-            self._forget_lost(messages.pop())
+            self._callbacks.forget_lost(messages.pop())
             outcomes = []
-        elif (
-            self.expiry.candidates(messages) and (expired := self.expiry.outcome_if_expired(worker, first)) is not None
-        ):
+        elif self._expiry.candidates(messages) and (expired := self._expiry.outcome_if_expired(worker, first)):
             outcomes = [self.policy.outcome(first, expired)]
         else:
             outcomes = [await self._call_alone(worker, first)]
             self._resize(1, started_at)
         self._settle_batch(messages[: len(outcomes)], outcomes, lanes)
-        self.enqueue_first(messages[len(outcomes) :])
+        self.queue.put_first(messages[len(outcomes) :])
 
     def _resize(self, handled: int, started_at: float) -> None:
         """Adapt the size of the next group, after `handled` messages have run since `started_at`.
@@ -125,7 +125,7 @@ class SharedWorkerPool(BatchWorkerPool):
     async def _call_alone(self, worker: WorkerState, message: Delivery) -> Outcome:
         """Run one message in a transaction of its own, and return its outcome."""
         self._run_alone_ids.discard(message.message_id)
-        snapshot = self.snapshots.take(message)
+        snapshot = self._snapshots.take(message)
         worker.start_call(message, self.clock())
         try:
             result = await self.call(message)
@@ -138,7 +138,7 @@ class SharedWorkerPool(BatchWorkerPool):
 
         After a rollback, the result is empty, and the next groups are half as large.
         """
-        snapshots = list(map(self.snapshots.take, messages))
+        snapshots = list(map(self._snapshots.take, messages))
         # The worker keeps the whole list. `group` gets its own copy, which `_call_each` shortens.
         worker.start_call(MessageBatch(list(messages), []), self.clock())
         group = MessageBatch(list(messages), [])
@@ -147,14 +147,14 @@ class SharedWorkerPool(BatchWorkerPool):
         except KeyboardInterrupt as error:
             worker.record_stop("spoiled")
             result = RELEASE
-            self._on_failure(error)
+            self._callbacks.fail(error)
         except BaseException as error:
-            if isinstance(error, GeneratorExit) and asyncio.current_task(self._loop) is not worker.task:
+            if isinstance(error, GeneratorExit) and asyncio.current_task(worker.task.get_loop()) is not worker.task:
                 raise  # the worker's coroutine is being closed
             result = type(error)  # The error counts for nothing. Its type is only logged.
         if result is ACK or result is SETTLED:
             return [self.policy.outcome(message, result) for message in group.messages]
-        self.snapshots.restore_all(messages, snapshots)
+        self._snapshots.restore_all(messages, snapshots)
         logger.debug("%s: a shared transaction was rolled back: %r", self._where, result)
         if len(self._run_alone_ids) > MAX_REMEMBERED_MESSAGES:
             self._run_alone_ids.clear()
@@ -175,7 +175,7 @@ class SharedWorkerPool(BatchWorkerPool):
         worker = CURRENT_WORKER.get()
         messages = cast("list[Delivery]", group.messages)
         started_at = self.clock()
-        expirable = self.expiry.candidates(messages)
+        expirable = self._expiry.candidates(messages)
         worker.finish_shared_call()  # Clear the state of the group's own call before the first handler.
         initial_context = copy_context()
         for count, message in enumerate(messages, 1):
@@ -192,12 +192,12 @@ class SharedWorkerPool(BatchWorkerPool):
             # Commit early if the group's time is up, if the source must check its claims, if the workers pause or stop,
             # or if a handler has changed the context.
             is_time_up = (
-                worker.started_at - started_at >= self._group_seconds or worker.started_at > self.skip_checks_until
+                worker.started_at - started_at >= self._group_seconds or worker.started_at > self.checks.skip_until
             )
             if (
                 is_time_up
-                or self.paused_buffer is not None
-                or self.is_stopping
+                or self.queue.is_paused
+                or self.queue.is_closed
                 or context_if_unchanged(initial_context) is None
             ):
                 del messages[count:]  # This also ends the loop.

@@ -745,11 +745,11 @@ async def test_no_limited_handler_begins_while_another_process_may_have_the_slot
     async with app_of(server, handle).running() as app:
         (pump,) = pumps_of(app)
         await sql.execute("insert into orders values (1, 'tea'), (2, 'milk')")
-        await eventually(lambda: begun and pump.worker_pool.ready)
+        await eventually(lambda: begun and pump.queue.ready)
         await server.administer(f'alter database "{server.database}" connection limit 0')
         try:
             await sql.execute(others, server.database)
-            await eventually(lambda: pump.worker_pool.paused_buffer)
+            await eventually(lambda: pump.queue.paused_buffer)
             may_end.set()
             await eventually(lambda: not any(slot.is_busy for slot in pump.worker_pool.workers))
             assert begun == [1]

@@ -436,7 +436,7 @@ async def test_what_waits_in_an_app_for_a_worker_is_published_again_before_the_l
         await eventually(lambda: pumps_of(app)[0].source._state.is_stopped, 120)
 
     def waiting() -> list[Delivery]:
-        return [*pump.worker_pool.ready, *(case.delivery for case in source._recovery.queue)]
+        return [*pump.queue.ready, *(case.delivery for case in source._recovery.queue)]
 
     def has(count: int) -> bool:
         return bool(pump.control.at_work() and waiting()) and source.gauges()["open"] == count

@@ -333,7 +333,7 @@ async def test_nothing_begins_between_a_cut_and_the_next_reader(rabbit: Rabbit) 
         held = pumps_of(app)[0].worker_pool
         await asyncio.to_thread(rabbit.permit, ".*", ".*", "nothing")  # it can connect, and not read
         await on.cut()
-        await eventually(lambda: held.paused_buffer is not None)
+        await eventually(lambda: held.queue.is_paused)
         go_on.set()
         await eventually(lambda: not app.health().ok)
         await eventually(lambda: not held.busy_workers)

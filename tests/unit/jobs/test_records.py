@@ -169,7 +169,7 @@ async def test_other_cancellations_do_not_cut_cleaning_up_in_silence(reason, cap
         await cleaning.wait()
         if reason == "its timeout is over":
             pool = pumps_of(app)[0].worker_pool
-            pool._cancel_overdue(*pool.workers)
+            pool.handler_timeouts._cancel_overdue(*pool.workers)
     assert [reason in text for text in caplog.messages if "cancelled again" in text] == [True]
 
 

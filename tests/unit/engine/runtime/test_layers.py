@@ -379,8 +379,8 @@ async def test_a_thread_begins_only_if_the_loop_has_checked_its_claims(must_chec
     monkeypatch.setattr(lease_check, "_LOOP_TIMEOUT", 0)
     slot = new_slot()
     slot.mark_preparing()
-    slot.pool.needs_claim_check.return_value = must_check
-    slot.pool.owns_messages.return_value = is_sure
+    slot.pool.checks.needs_claim_check.return_value = must_check
+    slot.pool.checks.owns_messages.return_value = is_sure
     slot.task = Mock()
     slot.task.get_loop().call_soon_threadsafe = lambda check: loop_answers and check()
     handler = Mock()

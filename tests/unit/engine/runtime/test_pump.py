@@ -208,7 +208,9 @@ async def test_timeout(workers: int, isolated: bool) -> None:
     letters = [s.outcome for s in rig.source.settlements if isinstance(s.outcome, DeadLetter)]
     assert {(one.error_type, "0.03 s" in one.reason) for one in letters} == {("TimeoutError", True)}
     assert sorted(finished) == [n for n in range(28) if n not in late]
-    assert rig.pump.worker_pool.timeouts == 16, "counted when it expires, whatever the handler makes of it"
+    assert rig.pump.worker_pool.handler_timeouts.count == 16, (
+        "counted when it expires, whatever the handler makes of it"
+    )
     assert rig.pump.worker_pool.replaced >= 16, "a task that was cancelled is never reused"
 
 
@@ -298,7 +300,7 @@ async def test_the_timeout_holds_for_a_handler_that_swallows_its_own_cancellatio
         await asyncio.sleep(10)
 
     rig = await run_all(handle, prepared(1), timeout=0.02, policy=Policy(attempts=1))
-    assert (rig.pump.worker_pool.timeouts, rig.pump.counters.dead) == (1, 1)
+    assert (rig.pump.worker_pool.handler_timeouts.count, rig.pump.counters.dead) == (1, 1)
 
 
 @pytest.mark.parametrize("leaks", [False, True])
@@ -814,5 +816,7 @@ async def test_a_task_per_message(capabilities: Any) -> None:
     )
     assert len(tasks) == len(kept) == 32
     assert rig.source.outcomes(DeadLetter) == ([3] if capabilities is NATIVE else [])
-    assert (rig.pump.counters.dead, rig.pump.worker_pool.timeouts) == (1, 2), "the timeout reaches the inner task"
+    assert (rig.pump.counters.dead, rig.pump.worker_pool.handler_timeouts.count) == (1, 2), (
+        "the timeout reaches the inner task"
+    )
     assert len(rig.source.ended) == 30

@@ -110,8 +110,8 @@ async def test_an_arrival_and_a_cancellation_at_once_lose_no_wake() -> None:
         (lingering,) = [slot for slot in rig.pump.worker_pool.workers if slot.reserved]
         for message in prepared(1, start=1):
             rig.pump.budget.add_in_flight(1)
-            rig.pump.worker_pool.enqueue([source._deliver(message)])
-        assert rig.pump.worker_pool._is_spare_waking, "the one that lingers is woken"
+            rig.pump.queue.put([source._deliver(message)])
+        assert rig.pump.queue.is_spare_waking, "the one that lingers is woken"
         lingering.task.cancel()
         await rig.all_ended(2)
     assert sorted(done) == [0, 1]
@@ -222,7 +222,7 @@ async def test_a_timeout_fails_the_batch(capabilities: Any) -> None:
         handle, prepared(3), batch=Batch(3, wait=1), timeout=0.02, policy=quick(1), capabilities=capabilities
     )
     assert rig.pump.counters.dead == 3
-    assert rig.pump.worker_pool.timeouts == 1
+    assert rig.pump.worker_pool.handler_timeouts.count == 1
 
 
 @either_way
@@ -321,7 +321,11 @@ async def test_what_arrives_goes_to_the_batch_that_lingers_for_it() -> None:
         assert isinstance(worker_pool, BatchWorkerPool)
         for start in (1, 3):
             await eventually(
-                lambda: len(worker_pool.lingering) == 1 and len(worker_pool.idle_signals) == 1 and not worker_pool.ready
+                lambda: (
+                    len(worker_pool.queue.lingering) == 1
+                    and len(worker_pool.queue.idle_signals) == 1
+                    and not worker_pool.queue.ready
+                )
             )
             source.add(*prepared(2, lambda n: "one", start=start))
         await rig.all_ended(5)
@@ -368,7 +372,7 @@ async def test_batches_of_several_bundles_linger_side_by_side() -> None:
     async with pumping(handle, source, batch=Batch(3, wait=5), workers=2, ordered=True) as rig:
         worker_pool = rig.pump.worker_pool
         assert isinstance(worker_pool, BatchWorkerPool)
-        await eventually(lambda: len(worker_pool.lingering) == 2)
+        await eventually(lambda: len(worker_pool.queue.lingering) == 2)
         source.add(*bundled(3, 2, start=2))  # 2, 3, 4: whoever wakes first parks, or leaves, what is the other's
         await eventually(lambda: len(batches) == 1)
         source.add(*bundled(1, 2, start=5))

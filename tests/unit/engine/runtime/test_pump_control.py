@@ -101,7 +101,7 @@ async def test_whole_keys_are_given_back_and_a_fetch_under_way_does_not_overtake
         source.add(*prepared(1, lambda n: "k1", start=6))
         await eventually(lambda: rig.pump.counters.released == 5)
         may_end.set()
-        await eventually(lambda: rig.pump.worker_pool.has_idle_worker)
+        await eventually(lambda: rig.pump.queue.has_idle_worker)
         assert len(source.limits) == 2, "no fetch begins before the releases are settled"
         may_settle.set()
         await rig.all_ended(7)
@@ -181,7 +181,7 @@ async def test_a_pump_tells_whether_it_can_fetch_while_a_settlement_runs(count, 
 
     async with pumping(handler, Delaying(prepared(count)), prefetch=8) as rig:
         await settling.wait()
-        await eventually(lambda: rig.pump.worker_pool.has_idle_worker)
+        await eventually(lambda: rig.pump.queue.has_idle_worker)
         may_settle.set()
         assert told == [has_room]
         assert (rig.pump.budget.messages_to_fetch() > 0) == has_room

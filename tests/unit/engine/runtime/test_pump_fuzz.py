@@ -17,10 +17,10 @@ import pytest
 
 from streamfw import Message
 from streamfw.broker import Delivery, Settlement
-from streamfw.engine.runtime import fetcher, outcome_dispatcher
+from streamfw.engine.runtime import fetcher, outcome_dispatcher, pump_parts
 from streamfw.engine.runtime import fetcher as reopener
-from streamfw.engine.runtime import pump as pump_module
 from streamfw.engine.runtime import settler as settler_module
+from streamfw.engine.runtime.key_lanes import LaneUse
 from streamfw.outcome import DeadLetter, Drop, Outcome, Retry
 from streamfw.vocabulary.declaration import Batch
 from tests.unit.rig import BARE, NATIVE, FakeDelivery, FakeSource, Rig, away, prepared, pumping, quick
@@ -40,12 +40,12 @@ class NotingSource(FakeSource):
 
 
 class NotingFlow(outcome_dispatcher.OutcomeDispatcher):
-    def dispatch(self, delivery: Delivery, outcome: Outcome) -> bool:
-        stays = super().dispatch(delivery, outcome)
+    def dispatch(self, delivery: Delivery, outcome: Outcome) -> LaneUse:
+        lane_use = super().dispatch(delivery, outcome)
         if isinstance(outcome, Drop | DeadLetter):
             assert isinstance(self._lifecycle.source, NotingSource)
             self._lifecycle.source.note(delivery)
-        return stays
+        return lane_use
 
 
 class Trial:
@@ -228,7 +228,7 @@ async def test_fuzz(monkeypatch: pytest.MonkeyPatch) -> None:
     def soon(attempt: int) -> float:
         return 0.001
 
-    monkeypatch.setattr(pump_module, "OutcomeDispatcher", NotingFlow)
+    monkeypatch.setattr(pump_parts, "OutcomeDispatcher", NotingFlow)
     monkeypatch.setattr(settler_module, "backoff", soon)
     monkeypatch.setattr(reopener, "backoff", soon)
     monkeypatch.setattr(outcome_dispatcher, "RERUN_DELAY_RANGE", (0.001, 0.002))

@@ -201,12 +201,14 @@ async def test_what_a_worker_is_about_to_begin_is_held_and_dropped_too() -> None
     async with pumping(handle, source, workers=2, ordered=True) as rig:
         worker_pool = rig.pump.worker_pool
 
+        slices = worker_pool._slices
+
         def always_over(slot) -> float:
-            worker_pool._slice_owner = slot
-            worker_pool._slice_ends_at = -1.0
+            slices._owner = slot
+            slices.ends_at = -1.0
             return worker_pool.clock()
 
-        worker_pool._start_slice = always_over  # type: ignore[method-assign]
+        slices._start = always_over  # type: ignore[method-assign]
         for _ in range(1000):
             if any(slot.reserved for slot in worker_pool.workers):
                 break

@@ -165,7 +165,7 @@ async def test_what_waits_to_be_published_is_bounded(monkeypatch: pytest.MonkeyP
 async def test_a_handler_that_swallows_its_timeout_is_told_of_and_cancelled_again(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("streamfw.engine.runtime.worker_pool.CANCEL_INTERVAL", 0.05)
+    monkeypatch.setattr("streamfw.engine.runtime.handler_timeouts.CANCEL_INTERVAL", 0.05)
     cancelled, stubborn = 0, True
 
     @subscriber("q", timeout=0.05, attempts=1)
@@ -180,7 +180,7 @@ async def test_a_handler_that_swallows_its_timeout_is_told_of_and_cancelled_agai
     async with App(handle, brokers={"default": MemoryBroker()}).running() as app:
         await app.publish("q", 1)
         await eventually(lambda: cancelled >= 4)
-        assert pumps_of(app)[0].worker_pool.timeouts == 1
+        assert pumps_of(app)[0].worker_pool.handler_timeouts.count == 1
         assert not app.health().ok
         assert "cannot be cancelled" in next(iter(app.health().subscribers.values())).detail
         stubborn = False

@@ -74,14 +74,14 @@ async def test_messages_that_must_not_begin_hold_up_no_other(kind, key, why):
         if why == "lost":
             lose()
         elif why == "checked":
-            scene.pool.check_claims_after(now(), lose)
+            scene.pool.checks.check_claims_after(now(), lose)
         elif why == "taken back":
 
             def take_back():
-                scene.pool.check_claims_after(now() + 100, pytest.fail)
+                scene.pool.checks.check_claims_after(now() + 100, pytest.fail)
                 assert names_of(scene.holds.take_back(among(gone))) == gone
 
-            scene.pool.check_claims_after(now(), take_back)
+            scene.pool.checks.check_claims_after(now(), take_back)
         assert await scene.to_the_end() == f"{key}1@0 {key}4@1"
         counters = scene.pump.counters
         assert (counters.acked, counters.lost + counters.released + counters.expired) == (2, 2)
@@ -189,27 +189,27 @@ async def test_pauses_that_began_in_another_process(options, begun):
         scene.add(*messages("2 a1 a2 a3 b1"))
         await until(0.5)
         for name, seconds in {"2": 9.5, "a2": 5.5, "b1": 0.25}.items():
-            scene.pool.postpone(scene[name], seconds)
-        scene.pool.check_claims_after(now() + 100, pytest.fail)
+            scene.pool.checks.postpone(scene[name], seconds)
+        scene.pool.checks.check_claims_after(now() + 100, pytest.fail)
         assert await scene.to_the_end() == begun
-        assert not scene.pool.postponed
-        assert scene.pool.skip_checks_until > now()
+        assert not scene.pool.checks.postponed
+        assert scene.pool.checks.skip_until > now()
 
 
 @each_kind
 async def test_a_cancelled_worker_passes_its_wake_on_and_is_replaced(kind, caplog):
     async with playing(workers=2, **kind) as scene:
         await until(1)
-        waiter = scene.pool.idle_signals[-1].waiter
+        waiter = scene.pool.queue.idle_signals[-1].waiter
         [woken] = [slot.task for slot in scene.pool.workers if slot.task._fut_waiter is waiter]
         scene.pump.budget.add_in_flight(2)
-        scene.pool.enqueue(list(map(scene._deliver, messages("1 2"))))
+        scene.pool.queue.put(list(map(scene._deliver, messages("1 2"))))
         woken.cancel()
         await until(3)
         for slot in scene.pool.workers:
             slot.task.cancel()
         assert await scene.to_the_end() == "1@1 2@1"
-        assert (scene.pool.replaced, len(scene.pool.workers), len(scene.pool.idle_signals)) == (3, 2, 2)
+        assert (scene.pool.replaced, len(scene.pool.workers), len(scene.pool.queue.idle_signals)) == (3, 2, 2)
     assert (scene.pool.replaced, scene.pool.workers) == (3, set())
     assert "context variables" not in caplog.text
 
@@ -218,7 +218,7 @@ async def test_a_cancelled_worker_passes_its_wake_on_and_is_replaced(kind, caplo
 async def test_an_error_of_a_worker_itself_ends_the_subscriber(kind):
     error = KeyError()
     async with playing("1", **kind) as scene:
-        scene.pool.check_claims_after(0, Mock(side_effect=error))
+        scene.pool.checks.check_claims_after(0, Mock(side_effect=error))
         await until(1)
         assert (scene.rig.failures, scene.begun) == ([error], "")
 
@@ -285,17 +285,17 @@ async def test_a_batch_waits_until_it_is_full(arrivals, script, begun):
             await until(second)
             scene.add(*messages(names))
         assert await scene.to_the_end() == begun
-        assert not scene.pool.lingering
+        assert not scene.pool.queue.lingering
 
 
 async def test_bundles_wait_side_by_side_until_they_are_hurried():
     fields = {name: {"bundle": int(name) % 2} for name in "1234"}
     async with playing("1 2 3 4", {}, fields, batch=Batch(3, wait=5), workers=2) as scene:
         await until(2)
-        assert scene.pool.has_idle_worker
+        assert scene.pool.queue.has_idle_worker
         scene.pool.hurry()
         await until(2.5)
-        assert (scene.pool.has_idle_worker, scene.pool.running_messages, scene.pool.busy_workers) == (False, 4, 2)
+        assert (scene.pool.queue.has_idle_worker, scene.pool.running_messages, scene.pool.busy_workers) == (False, 4, 2)
         assert set((await scene.to_the_end()).split()) == {"1+3@2", "2+4@2"}
 
 
@@ -429,7 +429,9 @@ async def test_a_shared_commit_ends_early(event, commits, request):
         elif event == "drain":
             await scene.rig.drain()
         elif event == "check":
-            scene.pool.check_claims_after(now(), lambda: scene.pool.check_claims_after(now() + 99, pytest.fail))
+            scene.pool.checks.check_claims_after(
+                now(), lambda: scene.pool.checks.check_claims_after(now() + 99, pytest.fail)
+            )
         elif event == "loss":
             scene["3"].lost = True
         else:
@@ -477,19 +479,19 @@ async def wait_for_the_store(given):
 async def test_each_call_has_its_own_time(timeout, script, cancelled, limits, caplog):
     async with playing("1 2 3", script, workers=2, timeout=timeout, attempts=1) as scene:
         await scene.to_the_end()
-    assert (scene.cancelled, scene.pool.timeouts) == (cancelled, len(limits))
+    assert (scene.cancelled, scene.pool.handler_timeouts.count) == (cancelled, len(limits))
     for error, limit in zip(scene.errors, limits, strict=True):
         assert f"longer than {limit} s" in str(error)
         assert isinstance(error.__cause__, asyncio.CancelledError)
     assert "swallowed" not in caplog.text
-    assert scene.pool._timeout_timer.cancelled()
+    assert scene.pool.handler_timeouts._timer.cancelled()
 
 
 @each_kind
 async def test_a_swallowed_timeout_is_repeated_every_second_and_logged_once(kind, caplog):
     async with playing("1", {"1": stubborn(3)}, timeout=5, **kind) as scene:
         await scene.to_the_end()
-    assert (scene.cancelled, scene.pool.timeouts) == ("1@8", 1)
+    assert (scene.cancelled, scene.pool.handler_timeouts.count) == ("1@8", 1)
     assert caplog.text.count("message 1 swallowed its cancellation after timeout=5 s") == 1
 
 
@@ -525,17 +527,17 @@ async def test_the_drain_leaves_handlers_behind_but_waits_for_threads(
     async with playing(names, {"1": stubborn(50), "2": as_in_a_thread}, workers=2) as scene:
         await until(1)
         if leave_threads:
-            scene.pool.abandon_threads_after = now() + leave_threads
-        scene.pool.discard_unstarted()
-        await scene.pool.stop(now() + 3)
+            scene.pump.worker_drain.abandon_threads_after(now() + leave_threads)
+        scene.pool.queue.close()
+        await scene.pump.worker_drain.stop(now() + 3)
         assert end <= elapsed() <= end + 1
         assert scene.pump.has_stuck_threads is is_stuck
         assert caplog.text.count("1 handlers do not end") == ("1" in names)
         assert caplog.text.count("cannot be cancelled: messages 2") == reminders
 
         while scene.pool.workers:
-            await scene.pool.stop(now())
-        scene.pool.has_stuck_threads = False
+            await scene.pump.worker_drain.stop(now())
+        scene.pump.worker_drain.has_stuck_threads = False
 
 
 @pytest.mark.parametrize(

@@ -130,7 +130,7 @@ async def test_only_a_worker_that_may_start_a_message_counts(handler, options, s
     async with (app := app_of(handler, **options)).running():
         await app.publish_many("jobs", [1, 2])
         pump = pump_of(app)
-        await eventually(lambda: pump.in_flight == 2 and len(pump.worker_pool.ready) < 2)
+        await eventually(lambda: pump.in_flight == 2 and len(pump.queue.ready) < 2)
         assert await state_after(pump) == state
 
 
@@ -178,7 +178,7 @@ async def test_an_attempt_after_a_timeout_is_not_merely_busy():
 
     async def slow(number: int):
         if next(attempts) == 3:
-            pump.worker_pool.timeout = 3600.0  # so that the third one lasts
+            pump.worker_pool.handler_timeouts.seconds = 3600.0  # so that the third one lasts
         await asyncio.Event().wait()
 
     async with (app := app_of(slow, timeout=0.01, backoff=Backoff(first=0.001))).running():

@@ -160,8 +160,13 @@ async def test_an_early_timer_does_not_shorten_a_pause():
 async def pool():
     """A pool without workers. A message of the key ``x`` runs."""
     async with playing(start=False, expired=Drop, alone=False) as scene:
-        scene.pool.lanes.active["x"] = None
+        scene.pump.lanes.active["x"] = None
         yield scene.pool
+
+
+@pytest.fixture
+def queue(pool):
+    return pool.queue
 
 
 @pytest.mark.parametrize(
@@ -173,22 +178,22 @@ async def pool():
         ("a1 1", "a2 x1", "a1 1 9 a2 x1", True),
     ],
 )
-async def test_a_failure_in_the_line_of_retries_gives_the_backlog_a_turn(pool, line, backlog, ready, is_owed):
-    turns = RetryQueue(pool, pool.lanes)
-    pool.enqueue(messages(backlog))
+async def test_a_failure_in_the_line_of_retries_gives_the_backlog_a_turn(queue, line, backlog, ready, is_owed):
+    turns = RetryQueue(queue)
+    queue.put(messages(backlog))
     for name in line.split():
         turns.append(message(name, has_turn=True))
     turns.record_failure()
     assert turns.needs_backlog_message is is_owed
     turns.append(message("9", has_turn=True))
-    assert names_of(pool.ready) == ready
+    assert names_of(queue.ready) == ready
     if is_owed:
-        pool.enqueue(messages("7 8"))
+        queue.put(messages("7 8"))
         turns.admit_fetched()
-        assert (names_of(pool.ready), turns.needs_backlog_message) == ("a1 1 9 7 a2 x1 8", False)
+        assert (names_of(queue.ready), turns.needs_backlog_message) == ("a1 1 9 7 a2 x1 8", False)
 
 
-async def test_a_long_line_is_not_read_again_for_each_failure_or_retry(pool):
+async def test_a_long_line_is_not_read_again_for_each_failure_or_retry(queue):
     class Ready(deque):
         reads = 0
 
@@ -196,80 +201,80 @@ async def test_a_long_line_is_not_read_again_for_each_failure_or_retry(pool):
             self.reads += 1
             return super().__getitem__(place)
 
-    pool.ready = Ready(message(str(number), has_turn=True) for number in range(1000))
-    turns = RetryQueue(pool, pool.lanes)
+    queue.ready = Ready(message(str(number), has_turn=True) for number in range(1000))
+    turns = RetryQueue(queue)
     for _ in range(5):
         turns.record_failure()
     for name in "abcde":
         turns.append(message(name, has_turn=True))
-    assert 1000 <= pool.ready.reads < 1100
-    pool.ready.clear()
+    assert 1000 <= queue.ready.reads < 1100
+    queue.ready.clear()
 
 
-async def test_the_line_keeps_its_order_while_workers_and_holds_change_it(pool):
+async def test_the_line_keeps_its_order_while_workers_and_holds_change_it(queue):
     def join(name, behind=""):
         turns.append(message(name, has_turn=True), messages(behind))
-        return names_of(pool.ready)
+        return names_of(queue.ready)
 
-    turns = RetryQueue(pool, pool.lanes)
-    pool.enqueue(messages("7 8 9"))
+    turns = RetryQueue(queue)
+    queue.put(messages("7 8 9"))
     assert [join("1"), join("2"), join("a1", "a2")][-1] == "1 2 a1 a2 7 8 9"
-    pool.ready.popleft()
-    pool.ready.popleft()
+    queue.ready.popleft()
+    queue.ready.popleft()
     assert join("3") == "a1 3 a2 7 8 9"
-    pool.pause()
-    pool.resume()
+    queue.pause()
+    queue.resume()
     assert join("4") == "a1 3 4 a2 7 8 9"
-    pool.enqueue_first(messages("b2"))
+    queue.put_first(messages("b2"))
     assert join("b1") == "b1 b2 a1 3 4 a2 7 8 9"
-    pool.pause(but=among("3 7"))
+    queue.pause(but=among("3 7"))
     turns.record_failure()
     assert join("5") == "3 7"
-    assert names_of(pool.paused_buffer) == "5 b1 b2 a1 4 a2 8 9"
+    assert names_of(queue.paused_buffer) == "5 b1 b2 a1 4 a2 8 9"
 
 
-async def test_a_long_line_admits_the_backlog_a_hundred_times_per_round(pool):
-    turns = RetryQueue(pool, pool.lanes)
-    pool.enqueue([message(str(number), has_turn=number < 250) for number in range(260)])
+async def test_a_long_line_admits_the_backlog_a_hundred_times_per_round(queue):
+    turns = RetryQueue(queue)
+    queue.put([message(str(number), has_turn=number < 250) for number in range(260)])
     for _ in range(7):
         turns.record_failure()
-    assert sum(one.has_turn for one in pool.ready) == 252
+    assert sum(one.has_turn for one in queue.ready) == 252
 
 
 @pytest.mark.parametrize(
     ("way", "ready", "stays", "taken", "left"),
     [
-        ("take_last", "1 2 3 4 5", "2 4", "5 3", "1 2 4"),
-        ("take_last_lanes", "1 2 3 4 5", "2 4", "3 5", "1 2 4"),
-        ("take_last_lanes", "a1 b1 c1 1 a2 b2 x1 2", "b1", "a1 a2 2", "b1 c1 1 b2 x1"),
+        ("remove_last", "1 2 3 4 5", "2 4", "5 3", "1 2 4"),
+        ("remove_last_lanes", "1 2 3 4 5", "2 4", "3 5", "1 2 4"),
+        ("remove_last_lanes", "a1 b1 c1 1 a2 b2 x1 2", "b1", "a1 a2 2", "b1 c1 1 b2 x1"),
     ],
 )
-async def test_the_last_messages_are_given_back_with_their_whole_keys(pool, way, ready, stays, taken, left):
-    pool.enqueue(messages(ready))
-    assert (names_of(getattr(pool, way)(4, among(stays))), names_of(pool.ready)) == (taken, left)
+async def test_the_last_messages_are_given_back_with_their_whole_keys(queue, way, ready, stays, taken, left):
+    queue.put(messages(ready))
+    assert (names_of(getattr(queue, way)(4, among(stays))), names_of(queue.ready)) == (taken, left)
 
 
-async def test_a_message_that_returns_in_a_hold_is_not_overtaken(pool):
-    pool.enqueue(messages("a2 1 b1 a3 2"))
-    pool.pause(but=among("a2 1 b1"))
-    pool.enqueue_first(messages("a1 3"))
-    pool.enqueue(messages("4"))
-    assert (names_of(pool.ready), names_of(pool.paused_buffer)) == ("1 b1", "a1 3 a2 a3 2 4")
-    pool.lanes.park("x", message("x1"))
-    pool.discard_unstarted()
-    pool.enqueue_first(messages("5"))
-    assert (list(pool.ready), pool.paused_buffer, pool.lanes.parked_count) == ([], None, 0)
+async def test_a_message_that_returns_in_a_hold_is_not_overtaken(queue):
+    queue.put(messages("a2 1 b1 a3 2"))
+    queue.pause(but=among("a2 1 b1"))
+    queue.put_first(messages("a1 3"))
+    queue.put(messages("4"))
+    assert (names_of(queue.ready), names_of(queue.paused_buffer)) == ("1 b1", "a1 3 a2 a3 2 4")
+    queue.lanes.park("x", message("x1"))
+    queue.close()
+    queue.put_first(messages("5"))
+    assert (list(queue.ready), queue.paused_buffer, queue.is_paused, queue.lanes.parked_count) == ([], [], False, 0)
 
 
 OBSTACLES = {
     "none": lambda pool: None,
-    "no message": lambda pool: pool.ready.clear(),
-    "idle worker": lambda pool: pool.idle_signals.append(None),
-    "woken worker": lambda pool: setattr(pool, "_is_spare_waking", True),
-    "hold": lambda pool: pool.pause(but=among("1")),
-    "loss": lambda pool: setattr(pool.ready[0], "lost", True),
-    "pause": lambda pool: pool.postpone(pool.ready[0], 5),
-    "deadline": lambda pool: setattr(pool.ready[0], "raw_headers", Headers({EXPIRES: "5"})),
+    "no message": lambda pool: pool.queue.ready.clear(),
+    "idle worker": lambda pool: pool.queue.idle_signals.append(None),
+    "woken worker": lambda pool: setattr(pool.queue, "is_spare_waking", True),
+    "hold": lambda pool: pool.queue.pause(but=among("1")),
+    "loss": lambda pool: setattr(pool.queue.ready[0], "lost", True),
+    "pause": lambda pool: pool.checks.postpone(pool.queue.ready[0], 5),
+    "deadline": lambda pool: setattr(pool.queue.ready[0], "raw_headers", Headers({EXPIRES: "5"})),
 }
 
 
@@ -277,21 +282,21 @@ OBSTACLES = {
 async def test_a_commit_reserves_only_a_message_that_will_begin_next(pool, obstacle):
     slot = WorkerState(pool, now)
     first = message("1", timestamp=time.time())
-    pool.enqueue([first])
+    pool.queue.put([first])
     OBSTACLES[obstacle](pool)
     assert (pool.reserve(slot), slot.reserved) == ((first, [first]) if obstacle == "none" else (None, []))
 
 
 async def test_pauses_of_due_and_lost_messages_are_forgotten(pool):
     early, late = messages("1 2")
-    pool.postpone(early, 1)
-    pool.postpone(late, 5)
+    pool.checks.postpone(early, 1)
+    pool.checks.postpone(late, 5)
     await until(2)
-    pool.postponed.prune()
-    assert [round(pool.postponed.delay_left(one)) for one in (early, late)] == [0, 3]
+    pool.checks.postponed.prune()
+    assert [round(pool.checks.postponed.delay_left(one)) for one in (early, late)] == [0, 3]
     late.lost = True
-    pool.postponed.prune()
-    assert not pool.postponed
+    pool.checks.postponed.prune()
+    assert not pool.checks.postponed
 
 
 # -- the retries that the diagnosis names

@@ -90,10 +90,10 @@ async def test_taking_messages_away_neither_begins_nor_ends_a_hold(way, is_held)
         if way == "take_waiting":
             found = [(one.delivery.message_id, round(one.seconds), one.holds_key) for one in taken]
             assert found == [("a1", 7, True), ("a2", 0, False), ("a3", 0, False)]
-        assert scene.pool.in_doubt is is_held
+        assert scene.pool.checks.in_doubt is is_held
         await until(5)
         scene.holds.resume_for_source()
-        assert not scene.pool.in_doubt
+        assert not scene.pool.checks.in_doubt
         assert await scene.to_the_end() == f"a1@0 1@1 2@{5 if is_held else 3}"
 
 
@@ -131,7 +131,7 @@ async def test_the_source_checks_its_claims_before_a_late_or_repeated_call(batch
         note_phase()
 
     async def repeat(given):
-        scene.pool.check_claims_after(now() + (-1 if "late" in events else 9), note_phase)
+        scene.pool.checks.check_claims_after(now() + (-1 if "late" in events else 9), note_phase)
         if "hold" in events:
             scene.holds.pause_for_source()
         if "doubt" in events:

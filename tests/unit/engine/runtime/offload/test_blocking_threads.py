@@ -33,7 +33,7 @@ from streamfw import (
     SyncPublisher,
     subscriber,
 )
-from streamfw.engine.runtime import worker_pool as worker_pool
+from streamfw.engine.runtime import worker_drain
 from streamfw.errors import NotRunning
 from streamfw.memory.broker import MemoryBroker
 from tests.helpers import PATIENCE, eventually, eventually_blocking, pumps_of
@@ -372,7 +372,7 @@ async def test_waiting_for_a_thread_is_not_the_handlers_time() -> None:
 async def test_a_drain_waits_for_a_thread_and_settles_what_it_did(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(worker_pool, "GRACE_SECONDS", 0.05)
+    monkeypatch.setattr(worker_drain, "GRACE_SECONDS", 0.05)
     go, runs = threading.Event(), threading.Event()
     handled: list[int] = []
 
@@ -437,7 +437,7 @@ async def test_a_drain_calls_off_what_no_thread_has_begun() -> None:
 
 async def test_a_drain_that_may_leave_threads_keeps_their_deliveries(monkeypatch: pytest.MonkeyPatch) -> None:
     """What `App.run` does: the process is about to end, and its source stays open until then."""
-    monkeypatch.setattr(worker_pool, "GRACE_SECONDS", 0.05)
+    monkeypatch.setattr(worker_drain, "GRACE_SECONDS", 0.05)
     go = threading.Event()
 
     def handle(order: Order) -> None:
