@@ -70,7 +70,7 @@ def _total_of_template(
         diagnosis=diagnosis,
         counters={
             **asdict(counters),
-            "timeouts": sum(subscriber.pump.worker_pool.timeouts for subscriber in subscribers),
+            "timeouts": sum(subscriber.pump.worker_pool.handler_timeouts.count for subscriber in subscribers),
         },
         gauges=gauges,
         source=_sum_gauges(snapshot.source for snapshot in shown),
@@ -249,7 +249,7 @@ def _subscriber_snapshot(subscriber: BuiltSubscriber, built: Built, run: AppRun 
         retries=tuple(pump.known_retries.waiting()),
         counters={
             **msgspec.structs.asdict(counters),
-            "timeouts": pump.worker_pool.timeouts,
+            "timeouts": pump.worker_pool.handler_timeouts.count,
         },
         gauges={
             "in_flight": pump.in_flight,

@@ -67,24 +67,30 @@ StopReason: TypeAlias = Literal["cancelled", "spoiled", "timeout", "stubborn", "
 _NO_OPTIONS: Final[CallOptions] = {}
 
 
-class WorkerPoolView(Protocol):
-    """The part of its pool that a worker's state offers to the layers around a handler.
+class StartChecksView(Protocol):
+    """The checks, just before a handler, that this process still owns its messages."""
 
-    The layers use it to check, just before the handler, that this process still owns the messages.
-    """
-
-    policy: Policy
-    paused_buffer: list[Delivery] | None  # the ready messages while the workers are paused, and otherwise None
-    skip_checks_until: float  # by the clock; until then, `needs_claim_check` is false for a first call
+    in_doubt: bool  # the source has paused the workers, because another process may have its deliveries
+    skip_until: float  # by the clock; until then, `needs_claim_check` is false for a first call
 
     def needs_claim_check(self, worker: WorkerState) -> bool:
         """Return whether `run_claim_check` is needed before this worker calls its handler. Thread-safe."""
 
-    def run_claim_check(self, worker: WorkerState) -> None:
-        """Let the source mark the deliveries whose leases have ended as lost."""
-
     def owns_messages(self, worker: WorkerState) -> bool:
         """Return whether this worker's messages certainly belong to this process. Thread-safe."""
+
+
+class WorkerPoolView(Protocol):
+    """The part of its pool that a worker's state offers to the layers around a handler."""
+
+    policy: Policy
+
+    @property
+    def checks(self) -> StartChecksView:
+        """The checks that this process still owns the messages."""
+
+    def run_claim_check(self, worker: WorkerState) -> None:
+        """Let the source mark the deliveries whose leases have ended as lost."""
 
     def reserve(self, slot: WorkerState) -> Delivery | None:
         """Take the next message of a worker that is about to finish one."""

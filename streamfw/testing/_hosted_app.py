@@ -187,7 +187,7 @@ class HostedTestApp(TestApp, Executor):
             return
         for subscriber in self._recorders:
             pool = subscriber.pump.worker_pool
-            timeout = worker.options.get("timeout", pool.timeout)
+            timeout = worker.options.get("timeout", pool.handler_timeouts.seconds)
             if worker in pool.workers and timeout is not None and seconds > timeout:
                 if worker.started_at > worker.clock():  # a handler may have stopped its clock at its end
                     worker.start_clock(worker.in_thread)

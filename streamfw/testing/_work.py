@@ -324,7 +324,7 @@ class WorkTracker:
             for worker in pump.worker_pool.workers
             if worker.is_busy
         ]
-        counts = [(pump.in_flight, pump.lanes.held, len(pump.worker_pool.ready)) for pump in self._pumps()]
+        counts = [(pump.in_flight, pump.lanes.held, len(pump.queue.ready)) for pump in self._pumps()]
         entries = sum(len(recorder.entries) for recorder in self._recorders)
         return busy, counts, entries, self._publishes.in_flight, len(self._publishes.messages), self.describe_ready()
 

@@ -29,8 +29,8 @@ from streamfw.app import App
 from streamfw.engine.assembly.built_app import BuiltSubscriber
 from streamfw.engine.assembly.parameters.providers import OVERRIDES
 from streamfw.engine.runtime.fetcher import Fetcher
+from streamfw.engine.runtime.handler_timeouts import HandlerTimeouts
 from streamfw.engine.runtime.pump_plan import PumpPlan
-from streamfw.engine.runtime.worker_pool import WorkerPool
 from streamfw.errors import NotRunning, Unsupported
 from streamfw.errors.task_method_hints import explain_task_method
 from streamfw.integrations.asgi import TESTED
@@ -520,6 +520,6 @@ def _is_periodic_timer(callback: Any) -> bool:
     job monitor.
     """
     owner = getattr(callback, "__self__", None)
-    if isinstance(owner, WorkerPool):
-        return callback.__name__ == "_check_timeouts" and not owner.busy_workers
+    if isinstance(owner, HandlerTimeouts):
+        return owner.is_idle
     return isinstance(owner, Fetcher | JobMonitor) and callback.__name__ in ("_tick", "_look")
