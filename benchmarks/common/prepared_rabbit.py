@@ -24,12 +24,14 @@ from streamfw_rabbit.amqp.fast_channel import FastConnection, FastSocketFactory
 from streamfw_rabbit.amqp.supervisor import ConnectionOptions, ConnectionSupervisor
 from streamfw_rabbit.connection import RabbitConnection
 from streamfw_rabbit.consume.channel_allocator import ChannelAllocator
+from streamfw_rabbit.errors import NotFound
 from streamfw_rabbit.publish.publisher import RabbitPublisher
 from streamfw_rabbit.settings import Settings
 
 __all__ = ["PreparedRabbit"]
 
 PUBLISH = bytes((0, 60, 0, 40))
+QUEUE = "orders"  # the only queue of the server
 READ = 200  # messages that one read brings: some 64 KiB
 
 
@@ -98,6 +100,12 @@ class _Library(SimpleNamespace):
 
     async def exchange_declare(self, name: str, **options: Any) -> None: ...
 
+    async def queue_declare(self, name: str, passive: bool) -> SimpleNamespace:
+        """Answer a query for a queue. After its start, an app asks whether a former group has left one behind."""
+        if name != QUEUE:
+            raise NotFound(f"no queue {name!r}")
+        return SimpleNamespace(message_count=len(self.socket.deliveries) - self.socket.sent, consumer_count=1)
+
     async def basic_consume(self, queue: str, callback: object, **options: Any) -> None:
         self.socket.allow(0)
 
@@ -108,7 +116,7 @@ class _Connected(FastConnection):
 
     @asynccontextmanager
     async def declarations(self, doing: str = "declaring") -> AsyncIterator[Any]:
-        yield _Library()
+        yield _Library(socket=self.writer.transport)
 
 
 def _connected(socket: _Socket) -> _Connected:

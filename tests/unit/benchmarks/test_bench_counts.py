@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import subprocess
 import sys
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -32,6 +34,14 @@ def test_a_message_costs_no_more_calls_than_it_did(name: str) -> None:
         f"{name}: {before.python} Python calls a message before, {now.python} now; {AGAIN}"
     )
     assert now.c <= before.c + ALLOWED, f"{name}: {before.c} calls of C a message before, {now.c} now; {AGAIN}"
+
+
+@pytest.mark.parametrize("name", counts.JOBS)
+def test_a_job_logs_no_error(name: str, caplog: pytest.LogCaptureFixture) -> None:
+    """A stand-in for a server must also answer what an app asks in the background."""
+    counts.run_timeless(counts.JOBS[name], counts.LOW, nullcontext())
+    errors = [record for record in caplog.records if record.levelno >= logging.ERROR]
+    assert not [error.getMessage() for error in errors if error.name.startswith("streamfw")]
 
 
 def test_a_count_is_the_same_each_time() -> None:
