@@ -195,7 +195,8 @@ class Fetcher:
 
     def _give_to_workers(self, batch: Sequence[Delivery]) -> None:
         """Put fetched deliveries into the queue of the workers."""
-        if self._prefetch_release.released_lanes:  # Lanes were released during this fetch. Their later messages follow.
+        # If lanes were released during this fetch, release their later messages too.
+        if self._prefetch_release.released_lanes:
             batch = self._prefetch_release.release_overtakers(batch)
         self._queue.put(batch)
         if self._parts.retry_queue.needs_backlog_message:  # Let one new message run among the due retries.

@@ -91,7 +91,7 @@ def with_lease_check(handler: Callable[..., Awaitable[object]]) -> Callable[...,
         if (worker := CURRENT_WORKER.get(None)) is not None:
             # Inline the common case of `check_lease`, which saves its four calls: the source has no doubts, its claims
             # are still valid, and the single message is not lost. A batch has no attribute `lost`, so it gets the full
-            # check.
+            # check. A pause alone refuses nothing while the claims are valid, so it needs no test here.
             checks = worker.pool.checks
             is_current = not checks.in_doubt and worker.clock() <= checks.skip_until
             if is_current and worker.phase == "preparing" and not getattr(worker.message, "lost", True):

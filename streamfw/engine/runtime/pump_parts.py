@@ -56,6 +56,7 @@ class PumpParts:
         self.troubles = Troubles(log)
         self.known_retries = KnownRetries(plan.clock)
 
+        # The lambdas here and in `_new_settler` refer to parts that are created further down.
         self.lanes = Lanes(lambda delivery: self.local_retries.requeue(delivery), plan.clock)
         self.queue = ReadyQueue(self.lanes, None if plan.limiter is None else plan.limiter.member)
         self.retry_queue = RetryQueue(self.queue)

@@ -36,9 +36,9 @@ from .key_lanes import Lanes
 class ReadyQueue:
     """The ready messages of one subscriber.
 
-    Others read its fields, and change them through its methods. The exception is the pool of workers. It keeps
-    `workers` current. For a batch or a reservation, it takes from the head of `ready` itself, which saves a call per
-    message.
+    Others read its fields, and change them through its methods. The exception is the pool of workers. It adds to and
+    removes from `workers`. For a batch or a reservation, it takes from the head of `ready` itself, and may put messages
+    back there, which saves a call per message.
     """
 
     def __init__(self, lanes: Lanes, quota_member: QuotaMember | None) -> None:

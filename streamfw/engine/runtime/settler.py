@@ -64,7 +64,7 @@ class Settler:
     """The task that settles the deliveries in its `queue`.
 
     A worker appends an acknowledgement to `queue` and sets `queue_signal` itself, which saves a call per message. Every
-    other outcome comes by `add`.
+    other outcome comes by `add`, or by `publish_dead_letter`.
 
     - `on_settled`: called with the size of a settled group, and with how many of its settlements were no
       acknowledgements.
@@ -368,9 +368,7 @@ class Settler:
         self._refused_tasks.discard(task)
         if attempt:
             self._on_trouble(activity, None)
-        self.queue.append(Settlement(delivery, PASSED_ON_PUBLISHED if outcome is PASSED_ON else DEAD_LETTERED))
-        self.not_acked += 1
-        self.queue_signal.set()
+        self.add(delivery, PASSED_ON_PUBLISHED if outcome is PASSED_ON else DEAD_LETTERED)
 
     async def _back_off_letter(self, attempt: int) -> None:
         """Wait before the next attempt for a dead letter. A drain ends a wait that has begun."""

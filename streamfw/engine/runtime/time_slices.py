@@ -25,7 +25,8 @@ class TimeSlices:
     def __init__(self, plan: PumpPlan) -> None:
         self.ends_at = 0.0  # by the plan's clock
         self._clock = plan.clock
-        self._seconds = max(SLICE_SECONDS / plan.workers, _MIN_SLICE_SECONDS)  # Each may use one slice per iteration.
+        # Each worker may use one slice per iteration of the loop, so they divide the time among them.
+        self._seconds = max(SLICE_SECONDS / plan.workers, _MIN_SLICE_SECONDS)
         self._owner: WorkerState | None = None  # the last worker that has started a slice in this iteration of the loop
 
     async def end(self, worker: WorkerState) -> float:

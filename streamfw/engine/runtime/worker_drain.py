@@ -44,7 +44,7 @@ class WorkerDrain:
         self.has_stuck_threads = False
 
     def abandon_threads_after(self, deadline: float) -> None:
-        """Let `stop` leave threads running, `GRACE_SECONDS` after `deadline`. It may be waiting already."""
+        """Let `stop` leave threads running, `GRACE_SECONDS` after `deadline`. This also applies to a running `stop`."""
         self._threads_deadline = deadline
 
     async def stop(self, deadline: float) -> None:

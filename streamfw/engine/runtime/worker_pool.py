@@ -79,7 +79,7 @@ class PoolCallbacks(msgspec.Struct, frozen=True):
 
 
 class WorkerPool:
-    """The workers for handlers that take one message. They read from `queue`, and acknowledge by `settler`."""
+    """The workers for handlers that take one message. They take from `queue`, and report to `settler`."""
 
     _context: Context
     """The context of `start`. Every worker begins with a copy."""
@@ -282,7 +282,7 @@ class WorkerPool:
             return None
         may_expire = self._expiry.checks_all or (message.may_expire and message.raw_headers is not None)
         if may_expire and self._expiry.deadline(message) < math.inf:
-            return None
+            return None  # A reserved message must start, and this one could expire before that.
         slot.reserve([queue.ready.popleft()])
         return message
 

@@ -105,7 +105,10 @@ class SharedWorkerPool(BatchWorkerPool):
         elif first.lost:
             self._callbacks.forget_lost(messages.pop())
             outcomes = []
-        elif self._expiry.candidates(messages) and (expired := self._expiry.outcome_if_expired(worker, first)):
+        elif (
+            self._expiry.candidates(messages)
+            and (expired := self._expiry.outcome_if_expired(worker, first)) is not None
+        ):
             outcomes = [self.policy.outcome(first, expired)]
         else:
             outcomes = [await self._call_alone(worker, first)]
