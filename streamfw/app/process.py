@@ -40,6 +40,7 @@ from streamfw.observe.http.reports import ServedApp
 from streamfw.util import handler_process
 
 from .exit_deadline import ExitDeadline
+from .restart import ProcessRestart
 from .signals import SignalReceiver
 from .stuck_tasks import StuckTaskMonitor
 from .until_empty import QUEUES_EMPTY_EXIT_CODE, wait_until_empty
@@ -209,6 +210,54 @@ async def _serve_http(app: RunnableApp, link: SupervisorLink | None) -> AsyncIte
         yield
 
 
+class _ProcessStop:
+    """Turns the requests to stop a process into one drain. Create it in the task that runs the app."""
+
+    def __init__(self, deadline: ExitDeadline, restart: ProcessRestart, is_supervised: bool) -> None:
+        main_task = asyncio.current_task()
+        assert main_task is not None
+        self._main_task = main_task
+        self._deadline = deadline
+        self._restart = restart
+        self._is_supervised = is_supervised
+        self._first_signal = FirstSignal()
+        self._first_request = threading.Lock()  # acquired by the first request, and never released
+        self._has_app_started = False
+        self.draining = asyncio.Event()
+
+    def record_app_started(self) -> None:
+        """Record that the app runs, so that a stop drains it."""
+        self._has_app_started = True
+
+    def request(self, reason: str) -> None:
+        """Request a drain, or end the process at a second signal. Called in any thread."""
+        if self._first_request.acquire(blocking=False):
+            self._first_signal.record(reason)
+            self._restart.is_ruled_out = True  # a process that is asked to stop must not restart
+            self._deadline.start()  # here too, because a blocked event loop would never call `start_drain`
+            logger.info("%s: draining%s", reason, "" if self._is_supervised else " (a second signal ends at once)")
+            self._main_task.get_loop().call_soon_threadsafe(self.start_drain)
+        elif not self._is_supervised and reason != "SIGHUP" and not self._first_signal.is_repeated_by(reason):
+            logger.warning("%s again: ending at once", reason)
+            end_the_process(130)
+
+    def start_drain(self) -> None:
+        """Let the main task leave ``app.running()``. Called in the event loop."""
+        self._deadline.start()
+        self.draining.set()
+        if not self._has_app_started:  # still waiting for a server, so there is nothing to drain
+            self._main_task.cancel()
+
+
+def _stop_signals(is_supervised: bool) -> list[signal.Signals]:
+    """Return the signals that request a drain."""
+    numbers = [signal.SIGINT, signal.SIGTERM]
+    hangup = getattr(signal, "SIGHUP", None)  # Windows has none
+    if not is_supervised and hangup is not None and signal.getsignal(hangup) is not signal.SIG_IGN:
+        numbers.append(hangup)
+    return numbers
+
+
 async def _main(
     app: RunnableApp,
     link: SupervisorLink | None,
@@ -217,75 +266,51 @@ async def _main(
     until_empty: bool,
 ) -> int:
     """Run the app until it is asked to stop or fails, and return the exit code."""
-    stopped = asyncio.Event()
     loop = asyncio.get_running_loop()
     deadline.loop = loop
-    main_task = asyncio.current_task()
-    assert main_task is not None
-    has_started = False
-    code = 0
-
-    first_signal: FirstSignal = FirstSignal()
-    stop_once = threading.Lock()  # taken by the first request to stop
-
-    def drain() -> None:
-        """Begin the drain. Runs in the event loop."""
-        deadline.start()
-        stopped.set()
-        if not has_started:  # still waiting for a server, so there is nothing to drain
-            main_task.cancel()
-
-    def stop(reason: str) -> None:
-        """Request a drain, or end the process at a second signal. Called in any thread."""
-        if stop_once.acquire(blocking=False):
-            first_signal.record(reason)
-            stuck_monitor.restart.is_ruled_out = True  # a process that is asked to stop must not restart
-            deadline.start()  # here too, because a blocked event loop would never call `drain`
-            logger.info("%s: draining%s", reason, "" if link is not None else " (a second signal ends at once)")
-            loop.call_soon_threadsafe(drain)
-        elif link is None and reason != "SIGHUP" and not first_signal.is_repeated_by(reason):
-            logger.warning("%s again: ending at once", reason)
-            end_the_process(130)
-
-    signal_numbers = [signal.SIGINT, signal.SIGTERM]
-    hangup = getattr(signal, "SIGHUP", None)  # Windows has none
-    if link is None and hangup is not None and signal.getsignal(hangup) is not signal.SIG_IGN:
-        signal_numbers.append(hangup)
-    signals = SignalReceiver(signal_numbers, stop)
+    is_supervised = link is not None
+    stop = _ProcessStop(deadline, stuck_monitor.restart, is_supervised)
+    signals = SignalReceiver(_stop_signals(is_supervised), stop.request)
     if link is not None:
-        link.attach(loop, stop)
+        link.attach(loop, stop.request)
     # This task keeps running during the drain, because a thread may get stuck then too.
-    stuck_monitor_task = Supervisor().repeat("looking for stuck tasks", partial(stuck_monitor.monitor, drain))
+    monitor_task = Supervisor().repeat("looking for stuck tasks", partial(stuck_monitor.monitor, stop.start_drain))
+
+    code = 0
     try:
         async with _serve_http(app, link), app.running(ends_process=True):
-            has_started = True
+            stop.record_app_started()
             signals.redirect_to_thread()  # again, because the lifespan may have added a signal handler to the loop
             if link is not None:
                 link.started()
-            if until_empty and await _wait_until_empty_or_stopped(app, stopped):
-                code = 0 if link is None else QUEUES_EMPTY_EXIT_CODE
-                drain()
-            await stopped.wait()
+            if until_empty and await _wait_until_empty_or_stopped(app, stop.draining):
+                code = QUEUES_EMPTY_EXIT_CODE if is_supervised else 0
+                stop.start_drain()
+            await stop.draining.wait()
     except asyncio.CancelledError:
-        if not stopped.is_set():  # otherwise `drain` has cancelled the start, which is a normal end
+        if not stop.draining.is_set():  # otherwise the stop has cancelled the start, which is a normal end
             raise
-    except (BrokerError, ConfigError) as error:
-        logger.error("%s", error)
-        return 1
-    except ExceptionGroup as errors:
-        for failure in errors.exceptions:
-            logger.error("%s", failure, exc_info=None if isinstance(failure, StreamError) else failure)
-        return 1
     except Exception as error:
-        logger.exception("the app failed: %r", error, extra={"error_type": type(error).__qualname__})
-        return 1
+        _log_failure(error)
+        code = 1
     finally:
-        stuck_monitor_task.cancel()
+        monitor_task.cancel()
         if link is not None:
             link.ended()
         signals.close()
         deadline.record_app_ended()
     return code
+
+
+def _log_failure(error: Exception) -> None:
+    """Log the error that has ended the app. Errors whose text says what to do get no traceback."""
+    if isinstance(error, BrokerError | ConfigError):
+        logger.error("%s", error)
+    elif isinstance(error, ExceptionGroup):
+        for failure in error.exceptions:
+            logger.error("%s", failure, exc_info=None if isinstance(failure, StreamError) else failure)
+    else:
+        logger.error("the app failed: %r", error, exc_info=error, extra={"error_type": type(error).__qualname__})
 
 
 async def _wait_until_empty_or_stopped(app: RunnableApp, stopped: asyncio.Event) -> bool:

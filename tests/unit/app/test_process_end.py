@@ -125,6 +125,62 @@ async def test_signal_handlers_of_the_application_hold(tmp_path: Path, uvloop: s
     assert "SIGTERM: draining" in errors
 
 
+@pytest.mark.slow
+async def test_a_signal_reaches_a_blocked_loop_although_the_lifespan_has_added_a_signal_handler(tmp_path: Path) -> None:
+    source = """
+    import signal, time
+    import streamfw.app.exit_deadline
+    streamfw.app.exit_deadline.STALL_GRACE_SECONDS = 0.1
+
+    @subscriber("orders")
+    async def ship(order: int) -> None:
+        say("begun")
+        time.sleep(600)
+
+    async def lifespan(app):
+        asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, print)
+        await app.publish("orders", 1)
+        yield
+
+    App(ship, lifespan=lifespan, drain_timeout=0.1).run()
+    """
+    async with program(tmp_path, source, STREAMFW_UVLOOP="0", STREAMFW_WATCHDOG="0") as running:
+        await running.until("begun")
+        running.send(signal.SIGTERM)
+        code, _, errors = await running.end()
+    assert code == 1
+    assert "SIGTERM: draining" in errors
+
+
+@pytest.mark.slow
+async def test_a_hangup_is_no_second_signal(tmp_path: Path) -> None:
+    source = """
+    import logging, signal
+    logging.basicConfig(stream=sys.stdout, level=logging.INFO)
+    may_finish = asyncio.Event()
+
+    @subscriber("orders")
+    async def ship(order: int) -> None:
+        say("begun")
+        await may_finish.wait()
+
+    async def lifespan(app):
+        asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, may_finish.set)
+        await app.publish("orders", 1)
+        yield
+
+    App(ship, lifespan=lifespan).run()
+    """
+    async with program(tmp_path, source) as running:
+        await running.until("begun")
+        running.send(signal.SIGTERM)
+        await running.until("SIGTERM: draining")
+        running.send(signal.SIGHUP)
+        running.send(signal.SIGUSR1)
+        code, _, _ = await running.end()
+    assert code == 0
+
+
 FORKS = """
 import multiprocessing, os, signal, time, warnings
 warnings.simplefilter("ignore", DeprecationWarning)  # of a fork beside threads
