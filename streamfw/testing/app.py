@@ -519,7 +519,7 @@ def _is_periodic_timer(callback: Any) -> bool:
     These are the timeout check of a worker pool without busy workers, and the housekeeping of the fetcher and of the
     job monitor.
     """
-    owner = getattr(callback, "__self__", None)
-    if isinstance(owner, HandlerTimeouts):
-        return owner.is_idle
-    return isinstance(owner, Fetcher | JobMonitor) and callback.__name__ in ("_tick", "_look")
+    method = getattr(callback, "__func__", None)
+    if method is HandlerTimeouts._check:
+        return bool(callback.__self__.is_idle)
+    return method in (Fetcher._tick, Fetcher._look, JobMonitor._tick)

@@ -18,7 +18,7 @@ import pytest
 from streamfw import App, Attempt, Backoff, Batch, Limit, Publisher, Retry, subscriber
 from streamfw.errors import Unsupported
 from streamfw.testing import NotSettled, TestApp
-from streamfw.testing._clock import SLACK_SECONDS
+from streamfw.testing._clock import SLACK_SECONDS, VirtualClock
 from tests.helpers import PATIENCE, eventually
 
 P = ParamSpec("P")
@@ -473,3 +473,21 @@ async def test_live_settling_waits_for_what_was_published_and_says_what_has_not_
         release.set()
         await tb.settle()
         tb.assert_acked(ship, times=2)
+
+
+@on_asyncio
+async def test_advance_skips_the_periodic_checks_of_a_busy_subscriber(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A fetcher looks at its waiting messages several times per second. An hour would take thousands of steps."""
+    stops = []
+    move_past = VirtualClock.move_past
+    monkeypatch.setattr(VirtualClock, "move_past", lambda clock, due: stops.append(due) or move_past(clock, due))
+
+    @subscriber("orders", prefetch=10)
+    async def ship(order: int) -> None:
+        await asyncio.sleep(HOUR)
+
+    async with TestApp(App(ship)) as tb:
+        await tb.app.publish_many("orders", range(3))
+        await tb.advance(3.5 * HOUR)
+        tb.assert_acked(ship, times=3)
+    assert len(stops) == 3
