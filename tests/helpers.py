@@ -103,9 +103,9 @@ async def blocks_a_session(sql) -> bool:
 
 def pumps_of(app: App) -> Sequence[Pump]:
     """The pumps of a running app. What users may see of them is in `App.snapshot`."""
-    return [] if app._current_run is None else app._current_run.pumps
+    return [] if app._current_run is None else app._current_run.pumps.open
 
 
 def reply_inboxes_of(app: App) -> Sequence[ReplyInbox]:
     """The open reply inboxes of a running app."""
-    return [] if app._current_run is None else list(app._current_run.inboxes.values())
+    return [] if app._current_run is None else list(app._current_run.connections.inboxes.values())

@@ -30,9 +30,9 @@ def with_deprecated_members(cls: C) -> C:
         setattr(cls, name, property(get))
 
     cast(Any, cls).inject = inject
-    add_property("built", lambda app: app._built)
-    add_property("inboxes", lambda app: list(app._current_run.inboxes.values()) if app._current_run else [])
-    add_property("pumps", lambda app: app._current_run.pumps if app._current_run else [])
+    add_property("built", lambda app: app._build_cache.built)
+    add_property("inboxes", lambda app: list(app._current_run.connections.inboxes.values()) if app._current_run else [])
+    add_property("pumps", lambda app: app._current_run.pumps.open if app._current_run else [])
     return cls
 
 

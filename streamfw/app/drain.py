@@ -1,6 +1,6 @@
 """Drains a subscriber: stops it gracefully, so that running handlers can finish until a deadline.
 
-`AppRun` calls `drain` when the app stops or a subscriber is paused. For an ordinary subscriber, that only drains its
+`Pumps` calls `drain` when the app stops or a subscriber is paused. For an ordinary subscriber, that only drains its
 *pump*, the loop that fetches its messages and runs its handler.
 
 The rest of this module is for dead-letter handlers. ``@subscriber("orders", on_dead_letter=refund)`` makes `refund` a

@@ -5,9 +5,9 @@ polls for the rows, and `PauseFollower` acts on each result.
 
 A *pump* is the loop that fetches a subscriber's messages from its *source* and runs its handler. A subscriber passes
 through these states:
-1. Running: its pump is in `run.pumps`.
+1. Running: its pump is in `Pumps.open`.
 2. Pausing: `paused_everywhere` is set. The pump starts no new handler, but the running handlers go on.
-3. Paused: the last handler has ended, the source is closed, and the pump has left `run.pumps`.
+3. Paused: the last handler has ended, the source is closed, and the pump has left `Pumps.open`.
 4. Resuming: the row is gone, and a task retries until a new pump and source are open.
 
 `paused_here` is a separate pause, by `App.pause`, that applies only to this process.
@@ -18,48 +18,30 @@ from __future__ import annotations
 import asyncio
 import logging
 from functools import partial
-from typing import Protocol
 
-from streamfw.broker import Connection
 from streamfw.brokerkit.trouble import Trouble
-from streamfw.contracts.supervisor import DONE, StepResult, supervisor_of
+from streamfw.contracts.supervisor import DONE, StepResult
 from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
-from streamfw.engine.runtime.pump import Pump
 from streamfw.errors import BrokerError
 
 from . import pausing
+from .connections import Connections
 from .pause_poller import PausePoller
+from .pumps import Pumps
+from .run_status import RunStatus
 
 logger = logging.getLogger("streamfw")
-
-
-class _PausableRun(Protocol):
-    """The part of `AppRun` that a pause acts on."""
-
-    connections: dict[str, Connection]
-    pumps: list[Pump]
-    resume_lock: asyncio.Lock
-    started: bool
-
-    @property
-    def draining(self) -> bool: ...
-
-    def connection(self, name: str) -> Connection: ...
-
-    def close_sources(self, subscribers: list[BuiltSubscriber]) -> None: ...
-
-    async def reopen(self, subscriber: BuiltSubscriber) -> None: ...
-
-    def failed(self, error: BaseException) -> None: ...
 
 
 class PauseFollower:
     """Pauses and resumes subscribers after each reading of its `poller`."""
 
-    def __init__(self, built: Built, run: _PausableRun) -> None:
-        self._run = run
-        self.poller = PausePoller(built, run.connection, self._apply_stored_pause, self._is_idle)
-        self._tasks = supervisor_of(run).child()
+    def __init__(self, built: Built, status: RunStatus, connections: Connections, pumps: Pumps) -> None:
+        self._status = status
+        self._connections = connections
+        self._pumps = pumps
+        self.poller = PausePoller(built, connections.get, self._apply_stored_pause, self._is_idle)
+        self._tasks = status.tasks.child()
         # Tasks of `_close_after_handlers`, by the `id` of a subscriber.
         self._closing_tasks: dict[int, asyncio.Task[None]] = {}
 
@@ -74,19 +56,19 @@ class PauseFollower:
             closing_task.cancel()
 
     def _is_idle(self, subscriber: BuiltSubscriber) -> bool:
-        return subscriber.pump in self._run.pumps and not subscriber.pump.in_flight
+        return self._pumps.is_open(subscriber) and not subscriber.pump.in_flight
 
     def _apply_stored_pause(self, subscriber: BuiltSubscriber) -> None:
         """Close or open the source of a subscriber, as the stored pause of its group demands."""
         # Nothing to do if the subscriber's state already matches the stored pause.
-        if self._run.draining or self.poller.is_paused(subscriber) == subscriber.paused_everywhere:
+        if self._status.draining or self.poller.is_paused(subscriber) == subscriber.paused_everywhere:
             return
         # The group has been paused.
         if not subscriber.paused_everywhere:
             subscriber.paused_everywhere = True
             text = "%s: paused in all processes, until `streamfw resume %s`"
             logger.info(text, subscriber.declaration.where, subscriber.subscription.name)
-            if subscriber.pump in self._run.pumps:
+            if self._pumps.is_open(subscriber):
                 subscriber.pump.pause()
                 self._closing_tasks[id(subscriber)] = self._tasks.spawn(
                     "pausing", self._close_after_handlers(subscriber)
@@ -95,13 +77,12 @@ class PauseFollower:
         # The group has been resumed.
         if (closing_task := self._closing_tasks.pop(id(subscriber), None)) is not None:
             closing_task.cancel()
-        if subscriber.pump in self._run.pumps:  # still open, because a handler has run during the whole pause
+        if self._pumps.is_open(subscriber):  # still open, because a handler has run during the whole pause
             subscriber.paused_everywhere = False
             subscriber.pump.resume()
             logger.info("%s: resumed", subscriber.declaration.where)
-        elif subscriber.paused_here or not self._run.started or subscriber.broker not in self._run.connections:
-            # The source must not open yet. `AppRun` opens it later: at `App.resume`, at the start, or when the broker
-            # is reached.
+        elif subscriber.paused_here or not self._status.started or subscriber.broker not in self._connections.open:
+            # The source must not open yet. It opens at `App.resume`, at the start, or when the broker is reached.
             subscriber.paused_everywhere = False
         else:
             task_name = (
@@ -123,7 +104,7 @@ class PauseFollower:
         Unlike the end of a process, the pause of a group has no deadline, so no handler is cancelled for it.
         """
         await subscriber.pump.wait_until_idle()
-        self._run.close_sources([subscriber])
+        self._pumps.close_sources([subscriber])
 
     async def _reopen_after_pause(self, subscriber: BuiltSubscriber) -> StepResult:
         """Open the source of a subscriber whose stored pause has ended.
@@ -131,18 +112,17 @@ class PauseFollower:
         A transient error is raised, so that the supervisor repeats the call until the broker is reachable.
         """
         try:
-            async with self._run.resume_lock:
-                if not (
-                    subscriber.paused_here or self.poller.is_paused(subscriber) or subscriber.pump in self._run.pumps
-                ):
-                    await self._run.reopen(subscriber)
+            async with self._pumps.reopen_lock:
+                is_paused = subscriber.paused_here or self.poller.is_paused(subscriber)
+                if not is_paused and not self._pumps.is_open(subscriber):
+                    await self._pumps.reopen(subscriber)
                     logger.info("%s: resumed", subscriber.declaration.where)
         except Exception as error:
             if isinstance(error, BrokerError) and error.transient:
                 raise
-            if not self._run.draining:
+            if not self._status.draining:
                 # A permanent error is a failure of the subscriber, as it would be at the app's start.
-                (subscriber.on_failure or self._run.failed)(error)
+                (subscriber.on_failure or self._status.fail)(error)
         finally:
             # Update the flag even after an error. Otherwise health would show a subscriber that cannot reopen as merely
             # paused.

@@ -4,8 +4,8 @@
 
 Code under test may publish through any `App` object, for example one that a Django view has imported. Such a publish
 must not reach a real broker. So an `App` calls `current_sandbox` when it is built, when it starts and when it
-publishes, and lets the sandbox redirect it. A *test app* (`TestApp`, `SyncTestApp`) is the copy of an app that a test
-runs, with replacements for its brokers.
+publishes, and lets the sandbox redirect it. A *test app* (`TestApp`, `SyncTestApp`) runs an app for a test, with
+replacements for its brokers. That app has a `Harness`, and the sandbox leaves it alone.
 
 While a test app runs under Django's tests, the publishes of every app go to the test app's brokers. A message goes to
 the broker that replaces the same database or server, or else to the broker with the same name. A test app replaces only
@@ -23,11 +23,27 @@ from pkgutil import resolve_name
 from typing import ClassVar, Protocol, TypeVar
 from weakref import WeakSet
 
-from streamfw.broker import Broker
+import msgspec
+
+from streamfw.broker import Broker, Connection
 from streamfw.brokerkit.private.django import under_django_tests
+from streamfw.config.settings import Settings
+from streamfw.engine.assembly.built_app import Built
 from streamfw.engine.publishing.path import PublishPath
+from streamfw.errors import needs_test_app
 
 A = TypeVar("A")
+
+
+class Harness(msgspec.Struct, frozen=True, kw_only=True):
+    """Marks an app that `streamfw.testing` runs: inside a test app, or as a copy that publishes for another app.
+
+    - `on_connect` is called with the name and the connection of each broker that the app connects to.
+    - `borrowed_connections` has connections of another run, by broker. That run prepares and closes them.
+    """
+
+    on_connect: Callable[[str, Connection], None] = lambda broker, connection: None
+    borrowed_connections: Mapping[str, Connection] = {}
 
 
 class Sandbox(Protocol):
@@ -74,3 +90,20 @@ def current_sandbox() -> Sandbox | None:
     # Imported by name, and only now, so that production code never loads the testing package.
     get_sandbox: Callable[[], Sandbox] = resolve_name("streamfw.testing._sandbox:sandbox")
     return get_sandbox()
+
+
+def build_on_fake_brokers(build: Callable[[Settings], Built], settings: Settings) -> Built:
+    """Return ``build(settings)``, for an app in which the sandbox has replaced brokers by memory.
+
+    Handlers may need something that memory offers only inside a test app, such as a transaction. If the app has no
+    other mistakes, it is built without handlers, so that it can still publish.
+    """
+    try:
+        return build(settings)
+    except ExceptionGroup as mistakes:
+        if not all(map(needs_test_app, mistakes.exceptions)):
+            raise
+        first_mistake = mistakes.exceptions[0]
+    built = build(msgspec.structs.replace(settings, only=[]))  # an empty `only` selects no subscriber
+    built.warnings.append(f"under Django's tests, no handler of this app runs outside a test app: {first_mistake}")
+    return built

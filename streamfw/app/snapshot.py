@@ -25,7 +25,6 @@ from msgspec.structs import asdict, replace
 
 from streamfw.broker import Health
 from streamfw.component import Component
-from streamfw.contracts.supervisor import supervisor_of
 from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
 from streamfw.engine.runtime.owner_health import owner_health
 from streamfw.engine.runtime.pump import Pump
@@ -88,18 +87,18 @@ def _sum_gauges(gauges: Iterable[Mapping[str, float]]) -> dict[str, float]:
 
 def snapshot_of(name: str, built: Built | None, run: AppRun | None) -> AppSnapshot:
     """Return the snapshot of an app. `run` is None while it does not run."""
-    failure = None if run is None else run.failure
+    failure = None if run is None else run.status.failure
     subscribers = (
         ()
         if built is None
         else tuple(_subscriber_snapshot(subscriber, built, run) for subscriber in list(built.subscribers))
     )
-    phase = "" if run is None else run.phase()
+    phase = "" if run is None else run.status.phase()
     if phase:
         subscribers = tuple(map(_mark_in_transition, subscribers))
     return AppSnapshot(
         name=name,
-        started=run is not None and run.started,
+        started=run is not None and run.status.started,
         failure=None if failure is None else f"{type(failure).__name__}: {failure}",
         subscribers=subscribers,
         brokers=() if built is None else tuple(_broker_snapshot(name, built, run) for name in built.brokers),
@@ -169,7 +168,7 @@ def _component_snapshots(built: Built, run: AppRun | None) -> Iterator[Component
             if seen[snapshot.name] == 1
             else msgspec.structs.replace(snapshot, name=f"{snapshot.name} {seen[snapshot.name]}")
         )
-    if run is not None and (problem := supervisor_of(run).problem()):
+    if run is not None and (problem := run.status.tasks.problem()):
         yield ComponentSnapshot(name="background tasks", running=True, health=Health(False, problem, "blocked"))
     if run is not None and built.templates:
         failures = list(run.subscriptions.failures.values())
@@ -210,17 +209,17 @@ def _subscriber_snapshot(subscriber: BuiltSubscriber, built: Built, run: AppRun 
     )
     pump: Pump | None = subscriber.pump
     # It has no open source. Find out why.
-    if run is None or pump not in run.pumps:
+    if run is None or pump not in run.pumps.open:
         if subscriber.paused:
             paused = Diagnosis("paused", "it takes no messages until it is resumed")
             if run is not None and subscriber.paused_everywhere:
                 paused = _group_paused_diagnosis()
                 static = msgspec.structs.replace(static, source=run.backlogs.gauges_of(subscriber))
             return msgspec.structs.replace(static, health=Health(True, "paused"), diagnosis=paused)
-        if run is not None and run.is_set_aside(subscriber):  # the relay of an outbox that has closed its source
+        if run is not None and run.control.is_set_aside(subscriber):  # an outbox's relay that has closed its source
             set_aside = Diagnosis("away", "its broker is out of reach, so other relays have its messages", False)
             return msgspec.structs.replace(static, diagnosis=set_aside)
-        if run is not None and subscriber.broker not in run.connections:
+        if run is not None and subscriber.broker not in run.connections.open:
             unreachable = Diagnosis("away", f"broker {subscriber.broker!r} has not been reached since the start", False)
             return msgspec.structs.replace(static, diagnosis=unreachable)
         return static
@@ -294,13 +293,13 @@ def _alias_of(name: str, built: Built) -> str | None:
 
 def _broker_snapshot(name: str, built: Built, run: AppRun | None) -> BrokerSnapshot:
     path = built.publish_paths[name]
-    inbox = None if run is None else run.inboxes.get(name)
-    connection = None if run is None else run.connections.get(name)
+    inbox = None if run is None else run.connections.inboxes.get(name)
+    connection = None if run is None else run.connections.open.get(name)
     locked_out = None if connection is None else connection.locked_out()  # why logins are refused, if so
     health = path.reachability.health()
     if connection is not None:
         health = owner_health(connection, path.reachability.health)
-    if run is not None and health.ok and not (hub_health := run.hubs[name].health()).ok:
+    if run is not None and health.ok and not (hub_health := run.connections.hubs[name].health()).ok:
         health = hub_health
     return BrokerSnapshot(
         name=name,
@@ -311,6 +310,6 @@ def _broker_snapshot(name: str, built: Built, run: AppRun | None) -> BrokerSnaps
         requests=None if inbox is None else inbox.pending_count,
         late_replies=None if inbox is None else inbox.late_replies,
         alias_of=_alias_of(name, built),
-        dropped_broadcasts={} if run is None else run.hubs[name].dropped(),
+        dropped_broadcasts={} if run is None else run.connections.hubs[name].dropped(),
         has_store=path.destination.has_store,
     )

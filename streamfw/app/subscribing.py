@@ -23,7 +23,7 @@ import logging
 import threading
 from collections.abc import Generator, Hashable, Mapping, Sequence
 from contextvars import copy_context
-from typing import Protocol, Self
+from typing import Self
 
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
@@ -32,28 +32,11 @@ from streamfw.errors.fatal_errors import ends_app
 from streamfw.errors.tracebacks import summary_of
 from streamfw.util.cancellation import ended
 
+from .added_subscribers import AddedSubscribers
+from .run_status import RunStatus
 from .templates import TemplateChoice, choose_templates, retire_subscriber
 
 logger = logging.getLogger("streamfw")
-
-
-class _SubscribingRun(Protocol):
-    """The part of `AppRun` that a subscription acts on."""
-
-    started: bool
-
-    @property
-    def draining(self) -> bool: ...
-
-    def add_subscriber(self, subscriber: BuiltSubscriber) -> None: ...
-
-    async def open_added(self, subscribers: list[BuiltSubscriber], with_backoff: bool) -> None: ...
-
-    def close_sources(self, subscribers: list[BuiltSubscriber]) -> None: ...
-
-    async def remove_subscriber(self, subscriber: BuiltSubscriber) -> None: ...
-
-    def failed(self, error: BaseException) -> None: ...
 
 
 class TemplateSubscriptions:
@@ -63,9 +46,10 @@ class TemplateSubscriptions:
     - `failures`: a text for each error that no caller has got yet, by the same key.
     """
 
-    def __init__(self, built: Built, run: _SubscribingRun) -> None:
+    def __init__(self, built: Built, status: RunStatus, subscribers: AddedSubscribers) -> None:
         self.built = built
-        self.run = run
+        self.status = status
+        self.subscribers = subscribers
         self.active: dict[Hashable, Subscribed] = {}
         self.failures: dict[Hashable, str] = {}
         self.tasks = Supervisor()
@@ -127,14 +111,14 @@ class Subscribed:
         self._is_used = True
         try:
             await self._register()
-            if self._owner.run.started:  # otherwise `TemplateSubscriptions.start` opens it
+            if self._owner.status.started:  # otherwise `TemplateSubscriptions.start` opens it
                 await asyncio.wait([self._start_opening(with_backoff=False)])
         except BaseException:
             self._start_closing()
             raise
         if self._failure is not None:
             await self.wait()  # waits for the cleanup, and raises the failure
-        if self._owner.run.draining:
+        if self._owner.status.draining:
             raise NotRunning(f"{self._choice.where} has not begun, because the app stops")
         return self
 
@@ -178,7 +162,7 @@ class Subscribed:
             if earlier._closing_task is None:
                 raise ValueError(f"{choice.where} is subscribed in this process already: close that subscription first")
             await earlier._has_ended.wait()
-        if owner.run.draining or self._closing_task is not None:
+        if owner.status.draining or self._closing_task is not None:
             raise NotRunning(f"{choice.where} has not begun, because it was closed or the app stops")
 
         self._subscribers = choice.new_subscribers()
@@ -186,7 +170,7 @@ class Subscribed:
         owner.failures.pop(choice.key, None)
         for subscriber in self._subscribers:
             subscriber.on_failure = self._fail
-            owner.run.add_subscriber(subscriber)
+            owner.subscribers.add(subscriber)
 
     def _start_opening(self, with_backoff: bool) -> asyncio.Task[None]:
         self._opening_task = self._owner.tasks.call(f"subscribing {self._choice.where}", self._open(with_backoff))
@@ -194,7 +178,7 @@ class Subscribed:
 
     async def _open(self, with_backoff: bool) -> None:
         try:
-            await self._owner.run.open_added(self._subscribers, with_backoff)
+            await self._owner.subscribers.open(self._subscribers, with_backoff)
         except Exception as error:
             if self._closing_task is None:
                 self._fail(error)
@@ -207,7 +191,7 @@ class Subscribed:
     def _fail(self, error: BaseException) -> None:
         """End this subscription because of an error. An error that ends the app goes to the run instead."""
         if ends_app(error):  # Ctrl-C or `sys.exit` in a handler
-            self._owner.run.failed(error)
+            self._owner.status.fail(error)
         elif self._failure is None:
             self._failure = error
             text = f"{self._choice.where} has ended: {summary_of(error)}"
@@ -219,9 +203,7 @@ class Subscribed:
         """Start draining the subscribers in the background, unless that has begun already."""
         if self._closing_task is not None:
             return
-        for subscriber in self._subscribers:
-            subscriber.has_left = True
-        self._owner.context.copy().run(self._owner.run.close_sources, self._subscribers)
+        self._owner.context.copy().run(self._owner.subscribers.start_closing, self._subscribers)
         self._closing_task = self._owner.tasks.spawn(f"unsubscribing {self._choice.where}", self._finish_closing())
 
     async def _finish_closing(self) -> None:
@@ -229,7 +211,7 @@ class Subscribed:
         try:
             await ended([self._opening_task] if self._opening_task else [])  # cancels the task, and waits for it
             for subscriber in self._subscribers:
-                await self._owner.run.remove_subscriber(subscriber)
+                await self._owner.subscribers.remove(subscriber)
                 with self._owner.counters_lock:
                     retire_subscriber(self._owner.built, subscriber)
         finally:

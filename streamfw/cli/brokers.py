@@ -101,7 +101,7 @@ def built_of(url: str | None, app: str | None, whole: bool = False) -> Built:
         settings.subscribers = {
             name: replace(subscriber, enabled=True) for name, subscriber in settings.subscribers.items()
         }
-        loaded_app._invalidate_build()
+        loaded_app._build_cache.invalidate()
     if url is not None:
         loaded_app.use(url)
     built = loaded_app.build()

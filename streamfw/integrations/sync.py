@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, Unpack, cast, 
 from uuid import UUID
 from weakref import WeakKeyDictionary
 
+from streamfw.app.run import AppRun
 from streamfw.app.sandbox import current_sandbox
 from streamfw.config.brokers import is_django
 from streamfw.contracts.store.transactions import CallerTransactions
@@ -63,9 +64,9 @@ _SQLITE_LOCK_HINT: Final = (
     "The atomic() around this call holds SQLite's write lock: publish with using=connection, or make the call in "
     "transaction.on_commit()"
 )
-# The state of apps that this process has inherited through a fork. It is kept for ever, because its finalizers would
-# touch the connections of the parent.
-_inherited_runs: Final[list[object]] = []
+# The runs that this process has inherited through a fork. They are kept for ever, because their finalizers would touch
+# the connections of the parent.
+_inherited_runs: Final[list[AppRun]] = []
 # By app, because several `SyncApp` objects may share one.
 _setup_locks: Final[WeakKeyDictionary[App, SetupLock]] = WeakKeyDictionary()
 
@@ -392,7 +393,7 @@ class SyncApp:
         That is so if the app has one of the handlers that this child has imported.
         """
         # The app is not built here, because the command line may have given it brokers.
-        handlers = vars(self.app)["_handlers"]
+        handlers = self.app._definition.handlers
         declared = [
             declaration for router in handlers if isinstance(router, Router) for declaration in router.declarations()
         ]
@@ -409,9 +410,9 @@ class SyncApp:
         ):
             return offload.loop  # without the lock, because `close` may be waiting for this handler
         with self._lock.here():
-            # The run was inherited through a fork.
-            if self.app._current_run is not None and self.app._run_pid != os.getpid():
-                self._reset_after_fork(self.app._run_pid)
+            app_run = self.app._current_run
+            if app_run is not None and app_run.pid != os.getpid():
+                self._reset_after_fork(app_run)
             elif (loop := self._running_loop()) is not None:
                 return loop
             elif handler_process.IN_CHILD:
@@ -427,16 +428,16 @@ class SyncApp:
             time.sleep(_POLL_SECONDS)
         return loop
 
-    def _reset_after_fork(self, parent_pid: int) -> None:
+    def _reset_after_fork(self, inherited_run: AppRun) -> None:
         """Drop the run that this process has inherited through a fork, so that the app can start again here."""
         if any(broker.address().startswith("sqlite:") for broker in self.app.build().brokers.values()):
             raise NotRunning(  # https://sqlite.org/howtocorrupt.html#fork
                 "this process was forked from one that had already published, and a connection to SQLite must not "
                 "pass through a fork: call close() of the SyncApp before it, or publish only after it"
             )
-        _inherited_runs.append(dict(vars(self.app)))
+        _inherited_runs.append(inherited_run)
         # Subscribe only if this object had started the parent's run.
-        self._rebuild(subscribes=self._starter_pid == parent_pid)
+        self._rebuild(subscribes=self._starter_pid == inherited_run.pid)
 
     def _rebuild(self, subscribes: bool) -> None:
         """Have the app built again. Without `subscribes`, it runs no subscriber.
@@ -445,14 +446,15 @@ class SyncApp:
         """
         if not subscribes:
             self.app.settings.only = []
-        self.app._rebuild()
+        self.app._rebuild_in_child()
 
     def _should_subscribe(self) -> bool:
         """Return whether the thread also runs the subscribers; see `subscribe` in the class's docstring."""
         if self._subscribe is not None:
             return self._subscribe
-        urls = {name: table.get("url") for name, table in self.app.settings.brokers.items()} | self.app._brokers
-        return not (self.app._handlers and any(map(is_django, urls.values())))
+        definition = self.app._definition
+        urls = {name: table.get("url") for name, table in self.app.settings.brokers.items()} | definition.brokers
+        return not (definition.handlers and any(map(is_django, urls.values())))
 
     def _start_thread(self) -> asyncio.AbstractEventLoop:
         """Start the app in a new thread, and return its event loop once it runs.
@@ -500,7 +502,7 @@ class SyncApp:
 
 def _method_owners(app: App) -> list[object]:
     """Return the app and its components. A child process names one to its parent by its index in this list."""
-    return [app, *vars(app)["_components"]]
+    return [app, *app._definition.components]
 
 
 async def _call_in_parent(

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from streamfw.app import App
+from streamfw.app.sandbox import Harness
 from streamfw.broker import Broker, Connection
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.outbox.outbox import Outbox
@@ -62,12 +63,12 @@ class CopyHost(ABC):
     def running_copy(self, app: App) -> App | None:
         """Return the copy of `app`, if it is ready and up to date. Thread-safe."""
         copy_run = self._copy_runs.get(app)
-        return copy_run.copy if copy_run is not None and copy_run.app_version == app._change_count else None
+        return copy_run.copy if copy_run is not None and copy_run.app_version == app._build_cache.change_count else None
 
     async def copy_of(self, app: App) -> App:
         """Return the running copy of `app`. Raises what its start raises."""
         copy_run = self._copy_runs.get(app)
-        if copy_run is not None and (copy_run.app_version != app._change_count or copy_run.task.done()):
+        if copy_run is not None and (copy_run.app_version != app._build_cache.change_count or copy_run.task.done()):
             await self.stop_copy(app)
         if app not in self._copy_runs:
             self._copy_runs[app] = _CopyRun(app, self)
@@ -95,29 +96,32 @@ class CopyHost(ABC):
 
 def _publishing_copy(app: App, name: str | None, replacements: Mapping[str, HostedBroker]) -> App:
     """Return a shallow copy of `app` that only publishes, on the brokers and connections in `replacements`."""
-    app_copy = copy.copy(app)
-    # Reset the state of the build and the run, which the copy must not share.
-    app_copy._lock = SetupLock()
-    app_copy._built = None
-    app_copy._current_run = None
-    app_copy._lifespan = None
-    app_copy._is_build_outdated = False
-    app_copy._on_connect = lambda broker, connection: None
-    app_copy._brokers = app._brokers | {
-        broker_name: replacement.broker for broker_name, replacement in replacements.items()
-    }
-    app_copy._borrowed_connections = {
+    brokers = {broker_name: replacement.broker for broker_name, replacement in replacements.items()}
+    connections = {
         broker_name: replacement.connection
         for broker_name, replacement in replacements.items()
         if replacement.connection is not None
     }
+    app_copy = copy.copy(app)
+    app_copy._harness = Harness(borrowed_connections=connections)
+    # The copy must not share the build and the run.
+    app_copy._current_run = None
+    app_copy._build_cache.lock = SetupLock()
+    app_copy._build_cache.reset(built=None)
+
     settings, mistakes = app._read_settings()
     if not mistakes:  # otherwise the build reports them
         wait = 10.0 if settings.wait is None else settings.wait  # seconds
         # `only=[]`: no subscribers.
-        app_copy._settings = replace(settings, name=name or settings.name, only=[], watchdog=None, wait=wait)
-    if app._outbox is not None or settings.store is not None:
-        app_copy._outbox = replace(app._outbox or Outbox(), relay=False)
+        app_copy._build_cache.settings = replace(
+            settings, name=name or settings.name, only=[], watchdog=None, wait=wait
+        )
+
+    definition = app_copy._definition
+    definition.brokers = definition.brokers | brokers
+    definition.lifespan = None
+    if definition.outbox is not None or settings.store is not None:
+        definition.outbox = replace(definition.outbox or Outbox(), relay=False)
     return app_copy
 
 
@@ -125,7 +129,7 @@ class _CopyRun:
     """The task that runs one copy. `copy` is set while it runs."""
 
     def __init__(self, app: App, host: CopyHost) -> None:
-        self.app_version = app._change_count  # a copy is outdated once the app has changed again
+        self.app_version = app._build_cache.change_count  # a copy is outdated once the app has changed again
         self.copy: App | None = None
         self.started: asyncio.Future[App] = host.loop.create_future()
         self._stop = asyncio.Event()
@@ -138,7 +142,7 @@ class _CopyRun:
         The copy shares the app's `Publisher` objects, and its build binds them to its own brokers. So restore their
         earlier bindings afterwards.
         """
-        publishers = [publisher for publisher in app._publishers if isinstance(publisher, Publisher)]
+        publishers = [publisher for publisher in app._definition.publishers if isinstance(publisher, Publisher)]
         earlier_paths = [publisher._publish_path for publisher in publishers]
         try:
             app_copy = host.make_copy(app)

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, get_args
 import msgspec
 
 from streamfw.app import App
+from streamfw.app.sandbox import Harness
 from streamfw.broker import Broker, Connection
 from streamfw.brokerkit.own_tables.routes import RoutesTables, TableRoutes
 from streamfw.config.settings import Settings
@@ -32,9 +33,6 @@ from ._databases import ConfiguredBroker, configured_brokers, on_test_database
 from ._memory import FakeBroker
 
 StateGiven = Sequence[object] | Mapping[Any, object]
-
-# The attributes of an app that are overridden. They are reached by name, because they are not public.
-OVERRIDDEN_ATTRIBUTES = ("_brokers", "_built", "_lifespan", "_settings", "_on_connect")
 
 ORIGINAL_BROKERS: dict[App, Mapping[str, ConfiguredBroker]] = {}
 """Each app that is overridden now, with the brokers that it was configured with before."""
@@ -57,55 +55,70 @@ def override_app(
     - `on_connect`: is called with the name and the connection of each broker.
     - `drain_timeout`, `wait`: upper limits for these settings, in seconds.
     """
-    if getattr(app, "_current_run") is not None or getattr(app, "_on_connect") is not None:  # noqa: B009
+    if app._current_run is not None or app._is_test:
         raise NotRunning("the app runs already, or is in a TestApp: a TestApp needs it for itself")
-    app._invalidate_if_tests_changed()
-    saved = {name: getattr(app, name) for name in OVERRIDDEN_ATTRIBUTES}
+    app._follow_django_tests()
+    with _restored_afterwards(app):
+        named = configured_brokers(app)
+        ORIGINAL_BROKERS[app] = named
+        settings = _settings_of(app)
+        test_settings = msgspec.structs.replace(
+            settings,
+            drain_timeout=min(settings.drain_timeout, drain_timeout),
+            wait=wait if settings.wait is None else min(settings.wait, wait),
+        )
+        if create_brokers is None:
+            brokers = _live_brokers(app, named)
+        else:
+            # The store needs a broker even if its URL is configured only in production.
+            store_broker = [settings.store] if isinstance(settings.store, str) else []
+            names = dict.fromkeys(["default", *settings.brokers, *app._definition.brokers, *store_broker])
+            brokers = dict(create_brokers(names))
+
+        app._build_cache.built = None
+        app._harness = Harness(on_connect=on_connect)
+        app._build_cache.settings = test_settings
+        app._definition.brokers = brokers
+        if state is not None:
+            app._definition.lifespan = _lifespan_yielding(state)
+        yield
+
+
+@contextmanager
+def _restored_afterwards(app: App) -> Generator[None, None, None]:
+    """At the end of the context, undo all that `override_app` and the test's build have changed."""
+    brokers = app._definition.brokers
+    lifespan = app._definition.lifespan
+    built = app._build_cache.built
+    settings = app._build_cache.settings
     # A build binds the app's `Publisher` objects to its brokers, so save all their attributes too.
-    saved_publisher_slots = [
+    publisher_slots = [
         (publisher, slot, getattr(publisher, slot))
         for publisher in _publishers(app)
         for slot in Publisher.__slots__
         if hasattr(publisher, slot)  # only `Publisher[T](..)` has a type
     ]
     try:
-        named = configured_brokers(app)
-        ORIGINAL_BROKERS[app] = named
-        overrides: dict[str, object] = {"_built": None, "_on_connect": on_connect}
-        settings = _settings_of(app)
-        overrides["_settings"] = msgspec.structs.replace(
-            settings,
-            drain_timeout=min(settings.drain_timeout, drain_timeout),
-            wait=wait if settings.wait is None else min(settings.wait, wait),
-        )
-        if create_brokers is not None:
-            # The store needs a broker even if its URL is configured only in production.
-            store_broker = [settings.store] if isinstance(settings.store, str) else []
-            overrides["_brokers"] = create_brokers(
-                dict.fromkeys(["default", *settings.brokers, *saved["_brokers"], *store_broker])
-            )
-        else:
-            overrides["_brokers"] = _live_brokers(app, named)
-        if state is not None:
-            overrides["_lifespan"] = _lifespan_yielding(state)
-        for name, value in overrides.items():
-            setattr(app, name, value)
         yield
     finally:
         ORIGINAL_BROKERS.pop(app, None)
-        for name, value in saved.items():
-            setattr(app, name, value)
-        for publisher, slot, value in saved_publisher_slots:
+        app._definition.brokers = brokers
+        app._definition.lifespan = lifespan
+        app._build_cache.built = built
+        app._build_cache.settings = settings
+        app._harness = None
+        for publisher, slot, value in publisher_slots:
             setattr(publisher, slot, value)
 
 
 def _live_brokers(app: App, named: Mapping[str, ConfiguredBroker]) -> dict[str, str | Broker]:
     """Return the app's own brokers by name. Django's test databases replace its real ones."""
     # Reuse these objects, instead of making new ones for the same URLs.
-    built_brokers = {} if app._built is None else app._built.brokers
+    built = app._build_cache.built
+    built_brokers = {} if built is None else built.brokers
     own_brokers = {name: broker for name, broker in built_brokers.items() if not isinstance(broker, FakeBroker)}
     return (
-        app._brokers
+        app._definition.brokers
         | own_brokers
         | {name: on_test_database(name, named_broker) for name, named_broker in named.items() if named_broker.real}
     )
@@ -129,7 +142,7 @@ class BrokerConfig(NamedTuple):
 
 def broker_config_of(app: App, broker: str) -> BrokerConfig:
     """Return the URL and the table routes of the app's broker with this name. Raises `ConfigError` for wrong routes."""
-    broker_or_url = app._brokers.get(broker)
+    broker_or_url = app._definition.brokers.get(broker)
     if isinstance(broker_or_url, Broker):
         return BrokerConfig(
             broker_or_url.url,
@@ -145,7 +158,7 @@ def broker_config_of(app: App, broker: str) -> BrokerConfig:
 
 
 def _publishers(app: App) -> list[Publisher[Any]]:
-    publishers: list[object] = getattr(app, "_publishers")  # noqa: B009
+    publishers: Sequence[object] = app._definition.publishers
     return [publisher for publisher in publishers if isinstance(publisher, Publisher)]  # `App.build` reports the others
 
 

@@ -59,7 +59,7 @@ def configured_brokers(app: App) -> dict[str, ConfiguredBroker]:
     configured = app._read_settings()[0].brokers
     url_or_broker_by_name: dict[str, Any] = {
         name: table.get("url", "") for name, table in configured.items()
-    } | app._brokers
+    } | app._definition.brokers
     return {
         name: _describe_broker(url_or_broker, configured.get(name, {}))
         for name, url_or_broker in {"default": "memory://", **url_or_broker_by_name}.items()

@@ -205,8 +205,7 @@ class Observations(ABC):
 
     @property
     def _codec(self) -> Codec:
-        codec: Codec = getattr(self.app, "_codec")  # noqa: B009
-        return codec
+        return self.app._definition.codec
 
     def _codec_of(self, name: str) -> Codec:
         """Return the codec for the messages that were published to `name`, judged by the first of them."""

@@ -219,8 +219,8 @@ class _NamesakeHost(_TestAppHost):
         super().__init__(app, "memory")
 
     def takes_publishes_of(self, app: App) -> bool:
-        # A namesake has no handlers and does not run. `_on_connect` is set for an app in a test app, and for a copy.
-        if app._handlers or app._current_run is not None or app._on_connect is not None:
+        # A namesake has no handlers and does not run.
+        if app._definition.handlers or app._current_run is not None or app._is_test:
             return False
         settings, _ = app._read_settings()
         is_namesake = settings.name == self._name and settings.name != Settings().name  # unnamed apps are unrelated
@@ -300,7 +300,7 @@ class _Sandbox:
         `joins_transaction`: the publish is a part of the caller's transaction.
         """
         host = self._host_for(app, publishes_only=False)
-        built = app._built
+        built = app._build_cache.built
         loop: asyncio.AbstractEventLoop | None
         if host is not None:
             loop = host.loop
@@ -387,13 +387,13 @@ class _Sandbox:
 
         `publishes_only`: the caller would not start the subscribers of `app`.
         """
-        if app._on_connect is not None:  # it is in a test app, or a copy
+        if app._is_test:  # it is in a test app, or a copy
             return None
-        app._invalidate_if_tests_changed()
+        app._follow_django_tests()
         test_app_host = next((host for host in self.test_app_hosts[-1:] if host.takes_publishes_of(app)), None)
         # The app runs by itself, and Django's tests have not begun or ended since. With handlers, it keeps its
         # publishes. Without any, a test app may take them.
-        if app._current_run is not None and app._under_django_tests == under_django_tests():
+        if app._current_run is not None and app._build_cache.is_for_django_tests == under_django_tests():
             has_handlers = any(not subscriber.internal for subscriber in app.build().declared())
             return None if has_handlers else test_app_host
         if test_app_host is not None:
@@ -419,7 +419,7 @@ class _Sandbox:
         owners = [
             app
             for app in list(SandboxState.apps_with_publishers)
-            if isinstance(app, App) and publisher in app._publishers
+            if isinstance(app, App) and publisher in app._definition.publishers
         ]
         if any(app._current_run is not None for app in owners):
             return None
@@ -472,7 +472,7 @@ class _Sandbox:
             return original(caller)
         problem = f"broker {name!r} ({address}) is not in Django's test database"
         # The records of the jobs would still go to the real database.
-        if any(isinstance(component, Jobs) for component in app._components):
+        if any(isinstance(component, Jobs) for component in app._definition.components):
             raise BrokerRefused(f"using=: {problem}: {_MEMORY_ADVICE}, or name the broker django://")
         self._warn_once(app, f"{problem}, so a publish with using= goes to memory. Other publishes of tests reach it")
         broker = self.broker_for(app, name, ConfiguredBroker(address, {}, alias=caller.alias, real=True))
@@ -480,10 +480,12 @@ class _Sandbox:
 
     def _warn_of_server(self, app: App, name: str) -> None:
         """Warn once if a Django test publishes to a real server that no test app replaces."""
-        broker = None if app._built is None else app._built.brokers.get(name)
+        built = app._build_cache.built
+        broker = None if built is None else built.brokers.get(name)
         if self._has_warned or broker is None or broker in self._checked_brokers or not under_django_tests():
             return
-        if app in ORIGINAL_BROKERS or name in app._borrowed_connections:
+        is_borrowed = app._harness is not None and name in app._harness.borrowed_connections
+        if app in ORIGINAL_BROKERS or is_borrowed:
             return
         self._checked_brokers[broker] = None
         if configured_brokers(app)[name].is_other_server:

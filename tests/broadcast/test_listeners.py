@@ -48,7 +48,7 @@ async def test_each_listener_learns_of_each_interruption_once(monkeypatch):
     async with App(broker="memory://").running() as app, AsyncExitStack() as stack:
         listeners = [await stack.enter_async_context(app.listen("prices", int, key=key)) for key in (None, "a", "a")]
         for turn in range(3):
-            await app._current_run.hubs["default"]._feeds[PRICES]._source.stop()
+            await app._current_run.connections.hubs["default"]._feeds[PRICES]._source.stop()
             for listener in listeners:  # the first one has waited, and the others still had an old message
                 with pytest.raises(MessagesMissed, match="interrupted"):
                     await take(listener)

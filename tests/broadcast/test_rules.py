@@ -73,7 +73,7 @@ async def test_the_cache_of_the_manual_is_cleared_when_listening_resumes():
         cache.update(tea=3, milk=2)
         await app.publish(PRICES, "tea")
         await eventually(lambda: cache == {"milk": 2})
-        await app._current_run.hubs["default"]._feeds[PRICES]._source.stop()
+        await app._current_run.connections.hubs["default"]._feeds[PRICES]._source.stop()
         await eventually(lambda: not cache)
 
 

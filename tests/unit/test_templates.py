@@ -306,7 +306,7 @@ async def test_a_cancelled_caller_leaves_nothing(turns):
             await asyncio.sleep(0)
         while task.cancel():  # noqa: ASYNC110
             await asyncio.sleep(0)
-        await eventually(lambda: not app.snapshot().subscribers and not app._current_run.pumps)
+        await eventually(lambda: not app.snapshot().subscribers and not app._current_run.pumps.open)
         await app.subscribe(ship, tenant="a")
 
 

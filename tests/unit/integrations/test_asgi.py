@@ -423,7 +423,7 @@ SERVICE = """
         return PlainTextResponse(await stream.publish("orders", "tea"))
 
     async def fail(request):
-        stream._current_run.pumps[0].fail(BrokerRefused("the table is gone"))
+        stream._current_run.pumps.open[0].fail(BrokerRefused("the table is gone"))
         return PlainTextResponse("failing")
 
     routes = [Route("/order", order), Route("/fail", fail), Route("/health", health(stream))]

@@ -54,7 +54,7 @@ def waits_for_setup(thread):
     """Whether the thread stands at one of our locks, or waits for a start."""
     frame = sys._current_frames()[thread.ident]
     line = linecache.getline(frame.f_code.co_filename, frame.f_lineno or 0)
-    return "_lock.here()" in line or frame.f_code.co_name == "_running_loop"
+    return "lock.here()" in line or frame.f_code.co_name == "_running_loop"
 
 
 def in_a_fork(action):

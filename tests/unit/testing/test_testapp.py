@@ -431,22 +431,13 @@ async def test_the_app_is_left_as_it_was() -> None:
         await receipts.publish(Receipt(order.id))
 
     app = App(ship, brokers={"default": broker, "second": "memory://"}, publishers=[receipts])
-    settings = (
-        "_handlers",
-        "_brokers",
-        "_built",
-        "_lifespan",
-        "_settings",
-        "_on_connect",
-        "_publishers",
-        "_current_run",
-    )
-    untouched = {name: vars(app)[name] for name in settings}
+    parts = (app, app._definition, app._build_cache)
+    untouched = [dict(vars(part)) for part in parts]
     with pytest.raises(Boom):  # noqa: PT012
         async with TestApp(app) as tb:
             assert app.broker() is not broker and app.broker("second").describe().startswith("memory://")
             raise Boom
-    assert {name: vars(app)[name] for name in settings} == untouched
+    assert [vars(part) for part in parts] == untouched
     assert app.state == () and not pumps_of(app)
     with pytest.raises(NotRunning, match="belongs to no app"):
         await receipts.publish(Receipt(1))

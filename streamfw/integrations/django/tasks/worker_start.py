@@ -83,7 +83,7 @@ def _warn_of_unused_handlers(app: App) -> None:
         f"{application.name}.tasks." for application in apps.get_app_configs() if application.label != "streamfw"
     )
     # `MARKED` has all handlers that this process has imported.
-    for handler in app._registered_handlers.missing_among(list(MARKED)):
+    for handler in app._definition.registered_handlers.missing_among(list(MARKED)):
         if f"{handler.__module__}.".startswith(packages):
             logger.warning(
                 "%s (%s) never runs in this process, because it is a handler of streamfw and no task of Django. For "

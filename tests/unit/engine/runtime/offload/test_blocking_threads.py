@@ -479,7 +479,7 @@ if __name__ == "__main__":
     def publish() -> None:
         while True:
             try:
-                loop, connection = app._current_run._host_task.get_loop(), app.connection()
+                loop, connection = app._current_run.status._host_task.get_loop(), app.connection()
             except Exception:
                 time.sleep(0.01)
                 continue

@@ -1,0 +1,141 @@
+"""The connections of one run of an app, and what exists once per connection.
+
+- A *late broker* was unreachable at the start, which has gone on without it. `LateBrokers` keeps trying to connect.
+- A *hub* distributes a broker's broadcasts to the subscribers and listeners in this process.
+- A *reply inbox* receives the replies to `App.request`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import cast
+
+from streamfw.broker import Connection
+from streamfw.brokerkit.option_errors import describe_unknown_broker, near
+from streamfw.config.settings import Settings
+from streamfw.contracts.broadcasts import is_broadcast
+from streamfw.contracts.solo import Solo
+from streamfw.contracts.supervisor import supervisor_of
+from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
+from streamfw.engine.listening.hub import BroadcastHub
+from streamfw.engine.publishing.replies import ReplyInbox
+from streamfw.engine.runtime.late_brokers import LateBrokers
+from streamfw.errors import ConfigError, NotRunning
+from streamfw.errors.publishes import WHILE_RUNNING
+
+from .few_connections import reduce_connections_if_no_handlers
+from .run_status import RunStatus
+from .sandbox import Harness
+from .start_backoff import StartBackoff
+
+
+class Connections:
+    """Connects to the brokers of a run. All mappings are by the broker's name.
+
+    `start_late_broker` is called with the name of a late broker when that has connected.
+    """
+
+    def __init__(
+        self,
+        built: Built,
+        settings: Settings,
+        status: RunStatus,
+        *,
+        harness: Harness | None,
+        solo: Solo,
+        start_late_broker: Callable[[str], Awaitable[None]],
+    ) -> None:
+        self._built = built
+        self._settings = settings
+        self._status = status
+        self._harness = harness
+        self._solo = solo
+        self.open: dict[str, Connection] = {}
+        self.late_brokers = LateBrokers(self.open, start_late_broker, status.fail, settings.wait)
+        self.hubs = {name: self._new_hub(name) for name in built.brokers}
+        self.inboxes: dict[str, ReplyInbox] = {}  # each is created at the first request
+
+    def _new_hub(self, name: str) -> BroadcastHub:
+        built = self._built
+        subscribed_names = {
+            subscriber.subscription.name
+            for subscriber in built.subscribers
+            if subscriber.broker == name and not subscriber.internal
+        }
+        path = built.publish_paths[name]
+        return BroadcastHub(built.brokers[name], partial(self.get, name), path, subscribed_names, self._status.fail)
+
+    async def connect_all(self, stack: AsyncExitStack, backoff: StartBackoff, serves_requests: bool) -> None:
+        """Connect to one broker after another. `stack` closes the hubs, and then the connections in reverse order."""
+        for name, broker in self._built.brokers.items():
+            description = f"broker {name!r} ({broker.describe()})"
+            path = self._built.publish_paths[name]
+            # The start need not wait for a broker whose messages the store takes meanwhile.
+            may_be_late = path.destination.may_be_unreachable or (serves_requests and path.destination.has_store)
+            if may_be_late:
+                # The connection may open much later. A nested stack reserves its place in the order of closing.
+                own_stack = await stack.enter_async_context(AsyncExitStack())
+                stack.push_async_callback(self.late_brokers.stop)
+                connect = partial(self._connect, own_stack, name)
+                await self.late_brokers.connect(name, description, connect, path.reachability, backoff.deadline)
+            else:
+                self.open[name] = await backoff.retry(description, partial(self._connect, stack, name))
+
+        for hub in self.hubs.values():  # a lifespan may listen, and then fail before there is a drain
+            stack.push_async_callback(hub.close)
+
+    async def _connect(self, stack: AsyncExitStack, name: str) -> Connection:
+        """Open a connection that `stack` closes, or return the borrowed one."""
+        if self._harness is not None and name in self._harness.borrowed_connections:
+            return self._harness.borrowed_connections[name]
+        connection = await stack.enter_async_context(self._built.brokers[name].connect())
+        supervisor_of(connection).on_failure(self._status.fail)
+        reduce_connections_if_no_handlers(self._built, self._settings, name, connection)
+        if self._harness is not None:
+            self._harness.on_connect(name, connection)
+        return connection
+
+    def is_borrowed(self, name: str) -> bool:
+        """Return whether a test lends this broker's connection. Another run then prepares and closes it."""
+        return self._harness is not None and name in self._harness.borrowed_connections
+
+    def get(self, name: str) -> Connection:
+        """Return an open connection.
+
+        Raises `NotRunning`, `ConfigError` for an unknown name, or `BrokerUnavailable` for a late broker.
+        """
+        connection = self.open.get(name)
+        if connection is None:
+            self.late_brokers.raise_if_unreachable(name)
+            if self._status.started:  # all other brokers are connected by now, so the name is wrong
+                raise ConfigError(f"brokers.{name}", f"{describe_unknown_broker(name)}{near(name, self.open)}")
+            raise NotRunning(f"broker {name!r} is not connected: publish {WHILE_RUNNING}")
+        return connection
+
+    def source_opener(self, subscriber: BuiltSubscriber) -> Connection:
+        """Return the object that opens a subscriber's source: its connection, or the hub for a broadcast."""
+        if is_broadcast(subscriber.subscription.name):
+            return cast(Connection, self.hubs[subscriber.broker])  # a pump calls only `open`, which a hub has too
+        return self.get(subscriber.broker)
+
+    def inbox(self, name: str) -> ReplyInbox:
+        """Return the reply inbox of a broker. Raises as `get` does."""
+        inbox = self.inboxes.get(name)
+        if inbox is None:
+            capabilities = self._built.brokers[name].capabilities
+            member = os.urandom(8).hex()
+            reachability = self._built.publish_paths[name].reachability
+            connection = self.get(name)
+            inbox = ReplyInbox(name, connection, capabilities, member, self._status.fail, reachability, self._solo)
+            self.inboxes[name] = inbox
+        return inbox
+
+    async def close_inboxes_and_hubs(self) -> list[BaseException | None]:
+        """Stop receiving replies and broadcasts. Return the error or None of each closing."""
+        closings = [inbox.close() for inbox in self.inboxes.values()]
+        closings += [hub.close() for hub in self.hubs.values()]
+        return await asyncio.gather(*closings, return_exceptions=True)
