@@ -86,6 +86,18 @@ async def test_messages_to_its_name_become_its_rows(store, default):
         await eventually(lambda: sql(store, "select number from mail order by 1") == [(n,) for n in range(1, 7)])
 
 
+async def test_a_pause_before_the_start_outlasts_the_search_for_its_table(store, default):
+    @subscriber(TABLE)
+    async def send(mail: Mail) -> None: ...
+
+    app = shop(store, default, send)
+    await app.pause(send)
+    async with app.running():
+        assert [(each.broker, each.paused) for each in app.snapshot().subscribers if not each.is_relay] == [
+            ("db", True)
+        ]
+
+
 async def test_its_dead_letters_reach_their_subscriber(store, default):
     got = []
 
