@@ -11,6 +11,7 @@ A run *pins* its build, because its publishes need it. A pinned build is discard
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable
 
 from streamfw.brokerkit.private.django import under_django_tests
@@ -116,8 +117,17 @@ class BuildCache:
         if self._is_outdated:
             self.invalidate()
 
+    # -- forks and copies
+
     def reset(self, built: Built | None) -> None:
         """Replace the build, and forget a pin, in a cache that a fork or a copy has inherited from a running app."""
         self.built = built
         self._is_pinned = False
         self._is_outdated = False
+
+    def copy_without_build(self) -> BuildCache:
+        """Return a cache for a copy of the app. It has the same settings, its own lock, and neither build nor pin."""
+        cache = copy.copy(self)
+        cache.lock = SetupLock()
+        cache.reset(built=None)
+        return cache

@@ -24,7 +24,6 @@ from streamfw.app.sandbox import Harness
 from streamfw.broker import Broker, Connection
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.outbox.outbox import Outbox
-from streamfw.util.locks import SetupLock
 
 from ._databases import ConfiguredBroker, configured_brokers
 
@@ -104,10 +103,10 @@ def _publishing_copy(app: App, name: str | None, replacements: Mapping[str, Host
     }
     app_copy = copy.copy(app)
     app_copy._harness = Harness(borrowed_connections=connections)
-    # The copy must not share the build and the run.
+    # The copy must not share these three, even if a subclass of `App` has its own `__copy__`.
+    app_copy._definition = copy.copy(app._definition)
+    app_copy._build_cache = app._build_cache.copy_without_build()
     app_copy._current_run = None
-    app_copy._build_cache.lock = SetupLock()
-    app_copy._build_cache.reset(built=None)
 
     settings, mistakes = app._read_settings()
     if not mistakes:  # otherwise the build reports them

@@ -13,6 +13,7 @@ from streamfw.app.sandbox import SandboxState
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw.memory.broker import MemoryBroker, MemoryConnection
 from streamfw.testing import TestApp
+from streamfw.testing._app_copies import _publishing_copy
 from streamfw.testing._app_overrides import override_app
 from tests.helpers import eventually, pumps_of
 from tests.unit.kept_broker import runner
@@ -126,6 +127,39 @@ async def test_a_copy_of_an_app_runs_beside_it():
     async with app.running(), twin.running():
         await twin.pause(ship)
         assert (len(pumps_of(app)), len(pumps_of(twin))) == (1, 0)
+
+
+def test_a_copy_follows_the_slots_and_the_state_of_a_subclass():
+    class WithSlots(App):
+        __slots__ = ("region",)
+
+    class WithState(App):
+        def __getstate__(self):
+            return vars(self) | {"client": None}
+
+    with_slots = WithSlots()
+    with_slots.region = "eu"
+    with_state = WithState()
+    with_state.client = object()
+    assert copy.copy(with_slots).region == "eu"
+    assert copy.copy(with_state).client is None
+
+
+async def test_the_publishing_copy_leaves_an_app_alone_that_copies_itself():
+    class Shop(App):
+        def __copy__(self):
+            twin = object.__new__(Shop)
+            vars(twin).update(vars(self))
+            return twin
+
+    async def lifespan():
+        yield "pool"
+
+    app = Shop(ship, broker=MemoryBroker(), lifespan=lifespan)
+    _publishing_copy(app, None, {})
+    async with app.running():
+        assert app.state == ("pool",)
+        assert len(pumps_of(app)) == 1
 
 
 async def test_a_test_may_leave_handlers_out(monkeypatch):
