@@ -24,9 +24,10 @@ from .sandbox import SandboxState
 
 
 class BuildCache:
-    """The settings and the build of one app. Threads may make their first calls at once, so `lock` guards each change.
+    """The settings and the build of one app. Threads may make their first calls at once, so `lock` guards the methods.
 
-    The methods get the functions that read and build as arguments. So the cache does not keep its app alive.
+    The app passes the functions that read and build with each call. Kept here, they would form a reference cycle with
+    an app that was never built.
     """
 
     def __init__(self) -> None:

@@ -86,7 +86,7 @@ class RunControl:
                     logger.warning(text, subscriber.declaration.where, subscriber.subscription.name)
 
     async def seek(self, handler: str | Callable[..., object], to: Position) -> None:
-        """Move the sources of a handler to another position. None moves if one is paused or cannot seek."""
+        """Move the sources of a handler to another position, unless one of them is paused or cannot seek."""
         subscribers = [subscriber for subscriber in subscribers_named(self._built, handler) if not subscriber.is_model]
         for subscriber in subscribers:
             where = subscriber.declaration.where
