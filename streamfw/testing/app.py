@@ -522,4 +522,4 @@ def _is_periodic_timer(callback: Any) -> bool:
     method = getattr(callback, "__func__", None)
     if method is HandlerTimeouts._check:
         return bool(callback.__self__.is_idle)
-    return method in (Fetcher._tick, Fetcher._look, JobMonitor._tick)
+    return method in (Fetcher._tick, Fetcher._check_early, JobMonitor._tick)

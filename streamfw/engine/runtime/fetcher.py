@@ -244,9 +244,9 @@ class Fetcher:
     def _schedule_early_check(self) -> None:
         """Adapt before the next tick, because messages wait for a worker here, and other processes may be idle."""
         if self._early_timer is None:
-            self._early_timer = asyncio.get_running_loop().call_later(EARLY_CHECK_SECONDS, self._look)
+            self._early_timer = asyncio.get_running_loop().call_later(EARLY_CHECK_SECONDS, self._check_early)
 
-    def _look(self) -> None:  # `TestApp` recognizes this timer and `_tick` by their names
+    def _check_early(self) -> None:
         """Run the early check: adapt the prefetch, and release the surplus.
 
         The check is repeated while ready messages could still be released.
