@@ -17,6 +17,7 @@ from streamfw.brokerkit.sql.migrations import STORE_FORMAT
 from streamfw.brokerkit.sql.own_inserts import OwnInserts
 from streamfw.brokerkit.sql.own_layout import OwnLayout
 from streamfw.brokerkit.sql.rows import SqlRows
+from streamfw.brokerkit.sql.transactions import UnitStore
 from streamfw.brokerkit.sql.unique_windows import SqlWindows
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.contracts.store.sql import SqlStore
@@ -93,7 +94,8 @@ class MySqlConnection(SqlStore, SqlWindows, SqlBroadcasts):
         # A broadcast needs leases, because only their acknowledgements are durable at once.
         if is_broadcast(subscription.name) or not uses_row_locks(subscription, settings.form):
             return super().new_source(subscription, rows, lease)
-        return MySqlLockSource(self, self.database, self.standard_table, subscription, rows, lease, settings)
+        store = UnitStore(self, self.database, self.standard_table)
+        return MySqlLockSource(store, self.database, subscription, rows, self._table_access(rows), lease, settings)
 
     def supplies(self, kind: type, pool: bool = False) -> bool:
         """Return whether a handler's parameter of the type `kind` can get our connection; see `SqlStore.supplies`."""

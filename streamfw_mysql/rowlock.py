@@ -15,16 +15,16 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Self, cast
 
-from streamfw.broker import Delivery, Settlement, Subscription
+from streamfw.broker import Delivery, Subscription
 from streamfw.brokerkit.leases.rows import Claim
-from streamfw.brokerkit.leases.source import SourceOwner
+from streamfw.brokerkit.leases.source import SourceSettings
 from streamfw.brokerkit.leases.table import DONE, RowUpdate
 from streamfw.brokerkit.own_tables.row_locks import RowLockSource
 from streamfw.brokerkit.own_tables.rows import SkippedRows, TableRow
+from streamfw.brokerkit.own_tables.source import TableAccess
 from streamfw.brokerkit.sql.database import Session
-from streamfw.brokerkit.sql.queues import StandardTable
 from streamfw.brokerkit.sql.rows import SqlRows
-from streamfw.brokerkit.sql.transactions import SqlUnit
+from streamfw.brokerkit.sql.transactions import SqlUnit, UnitStore
 from streamfw.contracts.store.transactions import Terms
 from streamfw.errors import BrokerError, BrokerRefused, LeaseLost
 from streamfw.outcome import Ack, Outcome
@@ -106,15 +106,18 @@ class _ClaimTransaction:
 
 
 class MySqlLockSource(RowLockSource):
-    """The source of one subscription that claims by row locks. `lease` is in seconds."""
+    """The source of one subscription that claims by row locks.
+
+    `rows` are the statements in `access`. `lease` is in seconds.
+    """
 
     def __init__(
         self,
-        home: SourceOwner,
+        store: UnitStore,
         database: MySqlDatabase,
-        queues: StandardTable,
         subscription: Subscription,
         rows: SqlRows,
+        access: TableAccess,
         lease: float,
         settings: Settings,
     ) -> None:
@@ -132,12 +135,10 @@ class MySqlLockSource(RowLockSource):
             return _ClaimTransaction(rows, LongTransaction(database.claim_pool, opening, closing), on_lost)
 
         max_claims = max_open_claims(subscription, settings.pool_size)
-        poll = settings.poll
-        super().__init__(
-            home, subscription, rows.layout.table, rows, lease, poll, queues.max_body, new_claim, max_claims
-        )
+        source_settings = SourceSettings(lease=lease, poll=settings.poll, max_body=store.queues.max_body)
+        super().__init__(store.owner, subscription, source_settings, access, new_claim, max_claims)
+        self.store = store
         self.rows = rows
-        self.store = (home, database, queues)  # the arguments of `SqlUnit`
 
     def _rows_to_skip(self) -> SkippedRows:
         """Also skip the rows that our own claims have locked, because a snapshot does not show those locks."""
@@ -164,7 +165,7 @@ class _RowLockUnit(SqlUnit):
     open: HandlerTransaction  # the claim's transaction
 
     def __init__(self, source: MySqlLockSource, rows: Sequence[TableRow]) -> None:
-        super().__init__(*source.store)
+        super().__init__(source.store.owner, source.store.database, source.store.queues)
         claim = source.claim_of(rows[0])
         # Refuse if the claim has ended, or if another call of the handler has already used its transaction.
         if claim is None or not claim.is_open or (locking := cast(_ClaimTransaction, claim.transaction)).has_handler:
@@ -222,5 +223,4 @@ class _RowLockUnit(SqlUnit):
         """End the handler's part. For an outcome other than `Ack`, settle the rows through their claim."""
         await super().finish(outcome)
         if not isinstance(outcome, Ack):
-            for error in await self._source.settle([Settlement(row, outcome) for row in self._rows]):
-                raise error
+            await self._source.settle_or_raise(self._rows, outcome)

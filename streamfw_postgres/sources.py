@@ -153,19 +153,17 @@ class QueueSources:
         form = form_of(subscription, self._settings.form)
         if form == "rowlock":
             from .rowlock.source import RowLockSource
-            from .rowlock.statements import LockStatements
 
-            statements = LockStatements(self._settings.schema)
             connections = queue.connections or DEFAULT_CLAIM_CONNECTIONS
-            return RowLockSource(self._host, subscription, consumer_id, lease, statements, connections)
+            return RowLockSource(self._host, subscription, consumer_id, lease, connections)
         if form == "advisory":
-            from .advisory.locks import AdvisoryLocks
+            from .advisory.locks import LockSessionOptions
             from .advisory.source import AdvisorySource
             from .rowlock.source import MIN_IDLE_TIMEOUT
 
             connect = self._access.database.connect_direct
-            locks = AdvisoryLocks(subscription, connect, self._access.quick_pool, max(lease, MIN_IDLE_TIMEOUT))
-            return AdvisorySource(self._host, subscription, consumer_id, lease, locks)
+            session = LockSessionOptions(connect, self._access.quick_pool, max(lease, MIN_IDLE_TIMEOUT))
+            return AdvisorySource(self._host, subscription, consumer_id, lease, session)
         return LeaseSource(self._host, subscription, consumer_id, term_of(lease), self.batchers)
 
     def forget(self, source: Neighbour) -> None:

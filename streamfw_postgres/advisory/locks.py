@@ -16,17 +16,16 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Final, Generic
+from typing import Final, Generic, NamedTuple, Protocol
 
 import asyncpg
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.rows import Row, RowId, Version
-from streamfw.brokerkit.leases.source import SourceOwner, TableSource
 from streamfw.brokerkit.leases.table import BACK, FailureType, RowUpdate, TableStatements
-from streamfw.contracts.supervisor import Supervisor, supervisor_of
+from streamfw.contracts.supervisor import supervisor_of
 from streamfw.errors import BrokerError
 from streamfw.outcome import ACK
 from streamfw_postgres.errors import is_lock_timeout
@@ -41,38 +40,56 @@ _LOCK_TIMEOUT_MS: Final = "100"
 _UNLOCK_SQL: Final = "select null, count(pg_catalog.pg_advisory_unlock(l)) from pg_catalog.unnest($1::bigint[]) l"
 
 
+class LockSessionOptions(NamedTuple):
+    """How to open the session that holds the locks."""
+
+    connect: Connector
+    pool: SessionPool  # the session gets the settings and the timeout of this pool
+    idle_seconds: float  # the server ends the session after so long without a statement
+
+
+class LockHolder(Protocol):
+    """The source that the locks belong to."""
+
+    def needed_locks(self) -> Collection[int | None]:
+        """Return the locks of the rows in flight."""
+
+    def lose_all_rows(self) -> None:
+        """Treat all rows in flight as lost."""
+
+    def wake(self, after: float = 0.0) -> None:
+        """Claim now, or in `after` seconds."""
+
+    def make_room(self) -> None:
+        """Return the messages that wait in the process to the table, so that their locks become free."""
+
+    def notify_others(self) -> None:
+        """Wake the other subscribers of the queue."""
+
+
 class AdvisoryLocks:
-    """The advisory locks of one source, and their session.
+    """The advisory locks of one source, and their session."""
 
-    `on_capacity_freed` is called to make the source claim again.
-    """
-
-    on_capacity_freed: Callable[[], None]
-
-    def __init__(self, subscription: Subscription, connect: Connector, pool: SessionPool, idle_seconds: float) -> None:
-        """The session gets the settings and the timeout of `pool`.
-
-        The server ends it after `idle_seconds` without a statement.
-        """
+    def __init__(self, holder: LockHolder, subscription: Subscription, options: LockSessionOptions) -> None:
         name = subscription.name
-        timeout = pool.timeout
-        settings = pool.settings_for(pool.timeout)
-        self._connect = connect
-        self._idle_seconds = idle_seconds
+        timeout = options.pool.timeout
+        settings = options.pool.settings_for(timeout)
+        self.holder = holder
+        self._connect = options.connect
+        self._idle_seconds = options.idle_seconds
         self._max_locks = max(MAX_LOCKS, 2 * subscription.workers * (subscription.batch or 1))
         self._settings = {
             **settings,
             "lock_timeout": _LOCK_TIMEOUT_MS,
-            "idle_session_timeout": f"{idle_seconds * 1000:.0f}",
+            "idle_session_timeout": f"{options.idle_seconds * 1000:.0f}",
         }
         self.connection = DedicatedConnection(f"advisory locks of {name!r}", self._open_session, timeout)
         self._session: Session | None = None  # None until it is opened, and after it has ended
-        self.has_released_rows = False
-        """Whether rows were released to the queue. Other processes can claim them after the next unlock."""
+        self._has_released_rows = False  # other processes can claim them after the next unlock
         self._lock_counts: Counter[int] = Counter()  # by lock; a session can take a lock several times
         self._session_lock = asyncio.Lock()
         self._unlock_wanted = asyncio.Event()
-        self._tasks = Supervisor()  # replaced by a child of the source's supervisor in `start`
+        self._tasks = supervisor_of(holder).child()
 
     async def _open_session(self, purpose: str, _: Mapping[str, str]) -> Session:
         """Open a session for `connection`, with our settings instead of those that it passes."""
@@ -86,30 +103,18 @@ class AdvisoryLocks:
         if self._session is not None and self._session.is_closed():
             self._session = None
             self._lock_counts.clear()
-            self._lose_all_rows()
+            self.holder.lose_all_rows()
 
-    async def start(
-        self, owner: SourceOwner, source: TableSource[Row], needed_locks: Callable[[], Collection[int | None]]
-    ) -> None:
-        """Connect, and start to unlock in the background. `needed_locks` returns the locks of the in-flight rows.
-
-        Raises `BrokerError`, also behind a pooler of transactions.
-        """
-        self._needed_locks = needed_locks
-        self.on_capacity_freed = source.wake
-        self._lose_all_rows: Callable[[], None] = lambda: source.drop_lost(
-            source.in_flight.lose(list(source.in_flight.rows.values()))
-        )
-        self._notify_available: Callable[[], None] = lambda: owner.notify_available(source.name)
+    async def start(self) -> None:
+        """Connect, and start to unlock in the background. Raises `BrokerError`, also behind a transaction pooler."""
         await self.connection.connect()
-        self._tasks = supervisor_of(source).child()
         # This task also pings the session, which the server would otherwise end as idle.
         self._tasks.repeat("releasing advisory locks", self._wait_and_unlock, retry=0.1)
 
     @property
     def is_full(self) -> bool:
         """Whether the in-flight rows need all the locks that the source may take."""
-        return len(set(self._needed_locks()) - {None}) >= self._max_locks
+        return len(set(self.holder.needed_locks()) - {None}) >= self._max_locks
 
     @asynccontextmanager
     async def exclusive(self) -> AsyncIterator[None]:
@@ -147,8 +152,12 @@ class AdvisoryLocks:
         self._lock_counts.update([record[0] for record in records if record[0] is not None])
         return records
 
-    def request_unlock(self) -> None:
-        """Let the background task release the locks that are not needed any more."""
+    def request_unlock(self, has_released_rows: bool = False) -> None:
+        """Let the background task release the locks that are not needed any more.
+
+        With `has_released_rows`, it then wakes the other subscribers, which cannot claim those rows earlier.
+        """
+        self._has_released_rows |= has_released_rows
         self._unlock_wanted.set()
 
     async def _unlock_unneeded(self, ping: bool = False) -> None:
@@ -156,7 +165,7 @@ class AdvisoryLocks:
 
         With `ping`, a session that has locks sends the statement even if there is nothing to release.
         """
-        needed = set(self._needed_locks())
+        needed = set(self.holder.needed_locks())
         kept = [lock for lock in self._lock_counts if lock in needed]
         surplus = [lock for lock in self._lock_counts if lock not in needed]
         if self._lock_counts.total() > len(self._lock_counts):  # some locks were taken more than once
@@ -167,10 +176,10 @@ class AdvisoryLocks:
             # If the session has ended meanwhile, `_lock_counts` is empty, and stays so.
             self._lock_counts = Counter([lock for lock in kept if lock in self._lock_counts])
             if was_full:
-                self.on_capacity_freed()
-        if self.has_released_rows:
-            self.has_released_rows = False
-            self._notify_available()
+                self.holder.wake()
+        if self._has_released_rows:
+            self._has_released_rows = False
+            self.holder.notify_others()
 
     async def ping(self) -> None:
         """Send a statement, so that the server does not end the session as idle. Raises `BrokerError`."""
@@ -236,8 +245,7 @@ class AdvisoryLockedTable(Generic[Row]):
             try:
                 return await self._inner.write(updates, timeout) if updates else ()
             finally:
-                self._locks.has_released_rows |= any(update.action == BACK for update in updates)  # `BACK`: a release
-                self._locks.request_unlock()
+                self._locks.request_unlock(has_released_rows=any(update.action == BACK for update in updates))
 
     async def store_attempts(self, rows: Sequence[Row]) -> None:
         async with self._locks.exclusive():

@@ -42,6 +42,9 @@ class BatchedClaims(Protocol):
     `claim` returns the claimed rows, or None if the caller must send the claim alone.
     """
 
+    takes_claims: bool
+    """Whether the source has decided to batch its next claim."""
+
     @property
     def is_open(self) -> bool: ...
 

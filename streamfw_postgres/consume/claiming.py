@@ -1,8 +1,8 @@
 """`Claimer`: claims rows of streamfw's queue table by lease, and turns them into deliveries.
 
-`QueueSource` has one `Claimer`. The sources that claim by row locks or advisory locks use subclasses. A claim writes
-its token and an expiry into the rows. It is sent in one of three ways (`_send_claim`): by `KeyedClaims` if each key
-belongs to one process, together with the claims of other queues, or alone.
+`QueueSource` has one `Claimer`. The advisory form uses a subclass, and the row lock form uses it only for the rows that
+need a lease. A claim writes its token and an expiry into the rows. It is sent in one of three ways (`_send_claim`): by
+`KeyedClaims` if each key belongs to one process, together with the claims of other queues, or alone.
 
 Claims do not read the queue from its beginning, but from *cursors*, which this class moves forward; see
 `claim_cursors`. A *tick* is a regular statement that makes due rows available and finds the rows before the cursors;
@@ -18,24 +18,22 @@ from typing import cast
 
 import asyncpg
 
-from streamfw.broker import Subscription
-from streamfw.brokerkit.leases.claims import Claims
+from streamfw.brokerkit.leases.claims import ClaimContext, Claims
 from streamfw.brokerkit.leases.lock_waiters import QueueEntry, QueuePosition
-from streamfw.brokerkit.leases.outcome_writer import OutcomeWriter
-from streamfw.brokerkit.leases.rows import Claim, OpenRows
-from streamfw.brokerkit.leases.table import BACK, TableStatements
+from streamfw.brokerkit.leases.rows import Claim
+from streamfw.brokerkit.leases.table import BACK
 from streamfw.deprecated.imports import keep_names
 from streamfw_postgres.schema.fair import FIRST_TURN
 from streamfw_postgres.schema.headers import REPLY_TO_MARKER
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
-from streamfw_postgres.sessions.shared import SharedConnection
 
 from .claim_cursors import ClaimCursors
 from .claim_deadlines import ClaimDeadlines
 from .claim_requests import BatchedClaims, ClaimRequest, Record
 from .deliveries import PostgresDelivery
+from .group import QueueGroup
 from .keyed_claims import KeyedClaims
-from .statements import ABOVE_ALL_PRIORITIES, Statements
+from .statements import ABOVE_ALL_PRIORITIES
 from .timing import TickFindings
 
 __all__ = ["Claimer", "by_priority"]
@@ -48,34 +46,37 @@ _RESTART_TURNS_ABOVE = FIRST_TURN + 2**28
 
 
 class Claimer(Claims[PostgresDelivery]):
-    """Claims rows for one source, on one connection, one claim at a time."""
+    """Claims rows for one source, on one connection, one claim at a time.
+
+    - `keyed_claims`: sends the claims if each key belongs to one process.
+    - `batched`: sends claims together with those of other queues.
+    - `leaves_waiters`: rows whose key names a lock that is taken stay in the table.
+    - `fold_journal`: counts the deliveries of abandoned claims, in a form that keeps a journal of them.
+    """
 
     def __init__(
         self,
-        connection: SharedConnection,
-        statements: Statements,
+        context: ClaimContext[PostgresDelivery],
+        group: QueueGroup,
         cursors: ClaimCursors,
-        table: TableStatements[PostgresDelivery],
-        in_flight: OpenRows[PostgresDelivery],
-        outcomes: OutcomeWriter[PostgresDelivery],
-        subscription: Subscription,
-        lease: float,
-        max_body: int,
+        keyed_claims: KeyedClaims | None,
+        *,
+        batched: BatchedClaims | None = None,
+        leaves_waiters: bool = False,
+        fold_journal: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        super().__init__(table, in_flight, outcomes, subscription, lease, max_body)
-        self._connection = connection
-        self._deadlines = ClaimDeadlines(connection, lease)
-        self._sql = statements
+        super().__init__(context, waiter_table=self if leaves_waiters else None)
+        self.group = group
+        self._connection = group.claim_connection
+        self._sql = group.sql
+        self._deadlines = ClaimDeadlines(group.claim_connection, context.lease)
         self._cursors = cursors
-        self._is_ordered = subscription.ordered_by is not None
-        self.consumer = 0  # the id of the group's row in the table ``consumer``; set by the source
+        self.keyed_claims = keyed_claims
+        self._batched = batched
+        self.fold_journal = fold_journal
+        self._is_ordered = context.subscription.ordered_by is not None
         self.last_turn = FIRST_TURN
         """The turn of the last row that was claimed since the last tick, in a fair queue."""
-        self.keyed_claims: KeyedClaims | None = None  # set if each key belongs to one process; it then sends the claims
-        self.batched: BatchedClaims | None = None
-        """Sends the next claim together with those of other queues."""
-        self.fold_journal: Callable[[], Awaitable[None]] | None = None
-        """Counts the deliveries of abandoned claims, in forms that keep a journal of them."""
 
     @property
     def last_duration(self) -> float:
@@ -96,7 +97,7 @@ class Claimer(Claims[PostgresDelivery]):
 
     async def _send_tick(self, connection: DedicatedConnection, plain_sql: str, keyed_sql: str) -> asyncpg.Record:
         if self.keyed_claims is None:
-            return await connection.row(plain_sql, self.consumer)
+            return await connection.row(plain_sql, self.group.consumer)
         return await self.keyed_claims.send_tick(connection, keyed_sql)
 
     async def apply_tick(self, row: asyncpg.Record) -> TickFindings:
@@ -132,9 +133,9 @@ class Claimer(Claims[PostgresDelivery]):
         turn = self.last_turn
         self.last_turn = FIRST_TURN
         if turn > stored_turn:
-            await self._connection.fetch(self._sql.move_turn, self.consumer, turn)
+            await self._connection.fetch(self._sql.move_turn, self.group.consumer, turn)
         if is_empty and max(turn, stored_turn) > _RESTART_TURNS_ABOVE:
-            await self._connection.fetch(self._sql.restart_turns, self.consumer)
+            await self._connection.fetch(self._sql.restart_turns, self.group.consumer)
             self._cursors.clear()
 
     async def _claim_rows(self, limit: int, max_inline_bytes: int, claim: Claim) -> tuple[list[PostgresDelivery], bool]:
@@ -176,19 +177,19 @@ class Claimer(Claims[PostgresDelivery]):
     async def read_entries(self, after: QueuePosition | None, limit: int) -> Sequence[QueueEntry]:
         """See `WaiterStatements.read_entries`."""
         records = await self._connection.fetch(
-            self._sql.entries, self.consumer, *(after or (-ABOVE_ALL_PRIORITIES, 0)), limit
+            self._sql.entries, self.group.consumer, *(after or (-ABOVE_ALL_PRIORITIES, 0)), limit
         )
         return list(map(QueueEntry._make, records))
 
     async def find_end_of_run(self, after: QueuePosition, keys: Collection[str]) -> int | None:
         """See `WaiterStatements.find_end_of_run`."""
-        end: int | None = await self._connection.value(self._sql.end_of_run, self.consumer, *after, list(keys))
+        end: int | None = await self._connection.value(self._sql.end_of_run, self.group.consumer, *after, list(keys))
         return end
 
     async def claim_ids(self, ids: Sequence[int], max_inline_bytes: int, claim: Claim) -> list[PostgresDelivery]:
         """See `WaiterStatements.claim_ids`."""
         rows = await self._deadlines.fetch(
-            self._sql.claim_ids, self.consumer, ids, claim.token, self._lease, max_inline_bytes
+            self._sql.claim_ids, self.group.consumer, ids, claim.token, self._lease, max_inline_bytes
         )
         return self._to_deliveries(rows, claim, is_full=False) if rows else []
 
@@ -201,7 +202,7 @@ class Claimer(Claims[PostgresDelivery]):
         if not self._sql.uses_leases:
             return 0
         rows = await self._connection.fetch(
-            self._sql.release_unseen, self.consumer, claim.token, list(self.rows_to_skip())
+            self._sql.release_unseen, self.group.consumer, claim.token, list(self.rows_to_skip())
         )
         for priority, row_id in rows:
             self._outcomes.record_returned(priority, row_id, BACK, 0.0)
@@ -235,8 +236,10 @@ class Claimer(Claims[PostgresDelivery]):
     async def _send_claim(self, limit: int, claim: Claim, max_inline_bytes: int) -> tuple[Sequence[Record], bool]:
         """Claim up to `limit` rows. Return them, and whether there may be more even if these are none."""
         rows_to_skip = cast("Mapping[int, str | None]", self.rows_to_skip())
-        batched = None if rows_to_skip else self.batched
-        request = ClaimRequest(self.consumer, limit, claim.token, self._lease, max_inline_bytes)
+        batched = None
+        if self._batched is not None and self._batched.takes_claims and not rows_to_skip:
+            batched = self._batched
+        request = ClaimRequest(self.group.consumer, limit, claim.token, self._lease, max_inline_bytes)
         if self.keyed_claims is not None:
             member = self.keyed_claims.member_token
             result = await self.keyed_claims.claim_rows(request, rows_to_skip, batched)
@@ -252,7 +255,15 @@ class Claimer(Claims[PostgresDelivery]):
             if claim.until - time.monotonic() < self._lease / 2:  # Sent alone, this old claim would get a new deadline.
                 return [], True
         ranges = self._cursors.ranges(time.monotonic())
-        arguments = (self.consumer, limit, claim.token, self._lease, max_inline_bytes, *ranges, list(rows_to_skip))
+        arguments = (
+            self.group.consumer,
+            limit,
+            claim.token,
+            self._lease,
+            max_inline_bytes,
+            *ranges,
+            list(rows_to_skip),
+        )
         return await self._deadlines.fetch(self._sql.claim, *arguments), False
 
 

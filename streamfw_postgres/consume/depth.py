@@ -14,7 +14,7 @@ from streamfw.brokerkit.loop_call import LoopCall
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.util.pace import MeasurementPace
 
-from .maintenance import SourceMaintenance
+from .group import QueueGroup
 
 _INTERVAL_SECONDS: Final = 5.0  # between two measurements
 MAX_COUNTED_MESSAGES: Final = 100_000  # counting stops here, because it reads the index
@@ -23,9 +23,9 @@ MAX_COUNTED_MESSAGES: Final = 100_000  # counting stops here, because it reads t
 class DepthGauge:
     """The depth of one consumer's queue. `read` returns the last measurement, and requests further ones."""
 
-    def __init__(self, maintenance: SourceMaintenance, owner: Supervisor) -> None:
-        self.consumer = 0  # the id of the group's row; set by the source
-        self._maintenance = maintenance
+    def __init__(self, group: QueueGroup, owner: Supervisor) -> None:
+        self._group = group
+        self._maintenance = group.host.upkeep
         self._loop = asyncio.get_running_loop()
         self._is_wanted = asyncio.Event()  # set while the metrics are read
         self._wake_from_thread = LoopCall(self._is_wanted.set)
@@ -52,5 +52,5 @@ class DepthGauge:
         if not self._pace.is_wanted:
             self._is_wanted.clear()
             return
-        waiting, delayed, oldest = await self._maintenance.measure_depth(self.consumer, MAX_COUNTED_MESSAGES)
+        waiting, delayed, oldest = await self._maintenance.measure_depth(self._group.consumer, MAX_COUNTED_MESSAGES)
         self._gauges = {"waiting": waiting, "delayed": delayed, "oldest_seconds": oldest or 0.0}

@@ -9,16 +9,18 @@ A ``consumer`` is the id of a group. *Shards* are the shares of the keys that th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from typing import Final
 
 from streamfw.brokerkit.leases.due_rows import MAX_DUE_ROWS, DueRow
 from streamfw.brokerkit.leases.rows import RowId
 from streamfw_postgres.schema.identifiers import with_schema
 from streamfw_postgres.schema.row_locks import HELD_ADVISORY_LOCKS_SQL, ROW_LOCK_SQL
+from streamfw_postgres.schema.shards import ALL_SHARDS
 
-from .host import SourceHost
+from .group import QueueGroup
 from .keyed_statements import in_shards
+from .shards import ShardMembership
 from .statements import NOT_PAUSED
 
 # $1 consumer, $2 shards, $3 keys to skip.
@@ -40,21 +42,18 @@ _IS_ADVISORY_LOCKED: Final = f"""{ROW_LOCK_SQL.format(q="q")} in ({HELD_ADVISORY
 
 
 class DueMessages:
-    """The `DueRowReader` of one source.
+    """The `DueRowReader` of one source. `key_shards` is given if each key belongs to one process."""
 
-    - `consumer_and_shards`: returns the id of the group, and the shards of this process.
-    - `by_key`: rows wait for the earlier ones of their key.
-    - `advisory`: claims take advisory locks.
-    """
-
-    def __init__(
-        self, host: SourceHost, consumer_and_shards: Callable[[], tuple[int, int]], by_key: bool, advisory: bool
-    ) -> None:
-        self._host = host
-        self._consumer_and_shards = consumer_and_shards
-        self._by_key = by_key
-        is_taken_sql = _IS_ADVISORY_LOCKED if advisory else "false"
-        self._sql = with_schema(f"select q.id, q.key, q.attempt, {is_taken_sql} {_FROM_DUE}", host.settings.schema)
+    def __init__(self, group: QueueGroup, key_shards: ShardMembership | None) -> None:
+        self._host = group.host
+        self._group = group
+        self._key_shards = key_shards
+        # Whether rows wait for the earlier ones of their key.
+        self._by_key = key_shards is not None or group.subscription.ordered_by is not None
+        is_taken_sql = "false" if group.sql.uses_leases else _IS_ADVISORY_LOCKED
+        self._sql = with_schema(
+            f"select q.id, q.key, q.attempt, {is_taken_sql} {_FROM_DUE}", group.host.settings.schema
+        )
 
     async def due_rows(self, skipped_keys: Collection[str]) -> Sequence[DueRow]:
         """Return the due rows that a claim could take, except those of the keys in `skipped_keys`.
@@ -62,7 +61,8 @@ class DueMessages:
         A count comes first, because the counts of several queues share one statement. So an empty queue costs no query
         of its own.
         """
-        consumer, shards = self._consumer_and_shards()
+        consumer = self._group.consumer
+        shards = ALL_SHARDS if self._key_shards is None else self._key_shards.claimable
         waiting, delayed, _ = await self._host.upkeep.measure_depth(consumer, 1)
         if not waiting and not delayed:
             return []

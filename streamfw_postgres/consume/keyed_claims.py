@@ -28,9 +28,9 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .claim_requests import BatchedClaims, ClaimRequest, Record
 from .deliveries import PostgresDelivery
+from .group import QueueGroup
 from .keyed_starts import ClaimReport, KeyedCursors
 from .shards import ShardMembership
-from .statements import Statements
 
 # A key becomes hot with this many in-flight messages.
 HOT_KEY_ROWS = 50
@@ -43,28 +43,24 @@ class KeyedClaims:
     """Sends the claims and ticks of one source, for its `Claimer`, and chooses the keys to skip."""
 
     def __init__(
-        self,
-        connection: DedicatedConnection,
-        statements: Statements,
-        in_flight: OpenRows[PostgresDelivery],
-        cursors: KeyedCursors,
-        shards: ShardMembership,
+        self, group: QueueGroup, in_flight: OpenRows[PostgresDelivery], cursors: KeyedCursors, shards: ShardMembership
     ) -> None:
-        self._connection = connection
-        self._sql = statements
+        self._connection: DedicatedConnection = group.claim_connection
+        self._sql = group.sql
         self._in_flight = in_flight
         self._cursors = cursors
         self._shards = shards
+        self._member_row = shards.row
         self._hot_keys: set[str] = set()
         self._locked_keys: set[str] = set()  # another transaction has locked one of their rows; cleared by each tick
         self._next_hold_end_at = 0.0  # monotonic time before which expired holds are not ended
-        self.has_turns = False
+        self.has_turns = group.is_fair
         """True if the queue is fair, or has had rows from a time when it was."""
 
     @property
     def member_token(self) -> int:
         """The token of the member that claims. It changes when the shards are lost."""
-        return self._shards.token
+        return self._member_row.token
 
     async def claim_rows(
         self, request: ClaimRequest, rows_to_skip: Mapping[int, str | None], batched: BatchedClaims | None
@@ -78,7 +74,8 @@ class KeyedClaims:
             if key is not None and count >= (COOL_KEY_ROWS if key in self._hot_keys else HOT_KEY_ROWS)
         }
         skipped_keys = self._hot_keys | self._locked_keys | {key for key in rows_to_skip.values() if key is not None}
-        consumer, member = self._shards.member
+        consumer = self._member_row.consumer
+        member = self._member_row.token
         shards = self._shards.claimable
         # Try to share a statement with other queues. The cursors then stay where they are, and remain valid for their
         # old snapshot.
@@ -86,7 +83,7 @@ class KeyedClaims:
             batched_rows = await batched.claim(
                 ClaimRequest(consumer, *request[1:5], self._in_flight.tokens(), shards, member)
             )
-            if self._shards.token != member:  # the shards were lost meanwhile
+            if self._member_row.token != member:  # the shards were lost meanwhile
                 return [], False
             if batched_rows is not None:
                 self._cursors.last_was_full = len(batched_rows) == limit
@@ -105,8 +102,8 @@ class KeyedClaims:
         keyed_values = (self._in_flight.tokens(), shards, member, list(skipped_keys), self._cursors.snapshot)
         rows = await self._connection.fetch(self._sql.claim_ordered, *plain_values, *keyed_values)
         report = _decode_report(rows.pop()[5])  # the last row is no message, and has the report in its sixth column
-        if not report.member or self._shards.token != member:  # all shards were lost, and others may have these rows
-            return [], False
+        if not report.member or self._member_row.token != member:
+            return [], False  # all shards were lost, and others may have these rows
         is_full = len(rows) + len(report.skipped) == limit
         self._cursors.after_claim(report, [(row[3], row[0]) for row in rows], is_full)  # (priority, id)
         self._locked_keys.update(key for _, _, key in report.skipped if key is not None)
@@ -125,7 +122,7 @@ class KeyedClaims:
     async def send_tick(self, connection: DedicatedConnection, sql: str) -> asyncpg.Record:
         """Send the statement of a tick for our shards, without the hot keys."""
         return await connection.row(
-            sql, self._shards.consumer, self._in_flight.tokens(), self._shards.claimable, list(self._hot_keys)
+            sql, self._member_row.consumer, self._in_flight.tokens(), self._shards.claimable, list(self._hot_keys)
         )
 
     async def apply_tick(
@@ -141,7 +138,7 @@ class KeyedClaims:
         if has_expired_hold and time.monotonic() >= self._next_hold_end_at:
             self._next_hold_end_at = time.monotonic() + _MAX_HOLD_OVERRUN_SECONDS
             self._cursors.clear()
-            await self._connection.count(self._sql.end_holds, self._shards.consumer, self._shards.claimable)
+            await self._connection.count(self._sql.end_holds, self._member_row.consumer, self._shards.claimable)
         self._cursors.newest_id = newest_id or self._cursors.newest_id
         return should_claim or has_expired_hold
 

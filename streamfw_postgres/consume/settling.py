@@ -11,9 +11,9 @@ key: a row of ``held_key`` stops the key until the retry is due.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Collection, Mapping, Sequence
+from typing import Protocol
 
-from streamfw.broker import Subscription
 from streamfw.brokerkit.ages import due_since
 from streamfw.brokerkit.leases.rows import RowId, Version
 from streamfw.brokerkit.leases.table import BACK, DEAD, FailureType, RowUpdate, dead_letter_headers_of, retry_headers
@@ -25,51 +25,65 @@ from streamfw_postgres.schema import headers
 from streamfw_postgres.sessions.dedicated import Cut, DedicatedConnection
 
 from .deliveries import PostgresDelivery
-from .maintenance import SourceMaintenance
-from .statements import Statements
+from .group import QueueGroup
+from .member_row import MemberKey
 
-__all__ = ["LOCK_TIMEOUT", "MessageTable"]
+__all__ = ["MessageTable"]
 
-LOCK_TIMEOUT = 1.0
-"""Seconds that a settlement waits for a row that another session has locked.
 
-After that, the other rows are settled without it.
-"""
+class BatchedAcks(Protocol):
+    """A queue whose acknowledgements can be sent together with claims. `BatchedQueue` implements it."""
+
+    takes_acks: bool
+    """Whether the source has decided to batch its next acknowledgements."""
+
+    def acknowledge(self, rows: Sequence[PostgresDelivery], fence: tuple[int, ...]) -> Awaitable[int | None]:
+        """Delete the rows, and return how many were deleted. Return None if the caller must do that itself."""
 
 
 class MessageTable:
-    """The `TableStatements` of one source. `connection` settles, and `claim_connection` reads large bodies.
+    """The `TableStatements` of one source. `lease` is in seconds.
 
-    `member` has the consumer id and the token of an ordered source, which each settlement checks.
+    - `connection`: takes the place of both connections of the group.
+    - `batched`: sends acknowledgements together with claims, while the source has no backlog.
+    - `key_holder`: see `record_key_holder`.
     """
 
     log = logging.getLogger("streamfw.postgres")
 
     def __init__(
         self,
-        connection: DedicatedConnection,
-        claim_connection: DedicatedConnection,
-        maintenance: SourceMaintenance,
-        statements: Statements,
-        subscription: Subscription,
+        group: QueueGroup,
         lease: float,
+        *,
+        connection: DedicatedConnection | None = None,
+        batched: BatchedAcks | None = None,
+        key_holder: MemberKey | None = None,
     ) -> None:
-        self._connection = connection
-        self._claim_connection = claim_connection
-        self._maintenance = maintenance
-        self._sql = statements
+        self._connection = connection or group.settle_connection
+        self._claim_connection = connection or group.claim_connection  # reads large bodies
+        self._maintenance = group.host.upkeep
+        self._sql = group.sql
+        self._group = group.subscription.group
+        self._dead_letter = group.subscription.dead_letter
         self._lease = lease
-        maintenance.connection.register_lease(lease)  # the renewal session adapts its timeouts to it
-        self._group = subscription.group
-        self._dead_letter = subscription.dead_letter
-        self.member: tuple[int, int] | None = None
-        self.holder: tuple[int, int] | None = None
-        """The first arguments of `Statements.release_and_hold`, for a source that holds keys."""
-        self.batched_ack: Callable[[Sequence[PostgresDelivery], tuple[int, ...]], Awaitable[int | None]] | None = None
-        """Sends acknowledgements together with claims, while the source has no backlog.
+        self._batched = batched
+        self._key_holder = key_holder
+        self._member: MemberKey | None = None  # see `record_membership`
+        self._maintenance.connection.register_lease(lease)  # the renewal session adapts its timeouts to it
 
-        It returns None if it cannot.
-        """
+    def record_membership(self, member: MemberKey) -> None:
+        """Let each settlement check from now on that this member still exists, and hold keys in its name."""
+        self._member = member
+        self._key_holder = member
+
+    def record_key_holder(self, holder: MemberKey) -> None:
+        """Hold the keys of released retries from now on. `holder` is for `Statements.release_and_hold`."""
+        self._key_holder = holder
+
+    def fence(self) -> tuple[int, ...]:
+        """Return the last arguments of a statement that settles rows: the member's key, or none without a member."""
+        return self._member or ()
 
     async def renew(self, rows: Sequence[PostgresDelivery]) -> Collection[RowId]:
         return await self._maintenance.renew(rows, self._lease)
@@ -102,19 +116,21 @@ class MessageTable:
 
     async def acknowledge(self, rows: Sequence[PostgresDelivery]) -> int:
         """Delete acknowledged rows, if possible together with a claim. Return how many were still ours."""
-        if self.batched_ack is not None and (count := await self.batched_ack(rows, self.member or ())) is not None:
-            return count
-        if self.member is None:
+        if self._batched is not None and self._batched.takes_acks:
+            count = await self._batched.acknowledge(rows, self._member or ())
+            if count is not None:
+                return count
+        if self._member is None:
             return await self._connection.count(self._sql.ack, *_ids_and_tokens(rows))
-        return await self._connection.count(self._sql.ack_ordered, *_ids_and_tokens(rows), *self.member)
+        return await self._connection.count(self._sql.ack_ordered, *_ids_and_tokens(rows), *self._member)
 
     async def write(
         self, updates: Sequence[RowUpdate[PostgresDelivery]], timeout: float | None = None
     ) -> Collection[RowId]:
         """Store the outcomes of rows, and return the ids of those that were still ours."""
         written: set[int] = set()
-        if self.holder is not None and (released := [update for update in updates if update.outcome is RELEASE]):
-            written |= await self._release_and_hold(self.holder, released, timeout)
+        if self._key_holder is not None and (released := [update for update in updates if update.outcome is RELEASE]):
+            written |= await self._release_and_hold(self._key_holder, released, timeout)
             updates = [update for update in updates if update.outcome is not RELEASE]
         if updates:
             written |= await self._write_outcomes(updates, timeout)
@@ -127,7 +143,7 @@ class MessageTable:
         return written
 
     async def _release_and_hold(
-        self, holder: tuple[int, int], updates: Sequence[RowUpdate[PostgresDelivery]], timeout: float | None
+        self, holder: MemberKey, updates: Sequence[RowUpdate[PostgresDelivery]], timeout: float | None
     ) -> set[int]:
         """Release rows, and hold the keys of those that have a delay. Return the ids of the rows that were ours."""
         rows = [
@@ -148,9 +164,9 @@ class MessageTable:
             (update.row.id, update.row.claim.token, update.action, _delay_value(update), self.headers_column(update))
             for update in updates
         ]
-        sql = self._sql.settle_others if self.member is None else self._sql.settle_others_ordered
+        sql = self._sql.settle_others if self._member is None else self._sql.settle_others_ordered
         columns = zip(*rows, strict=True)
-        return set(await self._connection.value(sql, *columns, self._dead_letter, *self.member or (), timeout=timeout))
+        return set(await self._connection.value(sql, *columns, self._dead_letter, *self.fence(), timeout=timeout))
 
     def headers_column(self, ending: RowUpdate[PostgresDelivery]) -> bytes | None:
         """Return a row's value for the parameter $5 of `SETTLE_OTHERS`.

@@ -21,6 +21,9 @@ row until it commits, so a member cannot end during a claim.
 A *permit* is the right to run one handler under a `Limit`. Permits are divided in the same way. A member that has too
 many gives up those that it does not need any more. So the limit holds at every moment, also while members come and go.
 If the member is killed, its permits are free when its row expires.
+
+This module has the two tasks. `MemberRow` sends the statements for the row, and `OwnedShards` and `PermitShare` do the
+arithmetic.
 """
 
 from __future__ import annotations
@@ -29,151 +32,128 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from typing import Protocol
 
 from streamfw.brokerkit.leases.heartbeat import keep_leaving, keep_renewing
-from streamfw.brokerkit.leases.rows import OpenRows, new_token
+from streamfw.brokerkit.leases.rows import OpenRows, RowId
+from streamfw.brokerkit.leases.source import SourceSettings
 from streamfw.brokerkit.leases.term import RENEW_AFTER, VALID_FOR, renewal_retry_delay
 from streamfw.brokerkit.trouble import Trouble
-from streamfw.contracts.limits import Permits
 from streamfw.contracts.supervisor import StepResult, Supervisor, sleep_or_wake
 from streamfw.errors import BrokerError
-from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .deliveries import PostgresDelivery
-from .maintenance import SourceMaintenance
-from .statements import Statements
+from .group import QueueGroup
+from .member_row import MemberRow, NoShare, Share
+from .shares import OwnedShards, PermitShare
 
 log = logging.getLogger("streamfw.postgres")
-_MIN_RENEWAL_GAP_SECONDS = 0.02  # between two exchanges with the server
-_DRAINING_RENEWAL_GAP_SECONDS = 0.25  # the longest gap while a member that will stay away still has rows
+# The shortest time between two renewals. Each change notifies all members, so requests to renew come in bursts.
+_MIN_RENEWAL_GAP_SECONDS = 0.02
+# The longest time between two rounds after `leave_temporarily`, because only a round notices that the last row is done.
+_DRAINING_RENEWAL_GAP_SECONDS = 0.25
+
+
+class MemberSource(Protocol):
+    """The source that a membership belongs to."""
+
+    in_flight: OpenRows[PostgresDelivery]
+
+    def on_share_gained(self) -> None:
+        """Claim, because there are new shards or permits."""
+
+    def on_share_lost(self) -> None:
+        """Handle the loss of all shards and permits."""
+
+    async def release_unstarted(self, ids: set[RowId]) -> None:
+        """Release those of these rows whose handlers do not run."""
+
+    def notify_others(self) -> None:
+        """Notify the other members, so that they check their shares."""
 
 
 class ShardMembership:
     """The shards and permits of one source. Sets of shards are integers with one bit for each.
 
-    - `lease`, `poll`: in seconds.
-    - `owns_keys`: each key belongs to one process. Otherwise only permits are shared.
-    - `address`: the number of the connection that notifications about its keys go to, or 0; see ``07_wakes.sql``.
-    - `on_gained`: called when there are new shards.
-    - `on_lost`: called when all shards are lost, with all rows that are in flight.
-    - `release_rows`: releases those of the rows with these ids whose handlers do not run.
-    - `notify_members`: notifies the other members, so that they check their shares.
+    With `owns_keys`, each key belongs to one process. Otherwise only permits are divided. `tasks` owns the two tasks.
     """
 
     def __init__(
-        self,
-        connection: DedicatedConnection,
-        maintenance: SourceMaintenance,
-        statements: Statements,
-        in_flight: OpenRows[PostgresDelivery],
-        consumer: int,
-        lease: float,
-        poll: float,
-        owns_keys: bool,
-        address: int,
-        permits: Permits | None,
-        on_gained: Callable[[], None],
-        on_lost: Callable[[], None],
-        release_rows: Callable[[set[int]], Awaitable[None]],
-        notify_members: Callable[[], None],
+        self, source: MemberSource, group: QueueGroup, settings: SourceSettings, tasks: Supervisor, *, owns_keys: bool
     ) -> None:
-        self._connection = connection
-        self._maintenance = maintenance
-        self._sql = statements
-        self._in_flight = in_flight
-        self._lease = lease
-        self._poll = poll
-        self.owns_keys = owns_keys
-        self._permits = permits if permits is not None and permits.total is not None else None
-        self._allowed_permits = 0  # how many this member may use now
-        self._fair_permits = 0  # its fair share of the permits
-        self._set_permits(0, 0)
-        self._on_gained = on_gained
-        self._on_lost = on_lost
-        self._release_rows = release_rows
-        self._notify_members = notify_members
-        self.consumer = consumer  # the id of the group
-        self.token = 0  # of our row in the table ``member``; 0 while we are no member
-        self._address = address
-        self._requested_token = self._new_token()  # the token of our row until a reply says that it exists
-        self._former_token = 0  # of a former row, which a renewal without a reply may have kept alive; or 0
-        self._has_left = False  # `leave` has succeeded
-        self._rejoin_at = 0.0  # by the loop's clock, after `leave_temporarily`; 0 while it takes part
-        self.claim_lock = asyncio.Lock()
-        """Held by a claim, from reading `claimable` until the subscriber gets its rows, and while rows are released."""
+        self._source = source
+        self._in_flight = source.in_flight
+        self._group = group
+        self._lease = settings.lease
+        self._poll = settings.poll
+        self._tasks = tasks.child()
+        self._owns_keys = owns_keys
         self.trouble = Trouble(log, "renewing this process's share of a subscription")
-        self._owned = 0  # the shards that the server has given us, also the leaving ones
-        self._fair_shard_count = 0  # how many shards we should have
-        self._leaving: dict[int, set[int]] = {}  # by each shard that we are giving up: the ids of its in-flight rows
+        self.claim_lock = asyncio.Lock()
+        """Held by a claim, from reading `claimable` until the subscriber gets its rows, and while rows are released.
+
+        So a shard cannot begin to leave while a claim brings further rows of it.
+        """
+
+        address = group.host.address if owns_keys else 0
+        self.row = MemberRow(group.host.upkeep, group.consumer, settings.lease, address)
+        self._shards = OwnedShards()
+        self._permits = PermitShare(group.subscription.permits)
         self._valid_until = 0.0  # when the shards expire by our clock
-        self._renew_at = 0.0  # by the loop's clock
+        self._rejoin_at: float | None = None  # by the loop's clock; only after `leave_temporarily`
+        self._has_left = False  # `leave` has succeeded
+
+        # The timing of the two tasks, by the loop's clock.
+        self._renew_at = 0.0
+        self._earliest_renewal_at = 0.0
         self._renew_now = asyncio.Event()
         self._renewed = asyncio.Event()  # wakes the task that hands shards over
-        self._handover_delay = 0.0  # seconds between two rounds of that task; doubles up to the poll
-        self._earliest_renewal_at = 0.0  # by the loop's clock
-        self._tasks = Supervisor()  # replaced in `start`
-
-    def _new_token(self) -> int:
-        """Return a token for a new row in the table ``member``.
-
-        With an `address`, the token is negative and has the address in its upper half. The server can then notify just
-        the connection that owns a key.
-        """
-        return -(self._address << 32 | new_token() >> 30) if self._address else new_token()
+        self._handover_delay = 0.0  # seconds between two rounds of that task
 
     @property
     def claimable(self) -> int:
         """The shards to claim from, one bit each. 0: none."""
-        if not self.token or time.monotonic() >= self._valid_until:  # health calls this from a thread without a loop
+        # Not the loop's clock, because health calls this from a thread without a loop.
+        if not self.row.token or time.monotonic() >= self._valid_until:
             return 0
-        return self._owned & ~_bit_mask(self._leaving)
+        return self._shards.mask_without(self._shards.leaving)
 
     @property
     def may_claim(self) -> bool:
-        """Whether this source may claim."""
-        if self._rejoin_at:
+        """Whether this source may claim: it takes part, and has the shards and permits that it needs."""
+        if self._rejoin_at is not None:
             return False
-        return bool(self.claimable or not self.owns_keys) and (self._permits is None or self._allowed_permits > 0)
-
-    def _set_permits(self, allowed: int, fair_share: int) -> None:
-        """Use at most `allowed` permits, and not more than is fair. The remainder is given up soon."""
-        self._allowed_permits = min(allowed, fair_share)
-        self._fair_permits = fair_share
-        if self._permits is not None:
-            self._permits.allow(self._allowed_permits)
+        if self._owns_keys and not self.claimable:
+            return False
+        return self._permits.allows_handlers
 
     @property
     def valid_until(self) -> float:
         """When the shards are lost by our clock. Infinite while there are none."""
-        return self._valid_until if self.token else math.inf
+        return self._valid_until if self.row.token else math.inf
 
-    @property
-    def member(self) -> tuple[int, int]:
-        """The consumer's id and the token, which statements check."""
-        return self.consumer, self.token
-
-    def start(self, owner: Supervisor) -> None:
+    def start(self) -> None:
         """Start the two tasks: one renews the membership, and one hands shards over."""
-        tasks = owner.child()
-        self._tasks = tasks
-        keep_renewing(tasks, "shards", self._renewal_round, self._lease, self.trouble, self._renew_now)
-        handover = Trouble(log, "handing a part of a subscription over to another process")
-        retry_delay = renewal_retry_delay(self._lease)
-        tasks.repeat(
+        keep_renewing(self._tasks, "shards", self._renewal_round, self._lease, self.trouble, self._renew_now)
+        self._tasks.repeat(
             "handing shards over",
             self._handover_round,
-            first=math.inf,
-            retry=retry_delay,
+            first=math.inf,  # only a renewal can show a surplus, and it wakes this task
+            retry=renewal_retry_delay(self._lease),
             wake=self._renewed,
-            trouble=handover,
+            trouble=Trouble(log, "handing a part of a subscription over to another process"),
         )
 
     def renew_soon(self) -> None:
         """Renew soon, because there may be more or fewer members."""
         self._renew_at = 0.0
         self._renew_now.set()
+
+    def follow_group(self) -> None:
+        """Renew soon, under the id that the group has since it was registered again."""
+        self.row.consumer = self._group.consumer
+        self.renew_soon()
 
     def leave_temporarily(self, seconds: float) -> None:
         """Release the rows that do not run, and end the membership when none is left. Join again after `seconds`."""
@@ -182,12 +162,9 @@ class ShardMembership:
 
     def lose_all(self) -> None:
         """Record that all shards and permits are lost. The next renewal joins with a new token."""
-        self.token = 0
-        self._owned = 0
-        self._former_token = self._requested_token
-        self._requested_token = self._new_token()
-        self._leaving.clear()
-        self._set_permits(0, 0)
+        self.row.give_up()
+        self._shards.clear()
+        self._permits.record_grant(0, 0)
         self.renew_soon()
 
     async def close(self) -> None:
@@ -196,12 +173,7 @@ class ShardMembership:
 
     async def leave(self, timeout: float) -> None:
         """Give up all shards. Raises `BrokerError`."""
-        token = self.token or self._requested_token
-        self.token = 0
-        tokens = [token, self._former_token] if self._former_token else [token]
-        await asyncio.gather(
-            *(self._maintenance.remove_member(self.consumer, member_token, timeout) for member_token in tokens)
-        )
+        await self.row.remove(timeout)
         self._has_left = True
 
     def leave_later(self, tasks: Supervisor) -> None:
@@ -211,7 +183,7 @@ class ShardMembership:
 
     async def _leave_and_notify(self) -> None:
         await self.leave(self._lease / 4)
-        self._notify_members()
+        self._source.notify_others()
 
     # -- renewing
 
@@ -219,18 +191,20 @@ class ShardMembership:
         """Renew once, or end the membership after `leave_temporarily`. Return the seconds until the next round."""
         loop = asyncio.get_running_loop()
         await sleep_or_wake(self._earliest_renewal_at - loop.time())
-        self._renew_now.clear()
-        if 0 < self._rejoin_at <= loop.time():  # the time of `leave_temporarily` is over
-            self._rejoin_at = 0.0
-            if self.token:
-                self._on_gained()
-        # We are leaving, and the last row is finished.
-        if self._rejoin_at and not self._in_flight.rows and not self.claim_lock.locked():
+        self._renew_now.clear()  # this round serves the requests that have come during the sleep
+
+        if self._rejoin_at is not None and self._rejoin_at <= loop.time():
+            self._rejoin_at = None
+            if self.row.token:  # we have never left, so the renewal will report no gain
+                self._source.on_share_gained()
+        # A running claim may still bring rows.
+        if self._rejoin_at is not None and not self._in_flight.rows and not self.claim_lock.locked():
             await self._end_membership()
             return self._rejoin_at - loop.time()
-        await self._renew_and_rebalance()
-        if self._rejoin_at:
-            self._renew_at = min(self._renew_at, loop.time() + _DRAINING_RENEWAL_GAP_SECONDS)
+
+        await self._renew()
+        if self._rejoin_at is not None:
+            self._renew_by(loop.time() + _DRAINING_RENEWAL_GAP_SECONDS)
         self._handover_delay = _MIN_RENEWAL_GAP_SECONDS
         self._renewed.set()
         await self._remove_former_row()
@@ -238,137 +212,107 @@ class ShardMembership:
         return self._renew_at - loop.time()
 
     async def _end_membership(self) -> None:
-        if self.token:
+        if self.row.token:
             self.lose_all()
             await self._remove_former_row()
-            self._notify_members()
+            self._source.notify_others()
 
-    async def _renew_and_rebalance(self) -> None:
+    async def _renew(self) -> None:
         """Renew our row, give up the leaving shards that have no rows in flight, and take free shards and permits."""
-        loop = asyncio.get_running_loop()
-        emptied = self._emptied_shards()
-        kept_shards = self._owned & ~_bit_mask(emptied)
-        old_token = self.token
-        sent_at = loop.time()
-        token = old_token or self._requested_token
-        self._renew_at = self._maintenance.next_aligned_time(sent_at, RENEW_AFTER * self._lease)
-        total_permits = None
-        kept_permits = 0
-        if self._permits is not None:
-            total_permits = self._permits.total
-            kept_permits = max(self._permits.in_use, self._fair_permits)
-        reply = await self._maintenance.renew_member(
-            self._lease, self.consumer, token, self._lease, kept_shards, total_permits, kept_permits
-        )
-        if self.token != old_token:  # it was lost by our clock meanwhile
+        emptied = self._shards.emptied(self._in_flight.rows)
+        kept_shards = self._shards.mask_without(emptied)
+        kept_permits = self._permits.count_to_keep()
+        old_token = self.row.token
+        sent_at = asyncio.get_running_loop().time()
+        # Set before the request, so that a `renew_soon` during it counts. The renewals of all sources are aligned, so
+        # that they share one statement.
+        self._renew_at = self._group.host.upkeep.next_aligned_time(sent_at, RENEW_AFTER * self._lease)
+
+        share = await self.row.renew(kept_shards, self._permits.total, kept_permits)
+        if self.row.token != old_token:  # the shards have expired by our clock meanwhile, and their rows are lost
             return
-        if reply is None:  # the group was removed; a group of this name exists again when a subscriber opens it
-            self._renew_at = sent_at + self._poll
-            return
-        # `owned` is a set of shards, `allowed` a number of permits, and `next_expiry_in` the seconds until another
-        # member expires.
-        owned, fair_shard_count, allowed, fair_permits, next_expiry_in = reply[:5]
-        if fair_shard_count is None:  # others have our shards, or a process with an older release has all of them
-            self._renew_at = sent_at + self._poll
-            if old_token:
+        was_member = bool(old_token)
+        if isinstance(share, NoShare):
+            self._renew_at = sent_at + self._poll  # the group may be registered again, or the other process may end
+            if share is NoShare.EXCLUDED and was_member:
                 self.lose_all()
-                self._on_lost()
+                self._source.on_share_lost()
             return
-        # New shards, more permits, or shards that had expired by our clock and are valid again.
-        has_gained = (
-            owned & ~kept_shards or allowed > self._allowed_permits or (owned and time.monotonic() >= self._valid_until)
-        )
-        has_returned_permits = allowed < kept_permits and old_token
-        self._set_permits(allowed, fair_permits)
-        for shard in emptied:
-            del self._leaving[shard]
-        self._owned = owned
+
+        has_gained = self._is_gain(share, kept_shards)
+        self._permits.record_grant(share.permits, share.fair_permits)
+        self._shards.record_renewal(share.shards, share.fair_shard_count, given_up=emptied)
         self._valid_until = sent_at + VALID_FOR * self._lease
-        self.token = token
+        self.row.confirm()
+
         if has_gained:
-            self._on_gained()
-        if emptied or has_returned_permits or not old_token:  # we have freed something, or have just joined
-            self._notify_members()
-        self._fair_shard_count = fair_shard_count
-        self._plan_next_renewal(
-            sent_at, owned.bit_count() != fair_shard_count or allowed != fair_permits, next_expiry_in
-        )
-        self._cancel_needless_leaving()
+            self._source.on_share_gained()
+        # The others can take the shards that we have freed. If we are new or lack permits, they must hand some over.
+        if emptied or not was_member or share.permits < kept_permits:
+            self._source.notify_others()
+        self._plan_next_renewal(share, sent_at)
+        if self._shards.cancel_needless_leaving():
+            self._source.on_share_gained()
+
+    def _is_gain(self, share: Share, kept_shards: int) -> bool:
+        """Return whether a share that is not recorded yet lets the source claim rows that it could not claim before."""
+        has_new_shards = bool(share.shards & ~kept_shards)
+        has_more_permits = share.permits > self._permits.allowed
+        # The reply is late, but has come before `lose_all`. Claims have stopped since the expiry.
+        is_valid_again = bool(share.shards) and time.monotonic() >= self._valid_until
+        return has_new_shards or has_more_permits or is_valid_again
+
+    def _plan_next_renewal(self, share: Share, sent_at: float) -> None:
+        """Renew earlier than usual if our share may change without a notification."""
+        # A member that has died notifies nobody, so look half a poll after its row would expire.
+        if share.next_expiry_in is not None:
+            self._renew_by(sent_at + max(share.next_expiry_in, 0.0) + self._poll / 2)
+        # A handover is under way, to us or from us.
+        if share.shards.bit_count() != share.fair_shard_count or share.permits != share.fair_permits:
+            self._renew_by(sent_at + self._poll)
+
+    def _renew_by(self, latest: float) -> None:
+        self._renew_at = min(self._renew_at, latest)
 
     async def _remove_former_row(self) -> None:
-        """Free the shards of a row that we have given up. After a failure, the next renewal tries again."""
-        if token := self._former_token:
-            with suppress(BrokerError):
-                await self._maintenance.remove_member(self.consumer, token, self._lease / 4)
-                if token == self._former_token:
-                    self._former_token = 0
-                self.renew_soon()
+        """Free the shards of a row that we have given up. After a failure, the next round tries again."""
+        with suppress(BrokerError):
+            if await self.row.remove_former():
+                self.renew_soon()  # to take those shards
 
-    def _plan_next_renewal(self, sent_at: float, is_unfair: bool, next_expiry_in: float | None) -> None:
-        """Renew earlier than usual: when another member may have expired, or soon if the shares are not fair yet."""
-        if next_expiry_in is not None:
-            self._renew_at = min(self._renew_at, sent_at + max(next_expiry_in, 0.0) + self._poll / 2)
-        if is_unfair:
-            self._renew_at = min(self._renew_at, sent_at + self._poll)
-
-    # -- giving up
+    # -- handing over
 
     async def _handover_round(self) -> StepResult:
-        """Choose the shards to give up, and release their rows. Return the seconds until the next round."""
-        if self._surplus_shard_count() > 0:
+        """Choose the shards to give up, and release their rows. Return the seconds until the next round.
+
+        The rounds go on while shards are leaving, because a running row may end or become a retry that waits. Most
+        handlers end soon, so the delay starts short, and doubles up to the poll.
+        """
+        if self._shards.surplus > 0:
             async with self.claim_lock:
-                await self._choose_leaving_shards()
-        await self._release_unwanted_rows()
-        if self._emptied_shards():
-            self.renew_soon()
-        self._handover_delay = min(2 * self._handover_delay, self._poll)
-        return self._handover_delay if self._leaving else math.inf
-
-    def _surplus_shard_count(self) -> int:
-        """Return how many more shards we have to give up. A negative number: so many are missing."""
-        return self._owned.bit_count() - len(self._leaving) - self._fair_shard_count
-
-    def _emptied_shards(self) -> list[int]:
-        """Return the shards that we are giving up and that have no rows in flight."""
-        in_flight_ids = {row.id for row in self._in_flight.rows.values()}
-        return [shard for shard, ids in self._leaving.items() if in_flight_ids.isdisjoint(ids)]
-
-    def _cancel_needless_leaving(self) -> None:
-        """Keep some leaving shards after all, if there are fewer members again."""
-        surplus = self._surplus_shard_count()
-        if surplus < 0 and self._leaving:
-            for shard in list(self._leaving)[:-surplus]:
-                del self._leaving[shard]
-            self._on_gained()
-
-    async def _release_unwanted_rows(self) -> None:
-        """Release the rows that others can start. This is repeated, because a running one may become a retry."""
+                self._shards.choose_leaving(await self._read_shards_of_rows())
         if self._unwanted_row_ids():
             async with self.claim_lock:
-                await self._release_rows(self._unwanted_row_ids())
+                # Ask again, because the claim that had the lock may have brought rows.
+                await self._source.release_unstarted(self._unwanted_row_ids())
+        if self._shards.emptied(self._in_flight.rows):
+            self.renew_soon()  # only a renewal gives them up
 
-    def _unwanted_row_ids(self) -> set[int]:
+        self._handover_delay = min(2 * self._handover_delay, self._poll)
+        return self._handover_delay if self._shards.leaving else math.inf
+
+    async def _read_shards_of_rows(self) -> dict[int, set[RowId]]:
+        """Return the ids of the rows in flight by their shard. Only the server has the hash function of the keys."""
+        ids_by_shard: dict[int, set[RowId]] = {}
+        if self._owns_keys and self._in_flight.rows:
+            records = await self._group.settle_connection.fetch(self._group.sql.shards_of, list(self._in_flight.rows))
+            for row_id, shard in records:
+                ids_by_shard.setdefault(shard, set()).add(row_id)
+        return ids_by_shard
+
+    def _unwanted_row_ids(self) -> set[RowId]:
         """Return the ids of the in-flight rows that other members should have."""
-        in_flight_ids = {row.id for row in self._in_flight.rows.values()}
+        in_flight_ids = set(self._in_flight.rows)
         if not self.may_claim:
             return in_flight_ids
-        return in_flight_ids & set().union(*self._leaving.values())
-
-    async def _choose_leaving_shards(self) -> None:
-        """Choose the surplus shards, with a proportional part of the in-flight rows."""
-        ids_by_shard: dict[int, set[int]] = {}
-        row_ids = list(self._in_flight.rows) if self.owns_keys else []
-        if row_ids:
-            for row_id, shard in await self._connection.fetch(self._sql.shards_of, row_ids):
-                ids_by_shard.setdefault(shard, set()).add(row_id)
-        claimable = self._owned & ~_bit_mask(self._leaving)
-        candidates = [shard for shard in range(claimable.bit_length()) if claimable >> shard & 1]
-        candidates.sort(key=lambda shard: len(ids_by_shard.get(shard, ())))
-        count = self._surplus_shard_count()  # a renewal may have changed the share meanwhile
-        for n in range(min(count, len(candidates))):
-            shard = candidates[n * len(candidates) // count]  # evenly spaced, from the emptiest shard to the fullest
-            self._leaving[shard] = ids_by_shard.get(shard, set())
-
-
-def _bit_mask(shards: dict[int, set[int]] | list[int]) -> int:
-    return sum(1 << shard for shard in shards)
+        return in_flight_ids & set().union(*self._shards.leaving.values())

@@ -13,8 +13,8 @@ round trip per message. One statement then deletes that row and inserts its mark
 for a handler that has a duplicate of that message, so the statement waits only briefly for locks. Unless the mark is
 new, the chained transaction is rolled back, and the message begins its own.
 
-A *script* is a list of statements that are sent in one round trip. The base class `PooledTransaction` has the
-connection (`link`) and the steps that need no queue.
+A *script* is a list of statements that are sent in one round trip. The base classes have the connection (`link`) and
+the steps that do not depend on the table.
 """
 
 from __future__ import annotations
@@ -27,11 +27,10 @@ from typing import Final, NamedTuple, Self, cast
 
 import asyncpg
 
-from streamfw.broker import Settlement
+from streamfw.brokerkit.leases.rows import RowId
 from streamfw.brokerkit.leases.source import TableSource
 from streamfw.contracts.store.watch import LOCK_WAIT
 from streamfw.errors import LeaseLost
-from streamfw.outcome import Ack, Outcome
 from streamfw_postgres.errors import DRIVER_ERRORS
 from streamfw_postgres.history.tables import DONE, History, delete_with_history, history_cte
 from streamfw_postgres.schema.identifiers import with_schema
@@ -41,6 +40,7 @@ from streamfw_postgres.store.scripts import Statement, run_script
 from streamfw_postgres.store.transaction import CLOSE_GUARD, PooledTransaction, Publisher, TransactionMarks
 
 from .deliveries import PostgresDelivery
+from .settling_transaction import SettlingTransaction
 from .statements import Statements
 
 __all__ = ["HandlerTransaction", "PooledTransaction", "QueueFacts", "handler_ack_sql"]
@@ -147,7 +147,7 @@ class QueueFacts(NamedTuple):
     fence: Callable[[], tuple[int, ...]]
 
 
-class HandlerTransaction(PooledTransaction):
+class HandlerTransaction(SettlingTransaction[PostgresDelivery]):
     """The transaction of a handler. It deletes the rows of its deliveries, so its commit also acknowledges them."""
 
     def __init__(
@@ -158,15 +158,8 @@ class HandlerTransaction(PooledTransaction):
         publisher: Publisher,
         deliveries: Sequence[PostgresDelivery],
     ) -> None:
-        super().__init__(pool, publisher)
-        self._source = source
+        super().__init__(source, pool, publisher, deliveries)
         self._queue = queue
-        self._deliveries = deliveries
-        self._ids: list[int] = []  # of the rows that this transaction deletes
-
-    def belongs_to(self, connection: object) -> bool:
-        """See `UnitOfWork.belongs_to`."""
-        return self._source.belongs_to(connection)
 
     async def __aenter__(self) -> Self:
         """Begin, or take over the transaction that the last commit has begun."""
@@ -196,11 +189,6 @@ class HandlerTransaction(PooledTransaction):
             deadline.cancel()
             await self._pool.release(connection)
 
-    def _mark_rows_as_held(self) -> None:
-        """Tell the source that this transaction replaces the leases of the rows, so that they are not renewed."""
-        self._ids = [delivery.id for delivery in self._deliveries]
-        self._source.in_flight.locked_ids.update(self._ids)
-
     def _ack_script(self, guarded: bool, by_ctid: bool = False) -> list[Statement]:
         """Return the statements that delete the rows of all deliveries. See `handler_ack_sql` for the arguments."""
         self._mark_rows_as_held()
@@ -208,7 +196,7 @@ class HandlerTransaction(PooledTransaction):
         return self._delete_script(self._ids, self._tokens, guarded, by_ctid)
 
     def _delete_script(
-        self, ids: list[int], tokens: list[int], guarded: bool, by_ctid: bool = False
+        self, ids: Sequence[RowId], tokens: list[int], guarded: bool, by_ctid: bool = False
     ) -> list[Statement]:
         queue = self._queue
         member = self._queue.fence()
@@ -348,19 +336,3 @@ class HandlerTransaction(PooledTransaction):
         """Roll back, and return whether rows exist that the commit would have deleted. A new transaction stays open."""
         await self.link.execute("rollback; begin; set local search_path = pg_catalog")
         return bool(await self.link.fetch(self._queue.statements.existing_ids, self._ids))
-
-    def _after_commit(self) -> None:
-        super()._after_commit()
-        self._source.record_committed(self._ids)
-
-    async def finish(self, outcome: Outcome) -> None:
-        """Commit, or roll back and settle. Raises like `PooledTransaction.finish`, and `SettleError` if a row was
-        lost."""
-        await super().finish(outcome)
-        if not isinstance(outcome, Ack):
-            for error in await self._source.settle([Settlement(delivery, outcome) for delivery in self._deliveries]):
-                raise error
-
-    def _after_end(self) -> None:
-        """Tell the source that this transaction no longer replaces the leases of the rows."""
-        self._source.in_flight.locked_ids.difference_update(self._ids)

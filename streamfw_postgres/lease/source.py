@@ -1,19 +1,27 @@
-"""The source that claims a queue's rows by lease: it writes a token and an expiry into each row, and renews the expiry
-while handlers run.
+"""`LeaseSource`: claims rows of streamfw's queue table by lease. This is the default form.
 
-`QueueSource` does most of that work. This module adds *batching*: a source that keeps up with its queue sends its
-claims and acknowledgements in one statement with the other sources of the process. A source with a backlog sends its
-own statements.
+A claim is one statement, which writes a token and an expiry into its rows and commits (`Claimer`). Until the expiry, no
+other process claims them. Nothing else holds the rows, so the source needs no session of its own, and `Renewer` must
+move the expiry forward while a handler runs. A settlement is another statement, which checks the token
+(`MessageTable`). With an order by key, each key belongs to one process (`ShardMembership`).
+
+Only this form has *batching*: a source that keeps up with its queue sends its claims and acknowledgements in one
+statement with the other sources of the process. A source with a backlog sends its own statements.
 """
 
 from __future__ import annotations
 
+from functools import partial
+
 from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.claims import Claimed
-from streamfw.brokerkit.leases.lock_waiters import LockWaiters
+from streamfw.brokerkit.leases.source import TableTraits
+from streamfw_postgres.consume.claiming import Claimer
 from streamfw_postgres.consume.deliveries import PostgresDelivery
+from streamfw_postgres.consume.group import QueueGroup
 from streamfw_postgres.consume.host import SourceHost
-from streamfw_postgres.consume.queue_source import QueueSource
+from streamfw_postgres.consume.queue_source import ClaimForm, QueueSource, has_limit_by_key
+from streamfw_postgres.consume.settling import MessageTable
 
 from .batching import BatchedQueue, Batchers
 
@@ -21,26 +29,25 @@ __all__ = ["LeaseSource"]
 
 
 class LeaseSource(QueueSource):
-    """One subscription to a queue whose rows are claimed by lease.
-
-    It uses these parts of `QueueSource`:
-    - `_claimer` sends the claims, through the batcher if its `batched` is set.
-    - `_messages` settles rows, through the batcher if its `batched_ack` is set.
-    - `_timing` estimates the queue's load, and decides when to claim.
-    - `_shards` has the shares of the keys that this process owns. It is None unless the subscriber divides its keys
-      among processes.
-    - `pump` is the subscriber's loop, which buffers deliveries and runs their handlers.
-    """
+    """One subscription to a queue whose rows are claimed by lease. `term` is the duration of a lease, in seconds."""
 
     def __init__(
-        self, connection: SourceHost, subscription: Subscription, consumer: int, lease: float, batchers: Batchers
+        self, host: SourceHost, subscription: Subscription, consumer: int, term: float, batchers: Batchers
     ) -> None:
-        super().__init__(connection, subscription, consumer, lease)
-        self._batched = BatchedQueue(batchers.ordered if self._owns_keys else batchers.unordered)
-        self.pump.on_crowded = self._on_buffer_full
-        if subscription.locks is not None:
-            # The subscriber locks keys. Rows whose key is locked, the "waiters", are left in the table.
-            self._claimer.waiters = LockWaiters(self._claimer, subscription.locks, self.in_flight)
+        group = QueueGroup(host, subscription, consumer)
+        is_ordered = subscription.ordered_by is not None
+        owns_keys = is_ordered or has_limit_by_key(subscription)
+        self._batched = BatchedQueue(batchers.ordered if owns_keys else batchers.unordered)
+        messages = MessageTable(group, term, batched=self._batched)
+        form = ClaimForm(
+            lease=term,
+            owns_keys=owns_keys,
+            messages=messages,
+            table=messages,
+            traits=TableTraits(stores_delays=is_ordered, requeues_for_room=True),
+            new_claimer=partial(Claimer, batched=self._batched, leaves_waiters=True),
+        )
+        super().__init__(group, form)
 
     @property
     def _can_batch(self) -> bool:
@@ -50,7 +57,7 @@ class LeaseSource(QueueSource):
     async def _claim(self, limit: int, max_bytes: int) -> Claimed[PostgresDelivery]:
         """Claim rows, through the batcher if possible, and decide whether the next acknowledgements are batched too."""
         should_batch = self._timing.batches_claim(self._can_batch)
-        self._claimer.batched = self._batched if should_batch else None
+        self._batched.batch_claims(should_batch)
         batched_before = self._batched.claim_count
         if self._shards is None:
             claimed = await self._claimer.claim(limit, max_bytes)
@@ -71,13 +78,6 @@ class LeaseSource(QueueSource):
         if keeps_up:
             self._timing.record_no_backlog()
         # Acknowledgements wait for the next claim only if the buffer has room for that claim, and no history is kept.
-        self._batch_acks(keeps_up and self._history is None and self.pump.has_room_after(len(claimed.deliveries)))
+        acks_may_wait = keeps_up and self._group.history is None and self.pump.has_room_after(len(claimed.deliveries))
+        self._batched.batch_acks(acks_may_wait)
         return claimed
-
-    def _batch_acks(self, should_batch: bool) -> None:
-        """Let acknowledgements wait for the next batched claim, or send them at once from now on."""
-        if should_batch:
-            self._messages.batched_ack = self._batched.batcher.acknowledge
-        elif self._messages.batched_ack is not None:
-            self._messages.batched_ack = None
-            self._batched.batcher.flush_acks()

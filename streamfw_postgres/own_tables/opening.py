@@ -24,8 +24,8 @@ from streamfw.brokerkit.own_tables.rows import TableRow
 from streamfw.brokerkit.own_tables.validation import body_columns, check_lost_columns, warn_of_missing_index
 from streamfw.errors import BrokerRefused
 from streamfw.outcome import DeadLetter
+from streamfw_postgres.consume.group import LOCK_TIMEOUT
 from streamfw_postgres.consume.host import SourceHost
-from streamfw_postgres.consume.settling import LOCK_TIMEOUT
 from streamfw_postgres.sessions.database import Database
 from streamfw_postgres.sessions.shared import SessionPool, SharedConnection
 
@@ -136,7 +136,7 @@ class OwnTables:
 
     async def open_source(self, subscription: Subscription, table: QueueTable) -> RowSource:
         """Return a source that has not been started. Raises `BrokerError`."""
-        from streamfw_postgres.advisory.locks import AdvisoryLocks
+        from streamfw_postgres.advisory.locks import LockSessionOptions
         from streamfw_postgres.rowlock.source import MIN_IDLE_TIMEOUT
 
         from .sources import OwnAdvisorySource, OwnLeaseSource, OwnLockSource
@@ -152,8 +152,8 @@ class OwnTables:
         if table.form == "rowlock":
             max_claims = max_open_claims(subscription, settings.pool_size)
             return OwnLockSource(host, subscription, own_rows, term, idle_timeout, self.sessions, max_claims)
-        locks = AdvisoryLocks(subscription, self._database.connect_direct, self.sessions, idle_timeout)
-        return OwnAdvisorySource(host, subscription, own_rows, term, locks)
+        session = LockSessionOptions(self._database.connect_direct, self.sessions, idle_timeout)
+        return OwnAdvisorySource(host, subscription, own_rows, term, session)
 
     async def _read_body_columns(self, connection: SharedConnection, sql: TableSql, decoder: object) -> dict[str, str]:
         """Return the columns of the body, with their types. Those that the handler ignores are not read."""

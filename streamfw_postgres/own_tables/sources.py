@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
+from dataclasses import replace
 from types import TracebackType
 from typing import cast
 
@@ -20,11 +21,12 @@ import asyncpg
 
 from streamfw.broker import Delivery, Subscription, UnitOfWork
 from streamfw.brokerkit.leases.rows import Claim
+from streamfw.brokerkit.leases.source import SourceSettings
 from streamfw.brokerkit.own_tables.row_locks import ClaimTransaction, RowLockSource
 from streamfw.brokerkit.own_tables.rows import OwnTableStatements, SkippedRows, TableRow
-from streamfw.brokerkit.own_tables.source import RowSource
+from streamfw.brokerkit.own_tables.source import RowSource, TableAccess
 from streamfw.errors import LeaseLost
-from streamfw_postgres.advisory.locks import AdvisoryLockedTable, AdvisoryLocks
+from streamfw_postgres.advisory.locks import AdvisoryLockedTable, AdvisoryLocks, LockSessionOptions
 from streamfw_postgres.consume.host import SourceHost
 from streamfw_postgres.rowlock.transaction import LockedTransaction
 from streamfw_postgres.sessions.shared import SessionPool
@@ -34,6 +36,15 @@ from .due_rows import DueOwnRows
 from .row_locks import HandlerLocking, SessionLocking
 from .rows import OwnRow, OwnRows
 from .transaction import RowTransaction
+
+
+def _settings_of(host: SourceHost, lease: float) -> SourceSettings:
+    return SourceSettings(lease=lease, poll=host.settings.poll, max_body=host.settings.max_body)
+
+
+def _access_to(host: SourceHost, subscription: Subscription, own_rows: OwnRows) -> TableAccess:
+    due_reader = DueOwnRows(host.scan_connection, own_rows, subscription.ordered_by is not None)
+    return TableAccess(table=own_rows.sql.table, rows=own_rows, due_reader=due_reader, failovers=own_rows.moves)
 
 
 class OwnLeaseSource(RowSource):
@@ -50,13 +61,12 @@ class OwnLeaseSource(RowSource):
         lease: float,
         rows: OwnTableStatements | None = None,
     ):
-        super().__init__(
-            host, subscription, own_rows.sql.table, rows or own_rows, lease, host.settings.poll, host.settings.max_body
-        )
+        access = _access_to(host, subscription, own_rows)
+        if rows is not None:
+            access = replace(access, rows=rows)
+        super().__init__(host, subscription, _settings_of(host, lease), access)
         self._host = host
         self._own_rows = own_rows
-        self.moves = own_rows.moves  # counts failovers
-        self._due_reader = DueOwnRows(host.scan_connection, own_rows, self._is_ordered)
 
     def transaction(self, deliveries: Sequence[Delivery]) -> AbstractAsyncContextManager[UnitOfWork]:
         """See `Source.transaction`."""
@@ -81,21 +91,17 @@ class OwnLeaseSource(RowSource):
 
 
 class _AdvisoryRows(AdvisoryLockedTable[TableRow]):
-    """Claims and settles rows under advisory locks.
+    """Claims and settles rows under advisory locks. See `OwnTableStatements`."""
 
-    See `OwnTableStatements`. `on_full` is called if no more locks may be taken.
-    """
-
-    def __init__(self, own_rows: OwnRows, locks: AdvisoryLocks, on_full: Callable[[], None]) -> None:
+    def __init__(self, own_rows: OwnRows, locks: AdvisoryLocks) -> None:
         self._on_shared_sessions = own_rows
         self._on_lock_session = own_rows.on_connection(locks.connection)
-        self._on_full = on_full
         super().__init__(self._on_lock_session, locks, acks_lost_rows=True)
 
     async def claim(self, limit: int, max_inline_bytes: int, claim: Claim, skipped: SkippedRows) -> list[TableRow]:
         async with self._locks.exclusive_for_claim() as free_locks:
             if free_locks <= 0:
-                self._on_full()
+                self._locks.holder.make_room()
                 return []
             records = await self._on_lock_session.claim_records(
                 self._lock_and_read, min(limit, free_locks), max_inline_bytes, claim, skipped
@@ -119,7 +125,7 @@ class _AdvisoryRows(AdvisoryLockedTable[TableRow]):
         keys_and_ids = (ids_or_keys, *values[6:]) if by_key else ([], *sql.id_arrays(sql.row_ids(ids_or_keys)))
         if not (records := await self._locks.connection.fetch(read_sql, *values[:5], *keys_and_ids)):
             # Another process had already settled these rows. More may be ready, so claim again.
-            self._locks.on_capacity_freed()
+            self._locks.holder.wake()
         return records
 
     async def acknowledge(self, rows: Sequence[TableRow]) -> int:
@@ -142,18 +148,19 @@ class OwnAdvisorySource(OwnLeaseSource):
     """The source in the advisory form: advisory locks on one session hold the claimed rows or their keys."""
 
     def __init__(
-        self, host: SourceHost, subscription: Subscription, own_rows: OwnRows, lease: float, locks: AdvisoryLocks
+        self, host: SourceHost, subscription: Subscription, own_rows: OwnRows, lease: float, session: LockSessionOptions
     ) -> None:
-        self._locks = locks
-        super().__init__(host, subscription, own_rows, lease, _AdvisoryRows(own_rows, locks, self._on_buffer_full))
+        self._locks = AdvisoryLocks(self, subscription, session)
+        super().__init__(host, subscription, own_rows, lease, _AdvisoryRows(own_rows, self._locks))
 
     async def start(self) -> None:
-        """See `TableSource.start`."""
-        # The callback lists the locks that rows in flight still need.
-        await self._locks.start(
-            self._owner, self, lambda: [cast(OwnRow, row).lock for row in self.in_flight.rows.values()]
-        )
+        """Open the session for the locks, and start renewing."""
+        await self._locks.start()
         await super().start()
+
+    def needed_locks(self) -> list[int | None]:
+        """See `LockHolder.needed_locks`."""
+        return [cast(OwnRow, row).lock for row in self.in_flight.rows.values()]
 
     @property
     def _must_wait(self) -> bool:
@@ -184,28 +191,15 @@ class OwnLockSource(RowLockSource):
         pool: SessionPool,
         max_claims: int,
     ) -> None:
-        settings = host.settings
-
         def new_locking(on_broken: Callable[[], None]) -> ClaimTransaction:
             if subscription.transactional:
-                return HandlerLocking(own_rows, host.pool, settings.command_timeout, on_broken)
+                return HandlerLocking(own_rows, host.pool, host.settings.command_timeout, on_broken)
             return SessionLocking(own_rows, pool, idle_timeout, on_broken)
 
-        super().__init__(
-            host,
-            subscription,
-            own_rows.sql.table,
-            own_rows,
-            lease,
-            settings.poll,
-            settings.max_body,
-            new_locking,
-            max_claims,
-        )
+        access = _access_to(host, subscription, own_rows)
+        super().__init__(host, subscription, _settings_of(host, lease), access, new_locking, max_claims)
         self.host = host
         self.settling = own_rows.settling
-        self.moves = own_rows.moves
-        self._due_reader = DueOwnRows(host.scan_connection, own_rows, self._is_ordered)
 
     def transaction(self, deliveries: Sequence[Delivery]) -> AbstractAsyncContextManager[UnitOfWork]:
         """See `Source.transaction`. The handler runs in the transaction that locks its rows."""

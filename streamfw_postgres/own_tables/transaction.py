@@ -15,36 +15,30 @@ from collections.abc import Sequence
 
 import asyncpg
 
-from streamfw.broker import Settlement
-from streamfw.brokerkit.leases.rows import RowId
 from streamfw.brokerkit.own_tables.rows import TableRow
 from streamfw.brokerkit.own_tables.source import RowSource
 from streamfw.errors import LeaseLost
-from streamfw.outcome import Ack, Outcome
 from streamfw_postgres.consume.host import SourceHost
+from streamfw_postgres.consume.settling_transaction import SettlingTransaction
 from streamfw_postgres.store.scripts import Statement
-from streamfw_postgres.store.transaction import PooledTransaction
 
 from .settling import ROW_LOST, SettleSql
 
 
-class RowTransaction(PooledTransaction):
+class RowTransaction(SettlingTransaction[TableRow]):
     """A handler's transaction that also settles the handler's rows."""
 
     _writes_after_handler = True
+    _source: RowSource
 
     def __init__(self, host: SourceHost, source: RowSource, settling: SettleSql, rows: Sequence[TableRow]) -> None:
-        super().__init__(host.pool, host.transaction_publisher(), host)
-        self._source = source
+        super().__init__(source, host.pool, host.transaction_publisher(), rows)
         self._settling = settling
-        self._rows = rows
-        self._ids: list[RowId] = []  # of the rows that are marked as being in this transaction
 
     def _lock_statement(self) -> str:
         """Mark the rows as being in this transaction, and return the statement that locks them."""
-        self._ids = [row.id for row in self._rows]
-        self._source.in_flight.locked_ids.update(self._ids)
-        return self._settling.lock_owned_rows(self._rows)
+        self._mark_rows_as_held()
+        return self._settling.lock_owned_rows(self._deliveries)
 
     async def _begin(self, script: list[Statement]) -> None:
         # The lock statement reports a lost row by a failing cast, whose error contains `ROW_LOST`.
@@ -53,25 +47,9 @@ class RowTransaction(PooledTransaction):
         except asyncpg.InvalidTextRepresentationError as error:
             if ROW_LOST not in str(error):
                 raise
-            self._source.abandon_unstarted(self._rows)
-            raise LeaseLost(self._rows[0], "its row was lost or ended before its transaction began") from None
+            self._source.abandon_unstarted(self._deliveries)
+            raise LeaseLost(self._deliveries[0], "its row was lost or ended before its transaction began") from None
 
     def _last_statements(self) -> list[Statement]:
         lock = [self._lock_statement()] if self.terms.shared else []
-        return [*super()._last_statements(), *lock, *self._settling.finish_locked_rows(self._rows)]
-
-    def _after_commit(self) -> None:
-        super()._after_commit()
-        self._source.record_committed(self._ids)
-
-    async def finish(self, outcome: Outcome) -> None:
-        """Commit, or roll back and settle. Raises like `PooledTransaction.finish`, and `SettleError` if a row was
-        lost."""
-        await super().finish(outcome)
-        if not isinstance(outcome, Ack):
-            # `settle` returns its errors. Raise the first one.
-            for error in await self._source.settle([Settlement(row, outcome) for row in self._rows]):
-                raise error
-
-    def _after_end(self) -> None:
-        self._source.in_flight.locked_ids.difference_update(self._ids)
+        return [*super()._last_statements(), *lock, *self._settling.finish_locked_rows(self._deliveries)]

@@ -159,7 +159,7 @@ class RowLocker:
         now = asyncio.get_running_loop().time()
         skipped_ids = list(self._claimer.rows_to_skip())
         return await holder.fetch(
-            sql, self._claimer.consumer, limit, max_body, *self._range_starts.ranges(now), skipped_ids
+            sql, self._claimer.group.consumer, limit, max_body, *self._range_starts.ranges(now), skipped_ids
         )
 
     def _needs_lease(self, rows: list[asyncpg.Record], holder: ClaimConnection) -> bool:

@@ -26,15 +26,20 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from typing import cast
 
 from streamfw.broker import Delivery, Settlement, Subscription, UnitOfWork
 from streamfw.brokerkit.leases.claims import Claimed
+from streamfw.brokerkit.leases.source import TableTraits
 from streamfw.brokerkit.leases.term import term_of
 from streamfw.errors import SettleError
+from streamfw_postgres.consume.claiming import Claimer
 from streamfw_postgres.consume.deliveries import PostgresDelivery
+from streamfw_postgres.consume.group import QueueGroup
 from streamfw_postgres.consume.host import SourceHost
-from streamfw_postgres.consume.queue_source import QueueSource
+from streamfw_postgres.consume.queue_source import ClaimForm, QueueSource, has_limit_by_key
+from streamfw_postgres.consume.settling import MessageTable
 from streamfw_postgres.sessions.pool import is_ended
 from streamfw_postgres.sessions.settings import statement_settings_sql
 from streamfw_postgres.store.scripts import Statement
@@ -52,7 +57,11 @@ MIN_IDLE_TIMEOUT = 5.0
 
 
 class RowLockSource(QueueSource):
-    """One subscription to a queue, in the row lock form. `locker` makes its claims, and `open_claims` ends them."""
+    """One subscription to a queue, in the row lock form.
+
+    `locker` makes its claims, on up to `connection_count` connections, and `open_claims` ends them. The parts of the
+    base classes serve the rows that need a lease. `lease` is the user's option, in seconds.
+    """
 
     leases_before_handling = False
     """True once a handler has committed or rolled back its claim's transaction itself, which lost the outcome.
@@ -61,28 +70,32 @@ class RowLockSource(QueueSource):
     """
 
     def __init__(
-        self,
-        connection: SourceHost,
-        subscription: Subscription,
-        consumer: int,
-        lease: float,
-        statements: LockStatements,
-        connection_count: int,
+        self, host: SourceHost, subscription: Subscription, consumer: int, lease: float, connection_count: int
     ) -> None:
-        super().__init__(connection, subscription, consumer, term_of(lease))
-        if self._history is not None:
-            statements = LockStatements(connection.settings.schema, self._history)
+        group = QueueGroup(host, subscription, consumer)
+        statements = LockStatements(host.settings.schema, group.history)
         # A lock leaves no trace in its row. So a limit on attempts needs a journal, which counts the deliveries of
         # crashed claims.
         journal = None
         if subscription.attempts is not None:
-            journal = AttemptJournal(self._settle_connection, statements, consumer)
-            self._claimer.fold_journal = journal.fold
-        committer = ClaimCommit(self._sql, statements, journal, subscription.dead_letter, self._lease)
-        self.open_claims = OpenClaims(self, committer, self._claimer, self._messages, self._outcomes, self._locks_lost)
-        self.locker = RowLocker(connection, subscription, statements, self.open_claims, self._claimer, self._cursors)
+            journal = AttemptJournal(group.settle_connection, statements, consumer)
+        term = term_of(lease)
+        messages = MessageTable(group, term)
+        form = ClaimForm(
+            lease=term,
+            owns_keys=has_limit_by_key(subscription),  # this form refuses an order
+            messages=messages,
+            table=messages,
+            traits=TableTraits(),
+            new_claimer=partial(Claimer, fold_journal=None if journal is None else journal.fold),
+        )
+        super().__init__(group, form)
+
+        committer = ClaimCommit(group.sql, statements, journal, subscription.dead_letter, term)
+        self.open_claims = OpenClaims(self, committer, self._claimer, messages, self._outcomes, self._locks_lost)
+        self.locker = RowLocker(host, subscription, statements, self.open_claims, self._claimer, self._cursors)
         if not self.locker.is_for_handlers:
-            self.open_claims.add_connections(connection.sessions, connection_count, max(lease, MIN_IDLE_TIMEOUT))
+            self.open_claims.add_connections(host.sessions, connection_count, max(lease, MIN_IDLE_TIMEOUT))
 
     @property
     def sent(self) -> int:
@@ -90,9 +103,12 @@ class RowLockSource(QueueSource):
         return super().sent + sum(holder.borrowed.statements for holder in self.open_claims.connections.all)
 
     async def _claim(self, limit: int, max_bytes: int) -> Claimed[PostgresDelivery]:
+        """Claim by row locks if possible, and otherwise by lease."""
         self.open_claims.committer.check_writable()
-        if not self._claimer.in_crash_recovery and (claimed := await self.locker.claim(limit, max_bytes)) is not None:
-            return claimed
+        if not self._claimer.in_crash_recovery:
+            claimed = await self.locker.claim(limit, max_bytes)
+            if claimed is not None:
+                return claimed
         # Claim by lease: for suspects, rows beyond their attempts and large bodies, or if no session is free. First
         # count the deliveries of crashed claims, so that the attempts are right.
         if self.open_claims.journal is not None:
@@ -107,7 +123,7 @@ class RowLockSource(QueueSource):
         after one second. For rows with a lease, they are durable when this returns."""
         self._check_open()
         self.open_claims.committer.check_writable()
-        self._lost_rows.settling = settlements
+        self.in_flight.settling = settlements
         # `late` has the settlements whose claim has already ended.
         late = self.open_claims.record(settlements)
         errors = await self.open_claims.settle_late(late) if late else ()
@@ -175,9 +191,9 @@ class RowLockSource(QueueSource):
         await self.open_claims.end_all(release=True)
         await super()._release_all()
         if interrupted:
-            await self._settle_connection.count(self.locker.sql.mark_interrupted, interrupted)
+            await self._group.settle_connection.count(self.locker.sql.mark_interrupted, interrupted)
         if had_claims:
-            self._connection.notify_available(self.subscription.name)
+            self.notify_others()
 
     async def _disconnect(self) -> None:
         await super()._disconnect()
@@ -186,7 +202,7 @@ class RowLockSource(QueueSource):
     async def _register(self) -> None:
         await super()._register()
         if self.open_claims.journal is not None:
-            self.open_claims.journal.consumer = self._claimer.consumer
+            self.open_claims.journal.consumer = self._group.consumer
 
 
 class MessageTransaction(LockedTransaction):

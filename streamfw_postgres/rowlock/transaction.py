@@ -16,7 +16,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from types import TracebackType
 from typing import Self
 
-from streamfw.broker import Settlement
 from streamfw.brokerkit.leases.rows import Row
 from streamfw.brokerkit.leases.source import TableSource
 from streamfw.errors import BrokerRefused, LeaseLost
@@ -123,9 +122,7 @@ class LockedTransaction(PostgresUnit):
         refuses the commit, the handler has failed and the row stays locked. After other errors the row is free."""
         if not isinstance(outcome, Ack):
             await self._roll_back_to_savepoint()
-            errors = await self._source.settle([Settlement(delivery, outcome) for delivery in self._deliveries])
-            if errors:
-                raise errors[0]
+            await self._source.settle_or_raise(self._deliveries, outcome)
             return
         await self._take_back()  # waits for the handler's publishes, and stops watching its statements
         try:

@@ -23,11 +23,11 @@ from collections.abc import Collection, Hashable, Sequence
 from typing import TypeAlias, cast
 
 from streamfw.broker import Health, Subscription
-from streamfw.brokerkit.leases.claims import Claimed, Claims
+from streamfw.brokerkit.leases.claim_state import PollTiming
+from streamfw.brokerkit.leases.claims import ClaimContext, Claimed, Claims
 from streamfw.brokerkit.leases.election import COOLDOWN_SECONDS
-from streamfw.brokerkit.leases.outcome_writer import OutcomeWriter
 from streamfw.brokerkit.leases.rows import Claim
-from streamfw.brokerkit.leases.source import SourceOwner, TableSource
+from streamfw.brokerkit.leases.source import SourceOwner, SourceSettings, TableSource, TableTraits
 from streamfw.brokerkit.leases.term import term_of
 from streamfw_redis.client import RedisClient
 from streamfw_redis.layout import parse_entry, to_text
@@ -56,18 +56,12 @@ class StreamClaims(Claims[ClaimedEntry]):
     - `has_gap`: an ordered source has lost entries, and no later one may be delivered before they are back.
     """
 
-    def __init__(
-        self,
-        table: PendingEntries,
-        outcomes: OutcomeWriter[ClaimedEntry],
-        subscription: Subscription,
-        settings: Settings,
-    ) -> None:
-        super().__init__(table, table.out, outcomes, subscription, term_of(settings.lease), settings.max_body)
-        self._pending = table
-        self._poll_seconds = settings.poll
+    def __init__(self, context: ClaimContext[ClaimedEntry], pending: PendingEntries, poll: float) -> None:
+        super().__init__(context)
+        self._pending = pending
+        self._poll_seconds = poll
         self._sweep_at = 0.0  # monotonic time of the next `scripts.SWEEP`
-        self._is_ordered = subscription.ordered_by is not None
+        self._is_ordered = context.subscription.ordered_by is not None
         self.idle_hint: tuple[int, Sequence[bytes]] | None = None
         self.has_gap = False
         self._has_small_backlog = False  # the last claim was filled with new entries, and only small ones follow
@@ -207,6 +201,7 @@ class StreamSource(TableSource[ClaimedEntry]):
     """
 
     _claimer: StreamClaims
+    _timing: PollTiming
 
     def __init__(
         self,
@@ -223,9 +218,12 @@ class StreamSource(TableSource[ClaimedEntry]):
         self._last_ids: Sequence[bytes] = ()  # the group's last delivered ids, as the last claim has seen them
         self._lost_races = 0  # claims in a row which have found that another process was first
         self._standby_until = 0.0  # until then it leaves new entries to others, because its handlers keep failing
-        super().__init__(home, subscription, self._pending, term_of(settings.lease), settings.poll)
+        source_settings = SourceSettings(lease=term_of(settings.lease), poll=settings.poll, max_body=settings.max_body)
+        super().__init__(home, subscription, self._pending, source_settings, TableTraits())
         self._pending.out = self.in_flight
-        self._claimer = StreamClaims(self._pending, self._outcomes, subscription, settings)
+        self._claimer = StreamClaims(self._claim_context, self._pending, settings.poll)
+        self._timing = PollTiming(settings.poll, self._timing_changed)
+        self._due_reader = None  # `due_messages` has a script for that
 
     async def start(self) -> None:
         """See `TableSource.start`."""
@@ -245,6 +243,14 @@ class StreamSource(TableSource[ClaimedEntry]):
         process leaves to them.
         """
         return self._pending.other_processes > 0 and self.subscription.ordered_by is None
+
+    async def _due_or_wait(self) -> bool:
+        """Return True after a wake-up, or if a poll is due. Otherwise wait for either, and return False."""
+        await self._clean_up_lost_rows()
+        if self._timing.take_turn():
+            return True
+        await self._wait_for_wakeup(self._timing.poll_at)
+        return False
 
     async def _after_claim(self, claimed: Claimed[ClaimedEntry]) -> None:
         """Postpone the retries that are not due.
@@ -306,7 +312,7 @@ class StreamSource(TableSource[ClaimedEntry]):
         If an ordered source loses one entry, it gives up all of them, because the others would overtake that entry.
         """
         if deliveries and self.subscription.ordered_by is not None:
-            deliveries = [*deliveries, *self.in_flight.lose(list(self.in_flight.rows.values()))]
+            deliveries = [*deliveries, *self.in_flight.lose_all()]
             self._claimer.has_gap = True
         super().drop_lost(deliveries)
 
@@ -317,7 +323,7 @@ class StreamSource(TableSource[ClaimedEntry]):
 
     async def _release_all(self) -> None:
         await self._pending.leave()
-        self._owner.notify_available(self.name)
+        self.notify_others()
 
     def health(self) -> Health:
         """See `Source.health`."""

@@ -18,7 +18,7 @@ from streamfw.errors import BrokerRefused, MessagesMissed, Unroutable
 from streamfw.observe.depths import Place, read_depths
 from streamfw.outbox import Outbox
 from streamfw.testing import TestApp
-from streamfw_postgres.consume import queue_source
+from streamfw_postgres.consume import group
 from tests.generated.guarantees.forms import FORMS
 from tests.generated.guarantees.links import way_to
 from tests.helpers import PATIENCE, eventually
@@ -184,7 +184,7 @@ async def test_a_listener_learns_of_an_outage_when_it_is_over(new_app, name, sit
 @on(*DATABASES)
 async def test_a_process_that_was_taken_for_dead_learns_of_its_gap(new_app, name, monkeypatch):
     monkeypatch.setattr(sql_connection, "_MAINTENANCE_SECONDS", 0.1)
-    monkeypatch.setattr(queue_source, "_SEEN_INTERVAL_SECONDS", 0.1)
+    monkeypatch.setattr(group, "_SEEN_INTERVAL_SECONDS", 0.1)
     async with new_app().running() as other:
         async with new_app().running() as web, web.listen(name, int) as listener:
             await other.connection().remove_listeners("", -60)
@@ -225,8 +225,8 @@ SUSPENDED = """
 import asyncio, os, signal, sys
 from streamfw import App
 from streamfw.errors import MessagesMissed
-from streamfw_postgres.consume import queue_source
-queue_source._SEEN_INTERVAL_SECONDS = 3
+from streamfw_postgres.consume import group
+group._SEEN_INTERVAL_SECONDS = 3
 async def main():
     async with App(broker=sys.argv[1]).running() as app, app.listen(sys.argv[2], int) as listener:
         await app.publish(sys.argv[2], 1)

@@ -94,14 +94,14 @@ def test_a_busy_process_leaves_a_unique_task_waiting(make_project: Callable[[str
         from streamfw.brokerkit.leases.source import TableSource
         from streamfw.integrations.django import tasks
 
-        async def step(source, *arguments, usual=TableSource._claim_or_wait):
+        async def step(source, *arguments, usual=TableSource._ready_or_wait):
             if source._timing.is_caught_up and source.subscription.name == "tasks.default.default":
                 Path("caught-up").touch()
                 if not source.pump.has_idle_worker:  # and a claim from before that has ended
                     Path("busy").touch()
             return await usual(source, *arguments)
 
-        TableSource._claim_or_wait = step
+        TableSource._ready_or_wait = step
         app = tasks.app()
     """
     project.write({"shop/handlers.py": handlers})

@@ -34,6 +34,7 @@ GUARANTEES = {
     "transactions": [
         "streamfw/unit_of_work.py",
         "streamfw/orm/**/*.py",
+        "streamfw/brokerkit/sql/source.py",
         "streamfw/brokerkit/sql/transactions.py",
         "streamfw_postgres/**/*transaction.py",
         "streamfw_sqlite/transaction.py",

@@ -127,9 +127,13 @@ async def abandon(source: QueueSource) -> None:
     if source._shards is not None:
         await source._shards.close()
     holders = source.open_claims.connections.all if isinstance(source, RowLockSource) else []
-    for role in (source._claim_connection, source._settle_connection, *(holder.borrowed for holder in holders)):
+    for role in (
+        source._group.claim_connection,
+        source._group.settle_connection,
+        *(holder.borrowed for holder in holders),
+    ):
         await role.close()
-    source._connection.forget_source(source)
+    source._host.forget_source(source)
     source.isolation.close()  # a new process knows nothing of the old one's suspects
     source.pump.solo.quit(source.pump)
     source._closed = True

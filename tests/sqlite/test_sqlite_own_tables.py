@@ -142,7 +142,7 @@ async def test_the_next_due_time_is_the_one_that_a_claim_sees(file, monkeypatch,
     monkeypatch.setattr(_SqliteSession, "now", new_year)
     async with file.broker().connect() as connection:
         source = await connection.open(Subscription("job", source=QueueTable("job", **LEASED, due="due")))
-        assert [await source._rows.next_due(monotonic()) for _ in range(2)] == [seconds] * 2
+        assert [await source.rows.next_due(monotonic()) for _ in range(2)] == [seconds] * 2
     assert caplog.text.count("is never due") == (seconds is None)
 
 

@@ -221,7 +221,7 @@ async def test_a_short_claim_is_followed_by_another_unless_the_lookout_is_enough
         rows.has_listed_all = True  # as after a claim with row locks
         source = connection.new_source(subscription, rows, 30)  # nothing wakes this one
         with suppress(BrokerUnavailable):
-            await source._claim_for_pump(10, 10**8)
+            await source._claim_and_plan(10, 10**8)
         await connection.publish([Outgoing(name="q", message_id="1", body=b"1")])
-        assert len(await source._claim_for_pump(10, 10**8)) == 1
+        assert len(await source._claim_and_plan(10, 10**8)) == 1
         assert source._timing.wants_claim is claims_again

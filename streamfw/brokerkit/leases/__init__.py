@@ -5,9 +5,10 @@ it, so the rows of a dead process become free again. To *settle* a row is to wri
 
 Start reading at `source.py`. The main parts are:
 - `TableSource`: the fetch loop.
+- `ClaimState`: when to claim.
 - `Claims`: one claim, including the rows that may have crashed a process.
 - `OutcomeWriter`: settlement.
 - `Renewer`: the renewal of leases.
-- `RequeueBuffer`: moves retries that wait in the process back into the table.
+- `Requeuer`: moves retries that wait in the process back into the table.
 - `Candidate`: the election of the replica that reacts to notifications of new messages.
 """

@@ -16,20 +16,24 @@ from __future__ import annotations
 
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from typing import Generic, cast
 
 import msgspec
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit.suspects import PROCESS_DIED, cause_of_death, format_ids, is_condemned
+from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError
 from streamfw.outcome import DeadLetter, Drop
 
 from .in_doubt import FindsUnseen, InDoubtClaims
 from .isolation import count_deliverable
-from .lock_waiters import LockWaiters
+from .lock_waiters import LockWaiters, WaiterStatements
 from .outcome_writer import OutcomeWriter
+from .renewal import OutageTracker
 from .rows import Claim, OpenRows, Row, RowId, new_token
 from .table import TableStatements
 
@@ -51,36 +55,47 @@ class Claimed(msgspec.Struct, Generic[Row]):
     is_last: bool = False
 
 
-class Claims(ABC, Generic[Row]):
-    """Claims rows for one source, one claim at a time. A back end implements `_claim_rows`."""
+@dataclass(frozen=True, kw_only=True)
+class ClaimContext(Generic[Row]):
+    """The parts of a `TableSource` that its `Claims` work with."""
 
-    def __init__(
-        self,
-        table: TableStatements[Row],
-        in_flight: OpenRows[Row],
-        outcomes: OutcomeWriter[Row],
-        subscription: Subscription,
-        lease: float,
-        max_body: int,
-    ) -> None:
-        self._table = table
-        self._in_flight = in_flight
-        self._outcomes = outcomes
+    subscription: Subscription
+    table: TableStatements[Row]
+    in_flight: OpenRows[Row]
+    outcomes: OutcomeWriter[Row]
+    outage: OutageTracker
+    tasks: Supervisor
+    lease: float  # seconds
+    max_body: int  # bytes
+    rows_to_skip: Callable[[], Mapping[RowId, str | None]]
+    """Returns the ids of rows that a claim must skip, each with its key if that has to wait too."""
+    on_released: Callable[[], None]
+    """Called when rows were released between two claims."""
+
+
+class Claims(ABC, Generic[Row]):
+    """Claims rows for one source, one claim at a time. A back end implements `_claim_rows`.
+
+    With `waiter_table`, a subscriber with locks leaves its waiters in the table. Without, it claims them like any row.
+    """
+
+    def __init__(self, context: ClaimContext[Row], waiter_table: WaiterStatements[Row] | None = None) -> None:
+        subscription = context.subscription
         self._subscription = subscription
         self._name = subscription.name
         self._max_attempts = subscription.attempts
-        self._lease = lease  # seconds
-        self.max_body = max_body  # bytes
-        # `dict` returns an empty mapping until the source replaces it.
-        self.rows_to_skip: Callable[[], Mapping[RowId, str | None]] = dict
-        """Returns the ids of rows that a claim must skip, each with its key if that has to wait too."""
-        self.on_released: Callable[[], None] = lambda: None
-        """Called when rows were released between two claims."""
-        self.on_slow_claim: Callable[[float], None] = lambda sent_at: None
-        """Called after a claim that has taken more than half its lease, with the time when it was sent."""
-        self.in_doubt = InDoubtClaims(self._recover_in_doubt_claim, lease, table.log)  # the claims whose reply was lost
+        self._table = context.table
+        self._in_flight = context.in_flight
+        self._outcomes = context.outcomes
+        self._outage = context.outage
+        self._lease = context.lease
+        self.max_body = context.max_body
+        self.rows_to_skip = context.rows_to_skip
+        self.on_released = context.on_released
+        self.in_doubt = InDoubtClaims(self._recover_in_doubt_claim, context.lease, context.table.log, context.tasks)
         self.waiters: LockWaiters[Row] | None = None
-        """Set by a source that leaves the waiters of locks in its table."""
+        if waiter_table is not None and subscription.locks is not None:
+            self.waiters = LockWaiters(waiter_table, subscription.locks, context.in_flight)
         self.abandoned: list[Row] = []
         """Rows that no handler has seen, and that the source has to release before its next claim."""
         # The bytes that the budget assumes per row. It is four times the average body, so that few bodies exceed their
@@ -161,7 +176,7 @@ class Claims(ABC, Generic[Row]):
             raise
         # The reply took more than half the lease, which hints at an outage. The result may be out of date.
         if claim.until - time.monotonic() < self._lease / 2:
-            self.on_slow_claim(claim.until - self._lease)  # the time at which the claim was sent
+            self._outage.record_reply(claim.until - self._lease)  # the time at which the claim was sent
             may_have_more = True
         if not taken:
             self.in_crash_recovery = False
@@ -200,6 +215,28 @@ class Claims(ABC, Generic[Row]):
         rows = [row for row in rows if row.lost or self._in_flight.rows.get(row.id) is row]
         self.abandoned += [row for row in rows if id(row) not in already_abandoned]
         self._in_flight.lose(rows)
+
+    def take_abandoned(self) -> list[Row]:
+        """Remove and return the abandoned rows. The caller must release them."""
+        rows = self.abandoned
+        self.abandoned = []
+        return rows
+
+    async def release_overtaking(self, claimed: Claimed[Row], broken_lanes: set[Hashable]) -> None:
+        """Remove the rows of `broken_lanes` from `claimed`, and release them.
+
+        A claim may take the next rows of a key that has rows in flight. If those earlier rows were lost or requeued
+        during the claim, the new rows must not overtake them.
+        """
+        # A loop, because the source may add further lanes to the set during the release.
+        while overtaking := [
+            row for row in (*claimed.deliveries, *claimed.suspects) if row.lane in broken_lanes - {None}
+        ]:
+            lanes = {row.lane for row in overtaking}
+            claimed.deliveries = [row for row in claimed.deliveries if row.lane not in lanes]
+            claimed.suspects = [row for row in claimed.suspects if row.lane not in lanes]
+            with suppress(BrokerError):
+                await self.release_or_abandon(overtaking)
 
     async def release_or_abandon(self, rows: list[Row]) -> None:
         """Like `release`. After an error, the rows are abandoned."""

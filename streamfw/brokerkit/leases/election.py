@@ -48,7 +48,9 @@ class ElectedSource(Protocol):
     """A source whose messages any process may claim."""
 
     subscription: Subscription
-    candidate: Candidate | None
+
+    def join_election(self, candidate: Candidate) -> None:
+        """Report changes of the load to `candidate` from now on."""
 
     def wake(self, after: float = 0.0, rescan: bool = False) -> None:
         """Scan the table for messages."""
@@ -106,7 +108,7 @@ class Candidate:
         """Add a source. `scope` distinguishes equal subscriptions that read different rows."""
         subscription = source.subscription
         self.sources[source] = repr((scope, subscription.name, subscription.group, subscription.source))
-        source.candidate = self
+        source.join_election(self)
         self.leave_election()
 
     def discard(self, source: ElectedSource) -> None:

@@ -50,10 +50,12 @@ class InDoubtClaims:
     """The claims of one source that had no reply. `release` searches for the rows of one claim, releases them, and
     returns whether there were any.
 
-    A claim and a search must not overlap, so each holds `lock`.
+    A claim and a search must not overlap, so each holds `lock`. `tasks` owns the task that searches.
     """
 
-    def __init__(self, release: Callable[[Claim], Awaitable[bool]], term: float, log: Logger) -> None:
+    def __init__(
+        self, release: Callable[[Claim], Awaitable[bool]], term: float, log: Logger, tasks: Supervisor
+    ) -> None:
         self._release = release
         self._term = term
         self._log = log
@@ -63,8 +65,7 @@ class InDoubtClaims:
         """
         self._next_delays: dict[Claim, float] = {}
         self.lock = asyncio.Lock()
-        self.tasks = Supervisor()
-        """The owner of the search task. A source replaces it with its own, so that the task ends with the source."""
+        self._tasks = tasks
 
     def record(self, claim: Claim) -> None:
         """Record that the reply to a claim was lost, and start searching for its rows in the background."""
@@ -72,7 +73,7 @@ class InDoubtClaims:
         self._next_delays[claim] = renewal_retry_delay(self._term)
         self._forget(list(self.search_at)[:-_MAX_CLAIMS])
         interval = renewal_retry_delay(self._term)
-        self.tasks.repeat(
+        self._tasks.repeat(
             "looking for unanswered claims", self._search_with_lock, interval, first=interval, retry=interval
         )
 

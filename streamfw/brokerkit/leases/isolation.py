@@ -6,7 +6,7 @@ without a settlement. `mark` adds a level to it: `ALONE` when the row starts alo
 that time. A claim counts an attempt for every row.
 
 The steps of an isolation:
-1. A claim puts the suspects into `RowIsolation.waiting`.
+1. The source passes the suspects of a claim to `RowIsolation.record_claimed`.
 2. `deliver` waits until the other handlers have stopped, and moves the suspects to `current`.
 3. The source claims nothing until `wait_until_over` returns.
 
@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Hashable, Sequence
 from typing import Generic, Protocol
 
 from streamfw.broker import Subscription
@@ -73,7 +73,6 @@ class RowIsolation(Generic[Row]):
 
     - `wait`: waits until the given loop time, or until something changes.
     - `waiting`: suspects that were claimed and not delivered yet. `recovered`: their highest count of recoveries.
-    - `is_claiming`: a claim is under way, which may bring suspects.
     - `current`: suspects that were delivered, until `wait_until_over` has seen the end of their isolation.
     """
 
@@ -93,9 +92,23 @@ class RowIsolation(Generic[Row]):
         self.isolator = Isolator(subscription, self, table.log)
         self.waiting: list[Row] = []
         self.recovered = 0
-        self.is_claiming = False
         self.current: Sequence[Row] | None = None
         self._stopped = False
+
+    def record_claimed(self, suspects: list[Row], recovered: int) -> None:
+        """Let the suspects of a claim wait for `deliver`. `recovered` is their highest count of recoveries."""
+        self.waiting = suspects
+        self.recovered = recovered
+
+    def forget_waiting(self) -> None:
+        """Forget the waiting suspects, because the caller releases them."""
+        self.waiting = []
+
+    def lose_lanes(self, lanes: Collection[Hashable]) -> None:
+        """Mark the waiting suspects of these lanes as lost, so that `deliver` does not return them."""
+        for suspect in self.waiting:
+            if suspect.lane in lanes:
+                suspect.lost = True
 
     async def deliver(self) -> Sequence[Row]:
         """Return the waiting suspects when they may start.
@@ -127,12 +140,13 @@ class RowIsolation(Generic[Row]):
         pump = self._subscription.pump
         return pump.solo.holds(pump)
 
-    async def wait_for_no_suspects(self) -> None:
+    async def wait_for_no_suspects(self, is_claiming: Callable[[], bool]) -> None:
         """Wait until this source has no suspects, if those of another source are about to start.
 
-        The pump limits the wait, as for every `Source.commit_finished`.
+        `is_claiming` returns whether a claim is under way, which may bring suspects. The pump limits the wait, as for
+        every `Source.commit_finished`.
         """
-        while self._is_paused_for_other and not self._stopped and (self.is_claiming or self.waiting):  # noqa: ASYNC110, no signal
+        while self._is_paused_for_other and not self._stopped and (is_claiming() or self.waiting):  # noqa: ASYNC110, no signal
             await asyncio.sleep(POLL_SECONDS / 5)
 
     def _wait_behind_retry(self, suspects: Sequence[Row]) -> bool:

@@ -18,10 +18,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Generic
 
-from streamfw.broker import Delivery, PumpControl, Settlement
+from streamfw.broker import Delivery, PumpControl
 
 from .claims import Claims
-from .rows import Row, RowId
+from .rows import OpenRows, Row, RowId
 
 _MAX_ROWS_PER_STATEMENT: Final = 1000
 
@@ -29,17 +29,20 @@ _MAX_ROWS_PER_STATEMENT: Final = 1000
 class LostRows(Generic[Row]):
     """The lost rows of one source. `on_free` gets the priority and id of each row that claims may take again."""
 
-    def __init__(self, on_free: Callable[[int, RowId], None]) -> None:
+    def __init__(self, in_flight: OpenRows[Row], on_free: Callable[[int, RowId], None]) -> None:
+        self._in_flight = in_flight
         self._on_free = on_free
         self.maybe_running: list[Row] = []
         self.unstarted: list[Row] = []
         self.interrupted: list[Row] = []
-        self.settling: Sequence[Settlement] = ()
-        """The settlements that have left the pump and are not written yet."""
 
     def _running_deliveries(self, pump: PumpControl) -> set[int]:
         """Return the `id` of each delivery whose handler runs, or whose outcome is not written yet."""
-        return {id(settlement.delivery) for settlement in self.settling} | set(map(id, pump.at_work()))
+        return {id(settlement.delivery) for settlement in self._in_flight.settling} | set(map(id, pump.at_work()))
+
+    def add(self, rows: Sequence[Row]) -> None:
+        """Record lost rows. Claims skip them until their handlers are known not to run."""
+        self.maybe_running += rows
 
     def add_unstarted(self, rows: Sequence[Row]) -> None:
         """Record rows that were lost before their handlers started."""
@@ -72,14 +75,11 @@ class LostRows(Generic[Row]):
         return {row.id: row.key for row in self.maybe_running}
 
     async def release_finished(self, claimer: Claims[Row], pump: PumpControl) -> None:
-        """Release the rows whose handlers do not run, and the rows that a failed claim has left
-        in `claimer.abandoned`.
-        """
+        """Release the rows whose handlers do not run, and the rows that a failed claim has abandoned."""
         running = self._running_deliveries(pump)
         self.unstarted += [row for row in self.interrupted if id(row) not in running]
         self.interrupted = [row for row in self.interrupted if id(row) in running]
-        self.unstarted += claimer.abandoned
-        claimer.abandoned = []
+        self.unstarted += claimer.take_abandoned()
         while rows := self.unstarted[:_MAX_ROWS_PER_STATEMENT]:
             await claimer.release(rows)
             del self.unstarted[: len(rows)]  # only now, so that the rows stay listed after an error

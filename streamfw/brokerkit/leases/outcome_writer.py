@@ -19,6 +19,7 @@ from __future__ import annotations
 import itertools
 import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from dataclasses import dataclass
 from typing import Generic, TypeAlias, cast
 
 from streamfw.broker import Settlement
@@ -32,33 +33,42 @@ from .table import BACK, DEFER, RETRY, RowUpdate, TableStatements, update_for_ou
 _SettleFunction: TypeAlias = Callable[[Sequence[Settlement]], Awaitable[Sequence[SettleError]]]
 
 
+@dataclass(slots=True)
+class ReturnedRows:
+    """A summary of the rows that outcomes have returned to the queue. The source decides from it whom to wake."""
+
+    has_ready: bool = False  # some are available now
+    next_due_seconds: float | None = None  # until the first of the delayed ones is due, if there are any
+    has_released: bool = False  # some were released, so that other processes may take them
+
+
 class OutcomeWriter(Generic[Row]):
     """Writes the outcomes for one source.
 
-    `on_free` is called with the priority and the id of each row that is available again at once.
+    - `on_free`: is called with the priority and the id of each row that is available again at once.
+    - `accepts_late_success`: an acknowledgement counts after its row was lost.
+    - `splits_slow_groups`: one row can delay a statement by more than its own lock, as through a trigger.
     """
 
     def __init__(
         self,
         table: TableStatements[Row],
         in_flight: OpenRows[Row],
-        has_dead_letters: bool,
         on_free: Callable[[int, RowId], None],
+        *,
+        has_dead_letters: bool,
+        accepts_late_success: bool,
+        splits_slow_groups: bool,
     ) -> None:
         self._table = table
         self._in_flight = in_flight
-        self._has_dead_letters = has_dead_letters
         self._on_free = on_free
-        self.has_lost_rows = False  # set by the source when it first loses a row
-        # The source reads and resets the next three attributes, to decide whom to wake.
-        self.has_ready_rows = False  # rows were returned that are available now
-        self.next_due_seconds: float | None = None  # until the first of the other returned rows is due
-        self.has_released_rows = False  # rows were returned that other processes may take
+        self._has_dead_letters = has_dead_letters
+        self.accepts_late_success = accepts_late_success
+        self._splits_slow_groups = splits_slow_groups
         self.late_successes = LateSuccesses(table)
-        self.accepts_late_success = True
-        """Whether a success counts after its row was lost. False if handlers write in the row's transaction."""
-        self.splits_slow_groups = False
-        """Whether one row can delay a statement by more than its own lock, as through a trigger."""
+        self.returned: ReturnedRows | None = None  # the rows since the last `take_returned`, if there are any
+        self._has_lost_rows = False  # until the first loss, `settle` need not look for lost rows
         # The rows of slow statements, each with the monotonic time of its next try and the number of its group. The
         # rows of one group are tried together.
         self._deferred: dict[RowId, tuple[float, int]] = {}
@@ -77,11 +87,15 @@ class OutcomeWriter(Generic[Row]):
             (reason for row, reason in list(self._refused.values()) if self._in_flight.rows.get(row.id) is row), None
         )
 
+    def record_loss(self) -> None:
+        """Record that the source has lost rows."""
+        self._has_lost_rows = True
+
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:
         """Settle these deliveries. Return an error for each that was lost, or that cannot be settled now. Raises
         `BrokerError`. Then the same settlements may be repeated."""
         not_acked = [settlement for settlement in settlements if settlement.outcome is not ACK]
-        if self.has_lost_rows:  # lost rows go with the other outcomes, whose statement checks each row and its token
+        if self._has_lost_rows:  # lost rows go with the other outcomes, whose statement checks each row and its token
             not_acked += [
                 settlement for settlement in settlements if settlement.outcome is ACK and settlement.delivery.lost
             ]
@@ -131,7 +145,7 @@ class OutcomeWriter(Generic[Row]):
         try:
             return await self._settle_unlocked(settlements, settle)
         except BrokerError as error:
-            if not self.splits_slow_groups or self._table.classify_error(error) not in ("locked", "slow"):
+            if not self._splits_slow_groups or self._table.classify_error(error) not in ("locked", "slow"):
                 raise
             reason = f"the outcome of message {settlements[0].delivery.message_id!r} waits too long: {error}"
         rows = self._rows_of(settlements)
@@ -284,12 +298,22 @@ class OutcomeWriter(Generic[Row]):
 
         `action` is `RETRY`, `DEFER`, or `BACK` if other processes may take it.
         """
-        self.has_released_rows = self.has_released_rows or action == BACK
-        if delay:
-            self.next_due_seconds = delay if self.next_due_seconds is None else min(delay, self.next_due_seconds)
-        else:
-            self.has_ready_rows = True
+        if self.returned is None:
+            self.returned = ReturnedRows()
+        returned = self.returned
+        if action == BACK:
+            returned.has_released = True
+        if not delay:
+            returned.has_ready = True
             self._on_free(priority, row_id)
+        elif returned.next_due_seconds is None or delay < returned.next_due_seconds:
+            returned.next_due_seconds = delay
+
+    def take_returned(self) -> ReturnedRows | None:
+        """Return the summary of the rows that were returned since the last call, or None if there are none."""
+        returned = self.returned
+        self.returned = None
+        return returned
 
     async def apply_updates(self, updates: Sequence[RowUpdate[Row]], timeout: float | None = None) -> None:
         """Write updates that are no settlements of the pump, and forget their rows. Raises `BrokerError`."""

@@ -77,7 +77,7 @@ class Reconnection(Generic[Row]):
         """
         source = self._source
         claimed = {row.id: row for row in (*batch, *source.isolation.waiting)}
-        source.isolation.waiting = []
+        source.isolation.forget_waiting()
         # If the claim has returned an id that was already in flight, the earlier delivery with that id is lost.
         source.drop_lost(source.in_flight.lose([row for row in self._in_doubt if claimed.get(row.id, row) is not row]))
         if not claimed:
@@ -121,7 +121,7 @@ class Reconnection(Generic[Row]):
         # reply has not come yet. Such a row is not lost.
         if not server_changed:
             being_settled = {
-                cast("Row", settlement.delivery).id for settlement in self._lost_rows.settling
+                cast("Row", settlement.delivery).id for settlement in source.in_flight.settling
             } | source.in_flight.locked_ids
             unknown = [row for row in unknown if row.id not in being_settled]
         source.drop_lost(source.in_flight.lose([row for row in unknown if source.in_flight.rows.get(row.id) is row]))

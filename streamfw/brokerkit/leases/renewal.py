@@ -1,9 +1,12 @@
 """Renews the leases of a source's claimed rows, in one statement, and notices when a lease has expired.
 
-A claim writes a *token* and an expiry into its rows. The *term* is the duration of that lease, and `term.py` has the
-times that derive from it. `Renewer` runs two tasks: one renews the leases, and one checks them by the local clock. A
-row is *lost* when another process may have it. The *pump*, the subscriber's loop, must not start a handler for such a
-row.
+A claim writes a *token* and an expiry into its rows. Once that *lease* has ended, any process may claim the row again.
+This frees the rows of a process that has died, so a lease must be short. But a handler may run for longer, and another
+process would then run the same message beside it. So a living process renews its leases until the rows are settled.
+
+The *term* is the duration of a lease, and `term.py` has the times that derive from it. `Renewer` runs two tasks: one
+renews the leases after each tenth of the term, and one checks them by the local clock. A row is *lost* when another
+process may have it. The *pump*, the subscriber's loop, must not start a handler for such a row.
 
 A row that could not be renewed is either locked and still ours (by a handler's transaction, or another session), or
 lost. If a lease ends by our clock, the row is lost as well.
@@ -23,7 +26,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Generic
 
-from streamfw.broker import Delivery, PumpControl
+from streamfw.broker import PumpControl
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.supervisor import StepResult, Supervisor
 from streamfw.errors import BrokerError
@@ -52,6 +55,11 @@ class OutageTracker:
     def record_failure(self, sent_at: float) -> None:
         """Record that a request has failed. The outage counts from `sent_at`, whatever its timeout was."""
         self._started_at = min(self._started_at, sent_at)
+
+    def record_shared_failure(self, sent_at: float) -> None:
+        """Record that a request for several sources has failed, so that this source needs a probe."""
+        self.record_failure(sent_at)
+        self.needs_probe = True
 
     def record_recovery(self) -> None:
         """Record that the server was reached."""
@@ -97,9 +105,6 @@ class Renewer(Generic[Row]):
         self.outage = OutageTracker(lease)
         self.expired_in_flight: list[Row] = []
         """Rows that stay in flight during an outage, although their leases have ended."""
-        # `tuple` returns an empty sequence until the source replaces it.
-        self.settling: Callable[[], Sequence[Delivery]] = tuple
-        """Returns the deliveries whose outcomes are being written."""
         self._safety_margin = (1 - VALID_FOR) * lease  # seconds before its end at which a lease is given up
         self.check_interval = max(0.1, lease / 10)  # seconds
         self._valid_until = math.inf  # monotonic time until which the pump may start handlers without another check
@@ -159,7 +164,8 @@ class Renewer(Generic[Row]):
         self.expired_in_flight = []
         if overdue and (self.trouble.text or self._is_slow):  # renewals fail or hang: an outage
             unstarted = set(map(id, pump.not_yet_begun()))
-            started = set(map(id, (*pump.at_work(), *self.settling()))) - unstarted
+            settling = [settlement.delivery for settlement in self._in_flight.settling]
+            started = set(map(id, (*pump.at_work(), *settling))) - unstarted
             self.expired_in_flight = [row for row in overdue if row.lane is None and id(row) in started]
             overdue = [row for row in overdue if row.lane is not None or id(row) not in started]
         if overdue:

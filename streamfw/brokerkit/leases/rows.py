@@ -17,6 +17,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from logging import Logger
 from typing import Generic, Protocol, TypeVar
 
+from streamfw.broker import Settlement
 from streamfw.brokerkit.urls import number
 from streamfw.contracts.leases import Claim, LeasedDelivery, RowId
 
@@ -94,14 +95,16 @@ class OpenRows(Generic[Row]):
 
     - `rows`: all of them, by id.
     - `locked_ids`: the ids of rows that a handler's own transaction has locked. They need no lease.
+    - `settling`: the settlements that have left the pump and are not written yet.
     - `added`: an event that `add` sets.
     """
 
-    __slots__ = ("added", "locked_ids", "rows")
+    __slots__ = ("added", "locked_ids", "rows", "settling")
 
     def __init__(self) -> None:
         self.rows: dict[RowId, Row] = {}
         self.locked_ids: set[RowId] = set()
+        self.settling: Sequence[Settlement] = ()
         self.added = asyncio.Event()
 
     def add(self, deliveries: Iterable[Row]) -> None:
@@ -125,6 +128,10 @@ class OpenRows(Generic[Row]):
                 delivery.lost = True
                 lost.append(delivery)
         return lost
+
+    def lose_all(self) -> list[Row]:
+        """Lose all rows in flight, like `lose`."""
+        return self.lose(list(self.rows.values()))
 
     def lose_lanes(self, deliveries: Iterable[Row]) -> list[Row]:
         """Lose all rows in flight that share a lane with one of these, and return them."""

@@ -1,12 +1,14 @@
 """`TableSource`, the base of every source whose messages are rows of a database table.
 
 A *source* supplies the messages of one subscriber. The subscriber's loop, the *pump*, calls its `fetch` and `settle`.
-`fetch` *claims* rows, usually with a *lease*: an expiry time that is renewed while the rows are in flight. `settle`
-writes their outcomes. To *release* a row is to give it back without counting an attempt.
+A row goes through three steps here:
 
-While claims return rows, the source goes on claiming. After an empty claim it waits for `wake`, for the next due time,
-or for its poll. A back end supplies a `TableStatements` and its `Claims`, and may decide by itself when to claim
-(`_may_claim`).
+1. `fetch` waits until there may be rows, *claims* some, and delivers them. The claim usually writes a *lease* into the
+   row: an expiry time, until which no other process may claim it.
+2. The row is *in flight*. A lease is short, so that the rows of a dead process are soon free. A handler may take
+   longer, so `Renewer` (``renewal.py``) renews the lease meanwhile. Otherwise the message would run twice.
+3. `settle` writes its outcome. A retry returns the row to the queue with a due time, and a later `fetch` claims it
+   again. To *release* a row is to return it without counting an attempt.
 
 Further terms:
 - A row is *lost* if its claim has ended too early, so that another process may take it.
@@ -21,20 +23,20 @@ from __future__ import annotations
 
 import asyncio
 import time
+from abc import abstractmethod
 from collections.abc import Collection, Hashable, Mapping, Sequence
-from contextlib import suppress
+from dataclasses import dataclass
 from typing import Generic, Protocol, cast
 
 from streamfw.broker import Delivery, Health, PumpControl, Settlement, Source, Subscription, Waiting
-from streamfw.brokerkit.poll_interval import PollInterval
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.errors import BrokerClosed, BrokerError, SettleError
-from streamfw.outcome import RELEASE
+from streamfw.outcome import RELEASE, Outcome
 from streamfw.util.cancellation import to_its_end
 
 from .attempts import AttemptWriter
 from .claim_state import ClaimState
-from .claims import Claimed, Claims
+from .claims import ClaimContext, Claimed, Claims
 from .due_rows import DueRowReader, find_claimable_rows
 from .election import Candidate
 from .failure_rate import FailureRate
@@ -42,7 +44,7 @@ from .isolation import Neighbour, RowIsolation
 from .lock_waiters import LOCK_POLL_SECONDS
 from .lost_rows import LostRows
 from .outcome_writer import OutcomeWriter
-from .put_back import RequeueBuffer
+from .put_back import Requeuer
 from .reconnection import Reconnection
 from .renewal import Renewer
 from .rows import OpenRows, Row, RowId
@@ -74,69 +76,109 @@ class SourceOwner(Protocol):
         """Record that a source was closed."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class SourceSettings:
+    """The broker's options that a source needs."""
+
+    lease: float  # the seconds that a claim or a renewal stores (the term; see `term.py`)
+    poll: float  # the seconds after which an idle source looks for rows that no wake-up has announced
+    max_body: int  # bytes
+
+
+@dataclass(frozen=True, kw_only=True)
+class TableTraits:
+    """The ways in which tables, and forms of claims, differ for a `TableSource`."""
+
+    rows_lock_their_key: bool = False
+    """Only the claimed rows of a lane keep other processes from its key. Then losing one row loses the whole lane."""
+    stores_delays: bool = False
+    """The table can store the delay and the attempt of a retry that waits in the process; see `put_back.py`."""
+    requeues_for_room: bool = False
+    """Messages that wait in the process return to the table when they leave the pump no room to fetch others."""
+    may_reuse_ids: bool = False
+    """The id of a lost row may belong to a new row by now, so a late acknowledgement must not remove it."""
+    may_have_triggers: bool = False
+    """The user's triggers may make the settlement of a single row slow."""
+
+
 class TableSource(Source, Generic[Row]):
-    """One subscription to a table. A subclass sets `_claimer`.
+    """One subscription to a table.
 
-    `lease` is the stored duration of a lease (the term; see `term.py`), and `poll` the longest time between two claims,
-    in seconds.
-
-    The work is divided among these parts:
+    This class has the parts that are the same for all servers:
     - `in_flight`: the rows that are claimed and not settled. Most other parts share it.
-    - `_claimer` runs one claim. `_timing` and `_poll_interval` decide when.
+    - `_renewer` renews their leases and tracks outages. `_lost_rows` cleans up after lost rows.
     - `_outcomes` writes the outcomes. `_attempt_writer` stores the attempts of retries that wait in the process, and
-      `_requeue_buffer` moves such retries back into the table.
-    - `_renewer` renews the leases and tracks outages. `_lost_rows` cleans up after lost rows.
+      `_requeuer` moves such retries back into the table.
     - `isolation` runs the suspects.
     - `_reconnection` starts over after a connection was replaced.
-    - `candidate` and `_failure_rate` take part in the election of the replica that reacts to notifications.
+
+    A subclass creates the three parts below in its constructor, and implements `_due_or_wait` and `_after_claim`.
 
     A source is running after `start`, stopped after `stop` (no more claims, but settling goes on), and closed after
     `close`.
     """
 
     _claimer: Claims[Row]
-    _rows_lock_their_key = False
-    """Whether other processes are kept from a key only by the claimed rows of its lane.
-
-    Then losing one row loses the whole lane.
-    """
-    _stores_delays = False
-    """Whether the table can store the delay and the attempt of a retry that waits in the process; see `put_back.py`."""
-    _due_reader: DueRowReader | None = None
-    """Finds the rows that this source should have claimed, for the detection of stalls. None turns that off."""
-    candidate: Candidate | None = None
+    """Runs one claim. It is created from `_claim_context`."""
+    _timing: ClaimState
+    """Decides when to claim. It calls `_timing_changed`."""
+    _due_reader: DueRowReader | None
+    """Finds the rows that this source should have claimed, for `due_messages`, unless the subclass overrides that."""
 
     def __init__(
-        self, owner: SourceOwner, subscription: Subscription, table: TableStatements[Row], lease: float, poll: float
+        self,
+        owner: SourceOwner,
+        subscription: Subscription,
+        table: TableStatements[Row],
+        settings: SourceSettings,
+        traits: TableTraits,
     ) -> None:
         self._owner = owner
         self.subscription = subscription
         self._table = table
-        self._poll_seconds = poll
-        self.longest_poll = 1.3 * poll  # seconds, with the largest jitter
-        self._poll_interval = PollInterval(poll)
-        self._is_polling = False  # the current claim is a poll, and no wake-up has caused it
-        self.in_flight: OpenRows[Row] = OpenRows()
-        self._outcomes = OutcomeWriter(table, self.in_flight, subscription.dead_letter is not None, self._on_row_free)
-        # A handler in a transaction commits its work together with the row, so it cannot succeed once the row is lost.
-        self._outcomes.accepts_late_success = not subscription.transactional
-        self._renewer = Renewer(table, self.in_flight, lease, self.drop_lost, self._check_leases)
-        self._attempt_writer = AttemptWriter(table, supervisor_of(self))
-        self._background_tasks = supervisor_of(self).child()  # these end before the rows are released
-        self._failure_rate = FailureRate()
-        self._wakeup = asyncio.Event()  # ends the wait in `_wait_for_wakeup`
-        self._timing = ClaimState()
-        self._lost_rows: LostRows[Row] = LostRows(self._on_row_free)
-        self._renewer.settling = lambda: [settlement.delivery for settlement in self._lost_rows.settling]
-        self._broken_lanes: set[Hashable] = set()  # lanes that have lost or returned rows since the last claim
-        self._requeue_buffer = RequeueBuffer(self._write_requeued)
-        self._lease = lease
-        self._has_long_delay = False  # a call of `_requeue_long_delays` is scheduled
-        self._poll_at = 0.0  # loop time of the next poll
-        self.isolation = RowIsolation(self, subscription, self.in_flight, table, self._wait_for_wakeup)
-        self._reconnection: Reconnection[Row] = Reconnection(self, table, self._lost_rows, self._on_dropped)
+        self._traits = traits
+        self._poll_seconds = settings.poll
+        self.longest_poll = 1.3 * settings.poll  # seconds, with the largest jitter
+
         self._stopped = False  # no more claims; settling goes on
         self._closed = False  # `close` was called
+        self._is_claiming = False
+        self._wakeup = asyncio.Event()  # ends the wait in `_wait_for_wakeup`
+        self._broken_lanes: set[Hashable] = set()  # lanes that have lost or returned rows since the last claim
+        self._background_tasks = supervisor_of(self).child()  # these end before the rows are released
+        self.candidate: Candidate | None = None  # only after `join_election`
+        self._failure_rate = FailureRate()
+
+        self.in_flight: OpenRows[Row] = OpenRows()
+        self._renewer = Renewer(table, self.in_flight, settings.lease, self.drop_lost, self._check_leases)
+        self._lost_rows = LostRows(self.in_flight, self._on_row_free)
+        self._outcomes = OutcomeWriter(
+            table,
+            self.in_flight,
+            self._on_row_free,
+            has_dead_letters=subscription.dead_letter is not None,
+            # A transactional handler commits its work together with the row, so it cannot succeed once that is lost.
+            accepts_late_success=not traits.may_reuse_ids and not subscription.transactional,
+            splits_slow_groups=traits.may_have_triggers,
+        )
+        self._attempt_writer = AttemptWriter(table, supervisor_of(self))
+        self._requeuer = Requeuer(subscription, settings.lease, self._write_requeued, self.requeue)
+        self.isolation = RowIsolation(self, subscription, self.in_flight, table, self._wait_for_wakeup)
+        self._reconnection = Reconnection(self, table, self._lost_rows, self._on_dropped)
+        self._claim_context = ClaimContext(
+            subscription=subscription,
+            table=table,
+            in_flight=self.in_flight,
+            outcomes=self._outcomes,
+            outage=self._renewer.outage,
+            tasks=self._background_tasks,
+            lease=settings.lease,
+            max_body=settings.max_body,
+            rows_to_skip=self._rows_to_skip,
+            on_released=self._wake_for_returned,
+        )
+        if traits.requeues_for_room:
+            self.pump.on_crowded = self.make_room
 
     @property
     def name(self) -> str:
@@ -149,144 +191,110 @@ class TableSource(Source, Generic[Row]):
         return self.subscription.pump
 
     async def start(self) -> None:
-        """Start renewing. Called once by `Connection.open`."""
-        self._claimer.rows_to_skip = self._rows_to_skip
-        self._claimer.on_released = self._wake_for_returned
-        self._claimer.on_slow_claim = self._renewer.outage.record_reply
-        self._claimer.in_doubt.tasks = self._background_tasks
+        """Start renewing the leases of the rows in flight. Called once by `Connection.open`."""
         self._renewer.start(self._background_tasks)
 
     # ------------------------------------------------------------------ fetch
 
     async def fetch(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
-        """Claim until there are rows, and return them. Return nothing once the source is stopped."""
+        """Wait, claim and deliver. Repeat that until there are rows. Return nothing once the source is stopped."""
         self._check_open()
         while not self._stopped:
             started_at = time.monotonic()
             try:
-                batch = await self._fetch_step(limit, max_bytes)
+                # Wait until there may be rows, and nothing forbids a claim.
+                if await self._ready_or_wait():
+                    # Claim. If the last claim has found suspects, they come first.
+                    if self.isolation.waiting:
+                        rows = await self._take_suspects()
+                    else:
+                        rows = await self._claim_and_plan(limit, max_bytes)
+
+                    # Deliver, unless the connection was replaced meanwhile.
+                    if self._reconnection.is_pending:
+                        await self._reconnection.undo_claim(rows)
+                    elif rows:
+                        return rows
             except BrokerError:
                 self._check_open()  # closing may have cut the statement off
                 self._renewer.outage.record_failure(started_at)
                 raise
-            if batch:
-                return batch
             self._check_open()
         return ()
 
-    async def _fetch_step(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
-        """Take one step towards a batch: start over after a reconnection, or wait, or claim.
+    # ------------------------------------------------------------ fetch: wait
 
-        Return nothing if the caller should call again.
-        """
-        reconnection = self._reconnection
-        if reconnection.is_pending:
-            await reconnection.start_over(self._register)
-            self._timing.want_claim()
-        # Handlers of rows from the old server still run.
-        elif reconnection.awaited_ids and reconnection.awaits_handlers():
-            await self._wait_for_wakeup(asyncio.get_running_loop().time() + self._poll_seconds)
-        else:
-            batch = await self._claim_or_wait(limit, max_bytes)
-            if not self._reconnection.is_pending:  # otherwise the connection was replaced during the claim
-                return batch
-            await reconnection.undo_claim(cast("Sequence[Row]", batch))
-        return ()
+    async def _ready_or_wait(self) -> bool:
+        """Return True if `fetch` may take rows now. Otherwise wait until something changes, and return False.
 
-    async def _claim_or_wait(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
-        """Claim at most once, or wait for something to claim. Return nothing if the caller should try again."""
-        if self.isolation.waiting:  # the last claim has found suspects
-            return await self._deliver_suspects()
-        if await self._wait_if_blocked():
-            return ()
-        self._broken_lanes.clear()  # a new claim reads the current state of every lane
-        if not await self._may_claim():
-            return ()
-        # Without a backlog, a process with no idle worker leaves new rows to other processes, which can start them
-        # sooner.
-        if self._timing.is_caught_up and self.pump.defer_if_busy(self._has_others):
-            await self._leave_to_others()
-            return ()
-        return await self._claim_for_pump(limit, max_bytes)
-
-    async def _wait_if_blocked(self) -> bool:
-        """Wait if something prevents a claim, and return whether the caller must check again instead of claiming.
-
-        Three things prevent a claim: a suspect that runs alone, the grace period in which other processes renew their
-        leases after an outage, and a lack of workers in a crash recovery. In a crash recovery, only rows that can start
-        at once are claimed.
+        Any other condition may have changed too, so the caller then asks again. That is the pattern of ``*_or_wait``.
         """
         loop = asyncio.get_running_loop()
-        # A suspect of this source or of another one.
+
+        # After a reconnection, start over. Handlers of rows from the old server may have to end first.
+        if self._reconnection.is_pending:
+            await self._reconnection.start_over(self._register)
+            self._timing.want_claim()
+            return False
+        if self._reconnection.awaited_ids and self._reconnection.awaits_handlers():
+            await self._wait_for_wakeup(loop.time() + self._poll_seconds)
+            return False
+
+        # Waiting suspects need no claim. While a suspect of any source runs alone, nothing is claimed.
+        if self.isolation.waiting:
+            return True
         if self.isolation.current is not None or self.subscription.pump.solo.owner is not None:
             if await self.isolation.wait_until_over():
                 self._timing.want_claim()
-            return True
+            return False
 
+        # After a long outage, give the other processes time to renew their expired leases.
         outage = self._renewer.outage
         if outage.needs_probe:
             await self._table.renew([])  # without rows, this only reaches the server
             outage.record_probe()
-        if (grace_seconds := outage.grace_until - time.monotonic()) > 0:
+        grace_seconds = outage.grace_until - time.monotonic()
+        if grace_seconds > 0:
             await self._wait_for_wakeup(loop.time() + grace_seconds)
-            return True
-
-        if not self._claimer.is_full:
-            return self._claimer.in_crash_recovery and await self._wait_for_template_worker()
-        until = loop.time() + self._poll_seconds
-        await self._wait_for_wakeup(until)
-        # If nothing was settled for a whole poll, some messages may wait for a retry while workers are idle. Then the
-        # caller claims after all.
-        was_woken = loop.time() < until
-        return was_woken or self._stopped
-
-    async def _wait_for_template_worker(self) -> bool:
-        """Wait a moment, unless a worker is reserved for this subscription. Return whether it has waited.
-
-        The subscriptions of a template share their workers. A plain subscriber never waits.
-        """
-        if self.pump.reserve_workers(self._wakeup.set):
             return False
-        await self._wait_for_wakeup(asyncio.get_running_loop().time() + _RESERVE_AGAIN_SECONDS)
+
+        # In a crash recovery, only rows that can start at once are claimed.
+        if self._claimer.in_crash_recovery and not await self._has_worker_or_wait():
+            return False
+
+        # The usual wait of an idle source: for a wake-up, a due time or a poll.
+        self._broken_lanes.clear()  # a new claim reads the current state of every lane
+        if not await self._due_or_wait():
+            return False
+
+        # Without a backlog, a process with no idle worker leaves new rows to others, which can start them sooner.
+        if self._timing.is_caught_up and self.pump.defer_if_busy(self._has_others):
+            await self._leave_to_others()
+            return False
         return True
 
-    async def _claim_for_pump(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
-        """Claim once, and plan the next claim. Return the rows that may start. Suspects wait in `isolation`."""
-        self._timing.record_claim_start(time.monotonic())
-        self._wakeup.clear()
-        self.isolation.is_claiming = True
-        try:
-            claimed = await self._claim(limit, max_bytes)
-            if self._broken_lanes:
-                await self._release_broken_lanes(claimed)
-        finally:
-            self.isolation.is_claiming = False
-        if self._stopped and (claimed.deliveries or claimed.suspects):
-            await self._claimer.release([*claimed.deliveries, *claimed.suspects])
-            return ()
-        self.isolation.waiting = claimed.suspects
-        self.isolation.recovered = claimed.recovered
-        self._timing.record_claim_result(claimed.found_rows, claimed.is_last)
-        self._notify_candidate()
-        await self._after_claim(claimed)
-        if self._awaited_locks:  # rows wait for a lock, so poll sooner
-            self.wake(LOCK_POLL_SECONDS)
-        if (
-            claimed.deliveries
-            and claimed.deliveries[0].claim.until - time.monotonic() < 2 * self._renewer.check_interval
-        ):
-            self._check_leases()  # the reply was slow, so part of the lease has passed
-        return claimed.deliveries
+    async def _has_worker_or_wait(self) -> bool:
+        """Return True if a worker is free for a claim in a crash recovery. Otherwise wait, and return False."""
+        loop = asyncio.get_running_loop()
+        if self._claimer.is_full:
+            until = loop.time() + self._poll_seconds
+            await self._wait_for_wakeup(until)
+            # If nothing was settled for a whole poll, some messages may wait for a retry while workers are idle. Then
+            # the caller claims after all.
+            return loop.time() >= until and not self._stopped
 
-    @property
-    def _awaited_locks(self) -> Collection[str]:
-        """The keys whose locks this subscription waits for."""
-        return () if self.subscription.locks is None else self.subscription.locks.awaited
+        # The subscriptions of a template share their workers, and take turns. A plain subscriber always gets its own.
+        if self.pump.reserve_workers(self._wakeup.set):
+            return True
+        await self._wait_for_wakeup(loop.time() + _RESERVE_AGAIN_SECONDS)
+        return False
 
-    @property
-    def _has_others(self) -> bool:
-        """Whether other processes may claim the same messages, as far as the back end knows."""
-        return self.candidate is not None and self.candidate.has_others
+    @abstractmethod
+    async def _due_or_wait(self) -> bool:
+        """Return True if `_timing` says that a claim is due. Otherwise wait for a change, and return False.
+
+        It must call `_clean_up_lost_rows` before it returns True.
+        """
 
     async def _leave_to_others(self) -> None:
         """Leave new rows to other processes: wait until a worker is idle, but only briefly."""
@@ -295,83 +303,222 @@ class TableSource(Source, Generic[Row]):
         delay = delay_without_worker(time.monotonic() - self._timing.claimed_at)
         await self._wait_for_wakeup(asyncio.get_running_loop().time() + delay)
 
-    def has_messages(self) -> bool:
-        """Return whether any claimed rows are not settled yet."""
-        return bool(self.in_flight.rows)
+    async def _wait_for_wakeup(self, until: float) -> None:
+        """Wait for a wake-up, at most until the loop time `until`."""
+        timer = asyncio.get_running_loop().call_at(until, self._wakeup.set)
+        try:
+            await self._wakeup.wait()
+        finally:
+            timer.cancel()
+            self._wakeup.clear()
 
-    def keeps_failing(self) -> bool:
-        """Return whether more than a fifth of the latest messages have failed."""
-        return self._failure_rate.is_high(self.pump)
+    def wake(self, after: float = 0.0, rescan: bool = False) -> None:
+        """Claim now, or in `after` seconds. `rescan`: the new rows may lie before the position where claims start."""
+        self._timing.woken(after, rescan)
 
-    def has_capacity(self) -> bool:
-        """Return whether a claimed message would start at once."""
-        # `held[0]`: rows that wait for a retry or a limit.
-        return self.pump.has_idle_worker and not (self.pump.held[0] or self._stopped)
+    def _timing_changed(self) -> None:
+        """Let a waiting `fetch` check again whether a claim is due."""
+        self._notify_candidate()
+        self._wakeup.set()
 
-    def busy_since(self) -> float | None:
-        """Return None if the source could start a message now. Otherwise return the time of its last claim, or -1 for a
-        backlog.
+    # ----------------------------------------------------------- fetch: claim
 
-        The leader election compares two results, to see whether the source is still busy with the same messages.
-        """
-        if self.has_capacity() and not self._timing.claim_is_due:
-            return None
-        return self._timing.claimed_at if self._timing.is_caught_up else -1.0
+    async def _claim_and_plan(self, limit: int, max_bytes: int) -> Sequence[Row]:
+        """Claim once, and plan the next claim. Return the rows that may start. Suspects wait in `isolation`."""
+        self._timing.record_claim_start(time.monotonic())
+        self._wakeup.clear()
+        self._is_claiming = True
+        try:
+            claimed = await self._claim(limit, max_bytes)
+            if self._broken_lanes:
+                await self._claimer.release_overtaking(claimed, self._broken_lanes)
+        finally:
+            self._is_claiming = False
+        if self._stopped and (claimed.deliveries or claimed.suspects):
+            await self._claimer.release([*claimed.deliveries, *claimed.suspects])
+            return ()
+        self.isolation.record_claimed(claimed.suspects, claimed.recovered)
 
-    def _notify_candidate(self) -> None:
-        """Let the leader election sample the load of this source."""
-        if self.candidate is not None:
-            self.candidate.start_sampling(self)
+        self._timing.record_claim_result(claimed.found_rows, claimed.is_last)
+        self._notify_candidate()
+        await self._after_claim(claimed)
+        if self._awaited_locks:  # rows wait for a lock, so poll sooner
+            self.wake(LOCK_POLL_SECONDS)
 
-    async def _may_claim(self) -> bool:
-        """Return True if it is time for a claim. Otherwise wait for a change first."""
-        await self._clean_up_lost_rows()
-        now = asyncio.get_running_loop().time()
-        if not self._timing.wants_claim and now < self._poll_at:
-            await self._wait_for_wakeup(self._poll_at)
-            return False
-        self._is_polling = not self._timing.wants_claim
-        self._poll_at = now + self._poll_interval.next_delay(now)
-        return True
+        rows = claimed.deliveries
+        if rows and rows[0].claim.until - time.monotonic() < 2 * self._renewer.check_interval:
+            self._check_leases()  # the reply was slow, so most of the lease has passed
+        return rows
 
     async def _claim(self, limit: int, max_bytes: int) -> Claimed[Row]:
         """Claim rows once. A subclass may claim in another way."""
         return await self._claimer.claim(limit, max_bytes)
 
-    async def _release_broken_lanes(self, claimed: Claimed[Row]) -> None:
-        """Remove the rows of broken lanes from `claimed`, and release them.
-
-        A claim may take the next rows of a key that has rows in flight. If those earlier rows were lost or requeued
-        during the claim, the new rows must not overtake them.
-        """
-        # A loop, because further lanes may break during the release.
-        while overtaking := [
-            row for row in (*claimed.deliveries, *claimed.suspects) if row.lane in self._broken_lanes - {None}
-        ]:
-            lanes = {row.lane for row in overtaking}
-            claimed.deliveries = [row for row in claimed.deliveries if row.lane not in lanes]
-            claimed.suspects = [row for row in claimed.suspects if row.lane not in lanes]
-            with suppress(BrokerError):
-                await self._claimer.release_or_abandon(overtaking)
-
+    @abstractmethod
     async def _after_claim(self, claimed: Claimed[Row]) -> None:
-        """Decide when to claim again. Must not raise if there are rows."""
-        if claimed.deliveries and self._is_polling:
-            self._poll_interval.record_hit(asyncio.get_running_loop().time())
-        if claimed.found_rows:
-            self._timing.want_claim()
-        elif not self._timing.wants_claim and (seconds := await self._seconds_until_due()) is not None:
-            self.wake(seconds)
+        """Tell `_timing` when to claim again. Must not raise if there are rows."""
 
-    async def _seconds_until_due(self) -> float | None:
-        """Return the seconds until the next waiting row is due, or None."""
-        return None
+    async def _take_suspects(self) -> Sequence[Row]:
+        """Return the waiting suspects once they may run alone. If they cannot, release them and return nothing."""
+        suspects = self.isolation.waiting
+        if delivered := await self.isolation.deliver():
+            return delivered
+        self._timing.want_claim()
+        try:
+            await self._claimer.release_or_abandon(suspects)
+        finally:
+            self.isolation.forget_waiting()
+        return ()
+
+    @property
+    def _awaited_locks(self) -> Collection[str]:
+        """The keys whose locks this subscription waits for."""
+        return () if self.subscription.locks is None else self.subscription.locks.awaited
+
+    # ----------------------------------------------------------------- settle
+
+    async def settle(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:
+        """Write the outcomes, and wake the sources that can claim rows now. See `Source.settle`."""
+        self._check_open()
+        self.in_flight.settling = settlements
+        errors = await self._outcomes.settle(settlements)
+
+        if self._lost_rows.interrupted:
+            self._lost_rows.discard_interrupted([settlement.delivery for settlement in settlements])
+        returned = self._outcomes.returned
+        if returned is not None and returned.has_released:  # later rows of its key must not overtake a released row
+            self._break_lanes([settlement.delivery for settlement in settlements if settlement.outcome is RELEASE])
+        if self._claimer.expects_waiters and any(settlement.delivery.key is not None for settlement in settlements):
+            self.wake()  # the settled row has freed its lock
+        self._record_settled()
+        self._after_settling()
+        self._wake_for_returned()
+        return errors
+
+    async def settle_or_raise(self, rows: Sequence[Row], outcome: Outcome) -> None:
+        """Settle the rows of a handler whose transaction was rolled back. Raises the first `SettleError`."""
+        errors = await self.settle([Settlement(row, outcome) for row in rows])
+        if errors:
+            raise errors[0]
+
+    def _record_settled(self) -> None:
+        """Record that a settlement is written. A lost row that claims have skipped for it may be free now."""
+        self.in_flight.settling = ()
+        if self._lost_rows.maybe_running:
+            self.wake()
+
+    def _after_settling(self) -> None:
+        """Check whether an isolated suspect is settled, and whether a claim may continue."""
+        if self.isolation.end_if_settled() or self._claimer.in_crash_recovery:
+            self._wakeup.set()
+
+    def _wake_for_returned(self) -> None:
+        """Plan a claim for the rows that settlements have returned to the queue, such as retries.
+
+        Wake the other subscribers too if rows were released, or if this source has stopped and will not claim them.
+        """
+        returned = self._outcomes.take_returned()
+        if returned is None:
+            return
+        if returned.has_ready:
+            self.wake()
+        if returned.next_due_seconds is not None:
+            self.wake(returned.next_due_seconds)
+        if returned.has_released or self._stopped:
+            self.notify_others()
+
+    def notify_others(self) -> None:
+        """Wake the other subscribers of this queue, also in other processes."""
+        self._owner.notify_available(self.name)
 
     def _on_row_free(self, priority: int, row_id: RowId) -> None:
         """Record that a row is available again.
 
         A back end overrides this if its claims start from a remembered position.
         """
+
+    def note_attempt(self, delivery: Delivery) -> None:
+        """Store the attempt of a retry that waits in the process. Requeue it if its delay is longer than a lease."""
+        self._attempt_writer.record(cast("Row", delivery))
+        if self._traits.stores_delays:
+            self._requeuer.check_delay(delivery)
+
+    def record_committed(self, ids: Sequence[RowId]) -> None:
+        """Record that a handler's own transaction has settled these rows."""
+        self.in_flight.remove(ids)
+        self._after_settling()
+
+    async def commit_finished(self) -> None:
+        """Wait until this source has no suspects, if those of another one are about to run alone."""
+        await self.isolation.wait_for_no_suspects(lambda: self._is_claiming)
+
+    def belongs_to(self, connection: object) -> bool:
+        """Return whether this connection has opened the source."""
+        return connection is self._owner
+
+    # ---------------------------------------------------------------- requeue
+
+    def make_room(self) -> None:
+        """Return the messages that wait in the process to the table soon, so that others can be claimed."""
+        self._requeuer.make_room()
+
+    def requeue(self, taken: Sequence[Waiting]) -> None:
+        """Return messages that have left the pump to the table, before the next claim."""
+        if taken:
+            self._requeuer.add(taken)
+            self._break_lanes([waiting.delivery for waiting in taken])
+            self.wake()
+
+    def _break_lanes(self, deliveries: Sequence[Delivery]) -> None:
+        """Keep later rows of these lanes from the pump: those of a claim that is under way, and waiting suspects."""
+        lanes = {delivery.lane for delivery in deliveries} - {None}
+        self._broken_lanes |= lanes
+        self.isolation.lose_lanes(lanes)
+
+    async def _write_requeued(self, updates: Sequence[RowUpdate[Row]]) -> None:
+        await self._outcomes.apply_updates(updates)
+
+    async def _flush_requeued(self) -> None:
+        if await self._requeuer.store():
+            self._after_settling()
+            self._wake_for_returned()
+
+    # ------------------------------------------------------------------- loss
+
+    def _check_leases(self) -> None:
+        """Mark the rows with expired leases as lost.
+
+        Called by the renewer's timer, and by the pump before a late start.
+        """
+        self._renewer.warn_if_late(self.subscription)
+        self._renewer.lose_expired(self.pump)
+
+    def lose_all_rows(self) -> None:
+        """Treat all rows in flight as lost, because whatever kept other processes from them has ended."""
+        self.drop_lost(self.in_flight.lose_all())
+
+    def drop_lost(self, deliveries: Sequence[Row]) -> None:
+        """Drop lost rows from the pump's buffer, so that no handler starts with them."""
+        if not deliveries:
+            return
+        if self._traits.rows_lock_their_key:
+            self._broken_lanes.update([row.lane for row in deliveries])
+            same_lane = self.in_flight.lose_lanes(deliveries)
+            self._lost_rows.add_interrupted(same_lane, self.pump)
+            deliveries = [*deliveries, *same_lane]
+        self._table.log.warning("%r: the lease of %d messages in work has ended", self.subscription, len(deliveries))
+        self._outcomes.record_loss()
+        self._after_settling()
+        # Pause the pump (`hold`) and resume it (`release`), which drops the lost rows that have not started and returns
+        # them.
+        self.pump.hold()
+        dropped = cast("Sequence[Row]", self.pump.release(drop=_is_lost))
+        self._lost_rows.add(deliveries)
+        self._on_dropped(dropped)
+
+    def _on_dropped(self, deliveries: Sequence[Row]) -> None:
+        """Record rows that were lost before their handlers started."""
+        self._lost_rows.add_unstarted(deliveries)
 
     async def _clean_up_lost_rows(self) -> None:
         """Write what must reach the table before the next claim.
@@ -401,177 +548,44 @@ class TableSource(Source, Generic[Row]):
         # Add the rows that were handled and are not removed yet, and the lost rows whose handlers still run.
         return dict.fromkeys(self._outcomes.late_successes) | self._lost_rows.rows_to_skip(self.pump) | expired
 
-    async def _deliver_suspects(self) -> Sequence[Delivery]:
-        """Return the waiting suspects once they may run alone. If they cannot, release them and return nothing."""
-        suspects = self.isolation.waiting
-        if delivered := await self.isolation.deliver():
-            return delivered
-        self._timing.want_claim()
-        try:
-            await self._claimer.release_or_abandon(suspects)
-        finally:
-            self.isolation.waiting = []
-        return ()
+    # --------------------------------------------------------------- election
 
-    async def _wait_for_wakeup(self, until: float) -> None:
-        """Wait for a wake-up, at most until the loop time `until`."""
-        timer = asyncio.get_running_loop().call_at(until, self._wakeup.set)
-        try:
-            await self._wakeup.wait()
-        finally:
-            timer.cancel()
-            self._wakeup.clear()
+    def join_election(self, candidate: Candidate) -> None:
+        """Take part in the election of the replica that reacts to notifications; see ``election.py``."""
+        self.candidate = candidate
 
-    def wake(self, after: float = 0.0, rescan: bool = False) -> None:
-        """Claim now, or in `after` seconds. `rescan`: the new rows may lie before the position where claims start."""
-        if after > 0:  # 1 ms more, because a timer may fire slightly early
-            self._poll_at = min(self._poll_at, asyncio.get_running_loop().time() + after + 0.001)
-        else:
-            self._timing.want_claim()
-        self._timing_changed()
+    @property
+    def _has_others(self) -> bool:
+        """Whether other processes may claim the same messages, as far as the back end knows."""
+        return self.candidate is not None and self.candidate.has_others
 
-    def _timing_changed(self) -> None:
-        self._notify_candidate()
-        self._wakeup.set()
+    def has_messages(self) -> bool:
+        """Return whether any claimed rows are not settled yet."""
+        return bool(self.in_flight.rows)
 
-    # ---------------------------------------------------------------- requeue
+    def keeps_failing(self) -> bool:
+        """Return whether more than a fifth of the latest messages have failed."""
+        return self._failure_rate.is_high(self.pump)
 
-    def requeue(self, taken: Sequence[Waiting]) -> None:
-        """Return messages that have left the pump to the table, before the next claim."""
-        if taken:
-            self._requeue_buffer.add(taken)
-            self._break_lanes([waiting.delivery for waiting in taken])
-            self.wake()
+    def has_capacity(self) -> bool:
+        """Return whether a claimed message would start at once."""
+        # `held[0]`: rows that wait for a retry or a limit.
+        return self.pump.has_idle_worker and not (self.pump.held[0] or self._stopped)
 
-    def _break_lanes(self, deliveries: Sequence[Delivery]) -> None:
-        """Keep later rows of these lanes from the pump: those of a claim that is under way, and waiting suspects."""
-        lanes = {delivery.lane for delivery in deliveries} - {None}
-        self._broken_lanes |= lanes
-        for suspect in self.isolation.waiting:
-            suspect.lost = suspect.lost or suspect.lane in lanes  # a lost suspect is released, not delivered
+    def busy_since(self) -> float | None:
+        """Return None if the source could start a message now. Otherwise return the time of its last claim, or -1 for a
+        backlog.
 
-    async def _write_requeued(self, updates: Sequence[RowUpdate[Row]]) -> None:
-        await self._outcomes.apply_updates(updates)
-
-    async def _flush_requeued(self) -> None:
-        if await self._requeue_buffer.store():
-            self._after_settling()
-            self._wake_for_returned()
-
-    def _on_buffer_full(self) -> None:
-        """Requeue all waiting messages soon. For `PumpControl.on_crowded`."""
-        asyncio.get_running_loop().call_soon(self._requeue_all_waiting)
-
-    def _requeue_all_waiting(self) -> None:
-        if not self._stopped:
-            self.requeue(self.pump.take_waiting(lambda _: True, for_room=True))
-
-    def _requeue_long_delays(self) -> None:
-        """Requeue the retries whose delay is longer than a lease, because a crash would cut it short."""
-        self._has_long_delay = False
-        if not self._stopped:
-            self.requeue(self.pump.take_waiting(lambda delivery: self.pump.pause_left(delivery) > self._lease))
-
-    # ------------------------------------------------------------------- loss
-
-    def _check_leases(self) -> None:
-        """Mark the rows with expired leases as lost.
-
-        Called by the renewer's timer, and by the pump before a late start.
+        The leader election compares two results, to see whether the source is still busy with the same messages.
         """
-        self._renewer.warn_if_late(self.subscription)
-        self._renewer.lose_expired(self.pump)
+        if self.has_capacity() and not self._timing.claim_is_due:
+            return None
+        return self._timing.claimed_at if self._timing.is_caught_up else -1.0
 
-    def drop_lost(self, deliveries: Sequence[Row]) -> None:
-        """Drop lost rows from the pump's buffer, so that no handler starts with them."""
-        if not deliveries:
-            return
-        if self._rows_lock_their_key:
-            self._broken_lanes.update([row.lane for row in deliveries])
-            same_lane = self.in_flight.lose_lanes(deliveries)
-            self._lost_rows.add_interrupted(same_lane, self.pump)
-            deliveries = [*deliveries, *same_lane]
-        self._table.log.warning("%r: the lease of %d messages in work has ended", self.subscription, len(deliveries))
-        self._outcomes.has_lost_rows = True
-        self._after_settling()
-        # Pause the pump (`hold`) and resume it (`release`), which drops the lost rows that have not started and returns
-        # them.
-        self.pump.hold()
-        dropped = cast("Sequence[Row]", self.pump.release(drop=_is_lost))
-        self._lost_rows.maybe_running += deliveries
-        self._on_dropped(dropped)
-
-    def _on_dropped(self, deliveries: Sequence[Row]) -> None:
-        """Record rows that were lost before their handlers started."""
-        self._lost_rows.add_unstarted(deliveries)
-
-    # ----------------------------------------------------------------- settle
-
-    def _after_settling(self) -> None:
-        """Check whether an isolated suspect is settled, and whether a claim may continue."""
-        if self.isolation.end_if_settled() or self._claimer.in_crash_recovery:
-            self._wakeup.set()
-
-    async def settle(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:
-        """Write the outcomes, and wake the sources that can claim rows now. See `Source.settle`."""
-        self._check_open()
-        self._lost_rows.settling = settlements
-        errors = await self._outcomes.settle(settlements)
-        if self._lost_rows.interrupted:
-            self._lost_rows.discard_interrupted([settlement.delivery for settlement in settlements])
-        if self._outcomes.has_released_rows:  # a released row must not be overtaken by later rows of its key
-            self._break_lanes([settlement.delivery for settlement in settlements if settlement.outcome is RELEASE])
-        if self._claimer.expects_waiters and any(settlement.delivery.key is not None for settlement in settlements):
-            self.wake()  # the settled row has freed its lock
-        self._record_settled()
-        self._after_settling()
-        self._wake_for_returned()
-        return errors
-
-    def _record_settled(self) -> None:
-        """Record that a settlement is written. A lost row that claims have skipped for it may be free now."""
-        self._lost_rows.settling = ()
-        if self._lost_rows.maybe_running:
-            self.wake()
-
-    def _wake_for_returned(self) -> None:
-        """Plan a claim for the rows that settlements have returned to the queue.
-
-        Wake the other subscribers too if rows were released, or if this source has stopped and will not claim its
-        retries.
-        """
-        has_retries = self._outcomes.has_ready_rows or self._outcomes.next_due_seconds is not None
-        leaves_to_others = self._outcomes.has_released_rows or (self._stopped and has_retries)
-        if self._outcomes.has_ready_rows:
-            self._outcomes.has_ready_rows = False
-            self.wake()
-        if self._outcomes.next_due_seconds is not None:
-            after = self._outcomes.next_due_seconds
-            self._outcomes.next_due_seconds = None
-            self.wake(after)
-        if leaves_to_others:
-            self._outcomes.has_released_rows = False
-            self._owner.notify_available(self.name)
-
-    def note_attempt(self, delivery: Delivery) -> None:
-        """Store the attempt of a retry that waits in the process. Requeue it if its delay is longer than a lease."""
-        self._attempt_writer.record(cast("Row", delivery))
-        if self._stores_delays and not self._has_long_delay and self.pump.pause_left(delivery) > self._lease:
-            self._has_long_delay = True
-            asyncio.get_running_loop().call_soon(self._requeue_long_delays)
-
-    def record_committed(self, ids: Sequence[RowId]) -> None:
-        """Record that a handler's own transaction has settled these rows."""
-        self.in_flight.remove(ids)
-        self._after_settling()
-
-    async def commit_finished(self) -> None:
-        """Wait until this source has no suspects, if those of another one are about to run alone."""
-        await self.isolation.wait_for_no_suspects()
-
-    def belongs_to(self, connection: object) -> bool:
-        """Return whether this connection has opened the source."""
-        return connection is self._owner
+    def _notify_candidate(self) -> None:
+        """Let the leader election sample the load of this source."""
+        if self.candidate is not None:
+            self.candidate.start_sampling(self)
 
     # ------------------------------------------------------------------- stop
 
@@ -583,6 +597,7 @@ class TableSource(Source, Generic[Row]):
         self._stopped = True
         self._notify_candidate()
         self.isolation.stop()
+        self._requeuer.stop()
         self._wakeup.set()
 
     async def flush(self, deadline: float) -> None:
@@ -630,17 +645,19 @@ class TableSource(Source, Generic[Row]):
     async def _release_all(self) -> None:
         """Return everything to the table: waiting retries, rows in flight, lost rows, and claims in doubt."""
         if self.subscription.ordered_by is not None:
-            self._requeue_buffer.add(self.pump.take_waiting(lambda _: True))
+            self._requeuer.add(self.pump.take_waiting(lambda _: True))
         await self._flush_requeued()
         # Rows that a handler's transaction has locked cannot be changed. Their leases are left to expire.
         if rows := [row for row in self.in_flight.rows.values() if row.id not in self.in_flight.locked_ids]:
             await self._outcomes.release(rows, timeout=CLOSE_TIMEOUT_SECONDS / 2)
-            self._owner.notify_available(self.name)
+            self.notify_others()
         await self._lost_rows.release_finished(self._claimer, self.pump)
         await self._claimer.in_doubt.search()
 
     async def _disconnect(self) -> None:
         """Close the connections of this source. Never raises."""
+
+    # ---------------------------------------------------------------- outages
 
     async def reopen(self) -> None:
         """See `Source.reopen`. Rows stay valid as long as their leases last."""
@@ -663,12 +680,13 @@ class TableSource(Source, Generic[Row]):
         if got_reply:
             self._renewer.outage.record_reply(sent_at)
         else:
-            self._renewer.outage.record_failure(sent_at)
-            self._renewer.outage.needs_probe = True
+            self._renewer.outage.record_shared_failure(sent_at)
 
     async def _register(self) -> None:
         """Reach the server again. Raises `BrokerError`."""
         await self._table.renew([])  # without rows, this only reaches the server
+
+    # ----------------------------------------------------------------- health
 
     def health(self) -> Health:
         """See `Source.health`."""

@@ -27,20 +27,19 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 from typing import Final, Protocol
 
 from streamfw.broker import Subscription
-from streamfw.brokerkit.leases.due_rows import DueRowReader
 from streamfw.brokerkit.leases.rows import Claim, RowId, Version
-from streamfw.brokerkit.leases.source import SourceOwner
+from streamfw.brokerkit.leases.source import SourceOwner, SourceSettings
 from streamfw.brokerkit.leases.table import BACK, DEAD, DONE, FailureType, RowUpdate
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw.outcome import ACK
 
-from .options import QueueTable
 from .rows import OwnTableStatements, SkippedRows, TableRow
-from .source import RowSource
+from .source import RowSource, TableAccess
 
 MAX_CLAIM_SECONDS = 1.0
 _QUICK_CLAIM_SECONDS: Final = 0.25  # a claim has to end within this time, for the next one to be larger
@@ -85,7 +84,7 @@ class LockedClaim:
 class RowLockSource(RowSource):
     """One subscription that claims rows by row locks.
 
-    - `rows`: the statements outside of a claim.
+    - `access`: has the statements outside of a claim.
     - `begin`: returns a new transaction, which calls its argument if its connection ends.
     - `max_claims`: the largest number of claims at a time.
 
@@ -96,22 +95,17 @@ class RowLockSource(RowSource):
         self,
         owner: SourceOwner,
         subscription: Subscription,
-        table: QueueTable,
-        rows: OwnTableStatements,
-        lease: float,
-        poll: float,
-        max_body: int,
+        settings: SourceSettings,
+        access: TableAccess,
         begin: Callable[[Callable[[], None]], ClaimTransaction],
         max_claims: int,
     ) -> None:
-        super().__init__(owner, subscription, table, _RowLockStatements(self, rows), lease, poll, max_body)
-        self._direct = rows  # the statements that run outside of any claim's transaction
+        super().__init__(owner, subscription, settings, replace(access, rows=_RowLockStatements(self, access.rows)))
+        self._direct = access.rows  # the statements that run outside of any claim's transaction
         self._begin = begin
         self._max_claims = max_claims
-        if isinstance(rows, DueRowReader):
-            self._due_reader = rows
         # A claim that lasts too long ends, and its unfinished rows get leases.
-        self._falls_back_to_lease = table.leased_until is not None and not subscription.transactional
+        self._falls_back_to_lease = access.table.leased_until is not None and not subscription.transactional
         self._min_claim_size = (subscription.batch or 1) * (1 if subscription.transactional else subscription.workers)
         self._claim_size = self._min_claim_size  # rows; adapts to how long the claims last
         self._claims: dict[int, LockedClaim] = {}  # by token
@@ -121,9 +115,9 @@ class RowLockSource(RowSource):
     def _must_wait(self) -> bool:
         return super()._must_wait or (bool(self.in_flight.rows) and len(self._claims) >= self._max_claims)
 
-    async def _may_claim(self) -> bool:
+    async def _due_or_wait(self) -> bool:
         if len(self._claims) < self._max_claims:
-            return await super()._may_claim()
+            return await super()._due_or_wait()
         await self._wait_for_wakeup(asyncio.get_running_loop().time() + self._poll_seconds)
         return False
 

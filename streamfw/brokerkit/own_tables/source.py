@@ -12,15 +12,17 @@ process, or in the table (see `leases/put_back.py`), where a row that is not due
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
 from typing import Final, cast
 
 from streamfw.broker import Delivery, Health, Settlement, Subscription
 from streamfw.brokerkit.failover import FailoverCounter
-from streamfw.brokerkit.leases.claims import Claims
+from streamfw.brokerkit.leases.claim_state import PollTiming
+from streamfw.brokerkit.leases.claims import ClaimContext, Claimed, Claims
 from streamfw.brokerkit.leases.due_rows import DueRowReader
-from streamfw.brokerkit.leases.outcome_writer import OutcomeWriter
-from streamfw.brokerkit.leases.rows import Claim, OpenRows, RowId
-from streamfw.brokerkit.leases.source import SourceOwner, TableSource
+from streamfw.brokerkit.leases.lock_waiters import WaiterStatements
+from streamfw.brokerkit.leases.rows import Claim, RowId
+from streamfw.brokerkit.leases.source import SourceOwner, SourceSettings, TableSource, TableTraits
 from streamfw.brokerkit.leases.table import BACK, RowUpdate, update_for_outcome
 from streamfw.errors import BrokerRefused, SettleError
 from streamfw.outcome import ACK, RELEASE
@@ -32,21 +34,30 @@ from .rows import Obstructed, OwnTableStatements, SkippedRows, TableRow, Unclaim
 _MAX_UNCLAIMABLE_ROWS: Final = 1000  # with more of them in a row, the table or its SQL is at fault
 
 
+@dataclass(frozen=True, kw_only=True)
+class TableAccess:
+    """The description of a table, and a back end's statements for one subscription to it."""
+
+    table: QueueTable
+    rows: OwnTableStatements
+    """Claims, renews and settles rows."""
+    due_reader: DueRowReader
+    failovers: FailoverCounter | None = None
+    """The counter of `rows`, if they need to know of changes of the server. The source does the counting."""
+    waiter_rows: WaiterStatements[TableRow] | None = None
+    """The statements by which a subscriber with locks leaves its waiters in the table, if there are any."""
+    register_group: Callable[[RowSource], Awaitable[None]] | None = None
+    """Registers the group of a source again, if the table has groups."""
+    may_reuse_ids: bool = True
+    """See `TableTraits`. That must be assumed of a user's table."""
+
+
 class _RowClaims(Claims[TableRow]):
     """Claims rows, and skips for a while those that cannot be claimed or dead-lettered."""
 
-    def __init__(
-        self,
-        rows: OwnTableStatements,
-        retries: RetryMemory,
-        in_flight: OpenRows[TableRow],
-        outcomes: OutcomeWriter[TableRow],
-        subscription: Subscription,
-        lease: float,
-        max_body: int,
-    ) -> None:
-        super().__init__(rows, in_flight, outcomes, subscription, lease, max_body)
-        self._rows = rows
+    def __init__(self, context: ClaimContext[TableRow], access: TableAccess, retries: RetryMemory) -> None:
+        super().__init__(context, access.waiter_rows)
+        self._rows = access.rows
         self._retries = retries
         self._unclaimable_count = 0  # since the last claim that worked
 
@@ -99,53 +110,65 @@ class _RowClaims(Claims[TableRow]):
 class RowSource(TableSource[TableRow]):
     """One subscription to a table that a `QueueTable` describes.
 
-    `rows` are its statements, which claim by lease or by lock.
+    While claims return rows, it goes on claiming. After an empty claim it waits for `wake`, for the next due time, or
+    for its poll.
     """
 
     _claimer: _RowClaims
-    _rows_lock_their_key = True
-    register_group: Callable[[], Awaitable[None]] | None = None
-    """Registers the group again, for a table that has groups."""
+    _timing: PollTiming
 
     def __init__(
-        self,
-        owner: SourceOwner,
-        subscription: Subscription,
-        table: QueueTable,
-        rows: OwnTableStatements,
-        lease: float,
-        poll: float,
-        max_body: int,
+        self, owner: SourceOwner, subscription: Subscription, settings: SourceSettings, access: TableAccess
     ) -> None:
-        super().__init__(owner, subscription, rows, lease, poll)
-        self._rows = rows
-        self._is_ordered = subscription.ordered_by is not None
-        if isinstance(rows, DueRowReader):
-            self._due_reader = rows
-        self._outcomes.accepts_late_success = False  # in a user's table, the id of a lost row may belong to a new row
-        # The user's triggers may make one row slow.
-        self._outcomes.splits_slow_groups = isinstance(subscription.source, QueueTable)
+        table = access.table
+        is_ordered = subscription.ordered_by is not None
+        traits = TableTraits(
+            rows_lock_their_key=True,
+            stores_delays=is_ordered and table.due is not None and table.attempts is not None,
+            requeues_for_room=table.form != "rowlock",
+            may_reuse_ids=access.may_reuse_ids,
+            may_have_triggers=isinstance(subscription.source, QueueTable),
+        )
+        super().__init__(owner, subscription, access.rows, settings, traits)
+        self._access = access
+        self._is_ordered = is_ordered
         self.retries = RetryMemory(table.attempts is not None, table.stores_pauses)
-        self._claimer = _RowClaims(rows, self.retries, self.in_flight, self._outcomes, subscription, lease, max_body)
         self._retrying_ids: set[RowId] = set()  # rows whose retry waits in this process
-        self.moves = FailoverCounter()
-        """Counts the changes of the server. Replaced by the counter of the statements, if they need one."""
-        self._stores_delays = self._is_ordered and table.due is not None and table.attempts is not None
-        # When waiting retries leave the pump (the subscriber's loop) no room to fetch, move them back to the table.
-        if table.form != "rowlock":
-            self.pump.on_crowded = self._on_buffer_full
+        self._claimer = _RowClaims(self._claim_context, access, self.retries)
+        self._timing = PollTiming(settings.poll, self._timing_changed)
+        self._due_reader = access.due_reader
+
+    async def _due_or_wait(self) -> bool:
+        """Return True after a wake-up, or if a poll is due. Otherwise wait for either, and return False."""
+        await self._clean_up_lost_rows()
+        if self._timing.take_turn():
+            return True
+        await self._wait_for_wakeup(self._timing.poll_at)
+        return False
+
+    async def _after_claim(self, claimed: Claimed[TableRow]) -> None:
+        """Claim again at once if there were rows, and otherwise when the next row is due."""
+        self._timing.plan_next_claim(bool(claimed.deliveries), claimed.found_rows)
+        if not self._timing.wants_claim and (seconds := await self._seconds_until_due()) is not None:
+            self.wake(seconds)
+
+    async def _seconds_until_due(self) -> float | None:
+        """Return the seconds until the next waiting row is due, or None."""
+        delays = (await self._access.rows.next_due(self._timing.claimed_at), self.retries.next_due())
+        return min([seconds for seconds in delays if seconds is not None], default=None)
 
     def reconnected(self, is_another_server: bool) -> None:
         """Record a replaced connection. On another server, forget the retries, because their ids may be reused."""
         if is_another_server:
-            self.moves.count += 1
+            if self._access.failovers is not None:
+                self._access.failovers.count += 1
             self.retries.clear()
         super().reconnected(is_another_server)
 
     async def _register(self) -> None:
         await super()._register()
-        if self.register_group is not None:
-            await self.register_group()
+        if self._access.register_group is not None:
+            await self._access.register_group(self)
 
     async def _write_requeued(self, updates: Sequence[RowUpdate[TableRow]]) -> None:
         self.retries.record(updates)
@@ -158,10 +181,6 @@ class RowSource(TableSource[TableRow]):
         """
         self._retrying_ids.intersection_update(self.in_flight.rows)
         return {**dict.fromkeys(self._retrying_ids), **super()._rows_to_skip(), **self.retries.rows_to_skip()}
-
-    async def _seconds_until_due(self) -> float | None:
-        delays = (await self._rows.next_due(self._timing.claimed_at), self.retries.next_due())
-        return min([seconds for seconds in delays if seconds is not None], default=None)
 
     def note_attempt(self, delivery: Delivery) -> None:
         """Store the attempt of a retry that waits in the process. If ordered, claim again without that row."""

@@ -225,7 +225,7 @@ async def test_the_metrics_have_the_depth_of_a_queue(database: Postgres, monkeyp
 async def test_a_running_group_that_was_forgotten_comes_back(
     database: Postgres, form: Form, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("streamfw_postgres.consume.queue_source._SEEN_INTERVAL_SECONDS", 0.1)
+    monkeypatch.setattr("streamfw_postgres.consume.group._SEEN_INTERVAL_SECONDS", 0.1)
     async with kit(database, poll=0.05, form=form) as on:
         await on.open("q", "other")
         source = await on.open("q", attempts=3)

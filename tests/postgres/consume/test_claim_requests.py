@@ -3,14 +3,16 @@
 import asyncio
 import json
 from types import SimpleNamespace
-from unittest.mock import Mock, call
+from unittest.mock import DEFAULT, AsyncMock, Mock, call
 
 import pytest
 
 from streamfw.brokerkit.leases.rows import Claim, OpenRows
+from streamfw.contracts.supervisor import Supervisor
 from streamfw_postgres.consume.claim_requests import ClaimRequest
 from streamfw_postgres.consume.keyed_claims import COOL_KEY_ROWS, HOT_KEY_ROWS, KeyedClaims
 from streamfw_postgres.consume.keyed_starts import KeyedCursors
+from streamfw_postgres.lease.batching import MAX_ACK_DELAY, BatchedQueue, StatementBatcher
 from streamfw_postgres.schema.fair import FIRST_TURN
 from tests.postgres.fakes import session, values_of
 from tests.virtual_time import block, in_virtual_time, now, started
@@ -80,11 +82,13 @@ async def test_open_rows_are_lost_with_the_keys_but_not_with_the_permits(left, k
 
 
 class Keyed:
-    def __init__(self):
-        self.role = session(fetch=None, count=None)
+    def __init__(self, is_fair=False):
+        self.role = session(fetch=None, count=None, value=lambda *_: True)
         self.out = OpenRows()
-        self.shards = Mock(member=(1, 7), token=7, claimable=1)
-        self.claims = KeyedClaims(self.role, SQL, self.out, KeyedCursors(), self.shards)
+        self.shards = Mock(row=Mock(consumer=1, token=7), claimable=1)
+        self.claims = KeyedClaims(
+            Mock(claim_connection=self.role, sql=SQL, is_fair=is_fair), self.out, KeyedCursors(), self.shards
+        )
 
     async def claim(self, spared=(), batched=None, **found):
         """Ask for two rows, of which the server has one."""
@@ -125,7 +129,13 @@ async def test_the_answer_to_a_former_member_is_dropped():
     for batched.is_open in (False, True):
         assert await keyed.claim(batched=batched) == ([record(2)], not batched.is_open)
     assert await keyed.claim(member=False) == ([], False)
-    keyed.shards.token = 8
+
+    def lose_shards(*_):
+        keyed.shards.row.token += 1
+        return DEFAULT
+
+    keyed.role.fetch.side_effect = lose_shards
+    batched.claim = AsyncMock(side_effect=lose_shards, return_value=[record(2)])
     assert await keyed.claim() == await keyed.claim(batched=batched) == ([], False)
 
 
@@ -138,3 +148,22 @@ async def test_holds_end_again_when_claims_have_reached_the_end_or_after_ten_sec
             await keyed.claim()
         assert await keyed.claims.apply_tick([], has_expired_hold=True)
         assert keyed.role.count.await_count == ended
+
+
+@pytest.mark.parametrize("is_fair", [False, True])
+async def test_a_fair_queue_mends_misplaced_turns_before_any_tick_has_seen_a_turn(is_fair):
+    assert await Keyed(is_fair).claims.mend_misplaced_turns([SimpleNamespace(id=1, key="a")]) is is_fair
+
+
+@pytest.mark.parametrize("still_batches", [False, True])
+@in_virtual_time
+async def test_waiting_acknowledgements_are_sent_at_once_when_their_source_stops_batching(still_batches):
+    batcher = StatementBatcher(Mock(timeout=30), "", Mock(finds_much=True), is_ordered=False, owner=Supervisor())
+    batcher.connection = session(fetch=lambda *_: [(*[None] * 10, [1], [])])
+    queue = BatchedQueue(batcher)
+    queue.batch_acks(True)
+    began = now()
+    acknowledging = await started(queue.acknowledge([SimpleNamespace(id=1, claim=Claim(1, 0))], ()))
+    queue.batch_acks(still_batches)
+    assert await acknowledging == 1
+    assert (now() - began >= MAX_ACK_DELAY) is still_batches

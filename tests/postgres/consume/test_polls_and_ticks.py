@@ -266,7 +266,7 @@ async def test_a_source_looks_for_neighbours_once_a_second_and_locks_once():
 async def test_the_depth_is_measured_only_while_it_is_read():
     upkeep = session(measure_depth=None)
     upkeep.next_aligned_time = lambda at, period: at + period
-    gauge = DepthGauge(upkeep, Supervisor())
+    gauge = DepthGauge(Mock(host=Mock(upkeep=upkeep)), Supervisor())
     gauge.start()
     for oldest in (None, 3.0):
         upkeep.measure_depth.reset_mock()

@@ -82,7 +82,7 @@ async def test_a_poll_and_one_statement_serve_all_queues(on, order):
 
 @pytest.mark.parametrize("order", [None, "key"])
 async def test_a_locked_acknowledgement_holds_up_no_other_queue(on, order, monkeypatch):
-    monkeypatch.setattr("streamfw_postgres.consume.queue_source.LOCK_TIMEOUT", 3600)
+    monkeypatch.setattr("streamfw_postgres.consume.group.LOCK_TIMEOUT", 3600)
     sources, fetches = await waiting(on, 2, order)
     await arrive(on, sources, b"1")
     acks = await acknowledging(on, sources, await fetches)
@@ -175,7 +175,7 @@ async def test_a_former_member_claims_and_acknowledges_nothing(on):
     (rows,) = await fetches
     await on.sql.execute("delete from streamfw.member")
     await on.sql.execute(SILENT, b"2", "k")
-    batcher, (consumer, member) = source._batched.batcher, source._shards.member
+    batcher, (consumer, member) = source._batched.batcher, source._shards.row.key
     asked = ClaimRequest(consumer, 10, 1, 30, 100, (), source._shards.claimable, member)
     assert await asyncio.gather(batcher.acknowledge(rows, (consumer, member)), batcher.claim(asked)) == [0, None]
     assert [row[0] for row in await on.rows("attempt")] == [1, 0]

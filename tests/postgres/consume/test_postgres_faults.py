@@ -52,12 +52,12 @@ async def test_each_connection_heals_after_it_was_ended(database: Postgres, role
             pass  # a pooled connection exists
         assert on.connection._wakeups.listener is not None
         await on.connection._wakeups.listener.listening.wait()
-        await source._maintenance.connection.fetch("select")
-        await source._settle_connection.fetch("select")
+        await on.connection.upkeep.connection.fetch("select")
+        await source._group.settle_connection.fetch("select")
         pid = {
-            "renews": source._maintenance.connection.pid,
-            "claims": source._claim_connection.pid,
-            "settles": source._settle_connection.pid,
+            "renews": on.connection.upkeep.connection.pid,
+            "claims": source._group.claim_connection.pid,
+            "settles": source._group.settle_connection.pid,
             "publishes": on.connection.publishing.pid,
             "listener": on.connection._wakeups.listener._connection.pid,
         }.get(role)

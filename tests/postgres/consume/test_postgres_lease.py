@@ -160,10 +160,10 @@ async def test_every_outcome_in_one_settle(on: Kit) -> None:
     got = await fetch(source)
     why = DeadLetter("ValueError: no\udc80")
     why.error_type = "ValueError"
-    before = source._settle_connection.statements
+    before = source._group.settle_connection.statements
     outcomes = [ACK, Retry(0), Retry(50), RELEASE, Drop(), why]
     assert await settle(source, *zip(got, outcomes, strict=True)) == []
-    assert source._settle_connection.statements - before == 2
+    assert source._group.settle_connection.statements - before == 2
     assert not source.in_flight.rows
     rows = {bytes(r["body"]): r for r in await on.rows("*, run_at > now() + interval '45 s' as later")}
     assert set(rows) == {b"1", b"2", b"3", b"5"}
@@ -288,7 +288,7 @@ async def test_rows_of_a_claim_that_ends_after_stop_are_given_back(on: Kit) -> N
     await on.publish("q", b"1", b"2")
     await on.sql.execute("begin; lock table streamfw.message in share mode")
     pending = asyncio.create_task(fetch(source))
-    await eventually(lambda: source._claim_connection.statements > 3)  # it is repeated behind the lock
+    await eventually(lambda: source._group.claim_connection.statements > 3)  # it is repeated behind the lock
     await source.stop()
     await on.sql.execute("rollback")
     assert await pending == []
@@ -316,9 +316,9 @@ async def test_leases_are_renewed_in_one_statement_and_a_locked_row_is_not_lost(
         delivery.claim.until -= 200  # half of the lease is over
     async with on.sql.transaction():
         await on.sql.fetch("select from streamfw.message where id = $1 for update", got[0].id)
-        before = source._settle_connection.statements + on.connection._access.renewal_pool.statements
+        before = source._group.settle_connection.statements + on.connection._access.renewal_pool.statements
         assert await source._renewer.renew() is False  # one was locked: try again soon
-        assert source._settle_connection.statements + on.connection._access.renewal_pool.statements - before == 2
+        assert source._group.settle_connection.statements + on.connection._access.renewal_pool.statements - before == 2
         left = "select count(*) from streamfw.message where lease_until > now() + interval '300 s'"
         assert await on.sql.fetchval(left) >= 999
     assert not any(d.lost for d in got)

@@ -69,7 +69,7 @@ async def test_those_without_a_permit_stand_by(on: Kit) -> None:
 
     async def taken_over() -> bool:
         # Repeated, because the server may still finish a renewal that the dead member had sent.
-        await on.sql.execute("update streamfw.member set until = '-infinity' where token = $1", busy._shards.token)
+        await on.sql.execute("update streamfw.member set until = '-infinity' where token = $1", busy._shards.row.token)
         idle.wake(rescan=True)
         return _counts(rest) == [1]
 

@@ -34,7 +34,7 @@ async def on(database: Postgres) -> AsyncIterator[Kit]:
 
 async def _ordered(on: Kit, **options: Any) -> QueueSource:
     source = await on.open("q", ordered_by="key", **{"workers": 4, **options})
-    await eventually(lambda: _shards(source).token)
+    await eventually(lambda: _shards(source).row.token)
     return source
 
 
@@ -115,7 +115,9 @@ async def test_members_share_the_keys_evenly(on: Kit) -> None:
     await abandon(sources.pop())
     assert _claimable(*sources) == [30]
     await _renewals_end(on)
-    await on.sql.execute("update streamfw.member set until = '-infinity' where token <> $1", _shards(sources[0]).token)
+    await on.sql.execute(
+        "update streamfw.member set until = '-infinity' where token <> $1", _shards(sources[0]).row.token
+    )
     _shards(sources[0]).renew_soon()
     await eventually(lambda: _claimable(*sources) == [60])
 
@@ -189,7 +191,7 @@ async def test_shards_stay_if_the_new_member_leaves_again(on: Kit) -> None:
     assert await ack(first, running) == ()
 
 
-@pytest.mark.parametrize("step", ["_choose_leaving_shards", "_release_rows"])
+@pytest.mark.parametrize("step", ["_read_shards_of_rows", "release_unstarted"])
 async def test_a_member_renews_its_share_while_a_handover_gets_no_answer(on: Kit, monkeypatch, step: str) -> None:
     """A handover uses the sessions of claims, whose time limits may be longer than the lease."""
     first = await _ordered(on)
@@ -197,14 +199,15 @@ async def test_a_member_renews_its_share_while_a_handover_gets_no_answer(on: Kit
     await _send_all(on, 1)
     running = await fetch(first)
     asked, answered = asyncio.Event(), asyncio.Event()
-    original = getattr(shards, step)
+    owner = first if step == "release_unstarted" else shards
+    original = getattr(owner, step)
 
     async def late(*arguments):
         asked.set()
         await answered.wait()
-        await original(*arguments)
+        return await original(*arguments)
 
-    monkeypatch.setattr(shards, step, late)
+    monkeypatch.setattr(owner, step, late)
     second = await _ordered(on)
     await eventually(asked.is_set)
     valid_until = shards.valid_until
@@ -402,8 +405,8 @@ async def test_a_locked_row_is_waited_for_and_not_overtaken(on: Kit) -> None:
         await _publish(on, b"b1")
         assert bodies(await fetch(successor, 1)) == [b"b1"]
         waiting = asyncio.create_task(fetch(successor))
-        sent = successor._claim_connection.statements
-        await eventually(lambda: successor._claim_connection.statements > sent + 4)
+        sent = successor._group.claim_connection.statements
+        await eventually(lambda: successor._group.claim_connection.statements > sent + 4)
         assert not waiting.done()
     assert bodies(await asyncio.wait_for(waiting, PATIENCE)) == [b"a1", b"a2"]
 
@@ -446,19 +449,19 @@ async def test_a_member_does_not_end_during_a_claim(on: Kit) -> None:
     await first._shards.close()  # type: ignore[union-attr]
     await second._shards.close()  # type: ignore[union-attr]
     await _renewals_end(on)
-    await on.sql.execute("delete from streamfw.member where token <> $1", _shards(first).token)
+    await on.sql.execute("delete from streamfw.member where token <> $1", _shards(first).row.token)
     await on.sql.execute("update streamfw.member set shards = $1", ALL_SHARDS)
-    _shards(first)._owned = ALL_SHARDS
-    _shards(first)._leaving.clear()
+    _shards(first)._shards.mask = ALL_SHARDS
+    _shards(first)._shards.leaving.clear()
     await _publish(on, b"a1")
     claims = first._claimer.keyed_claims._connection = on.connection.dedicated("one claim")
     await claims.fetch("begin")  # delays the commit of the claim
     assert bodies((await first._claimer.claim(10, 1000)).deliveries) == [b"a1"]
-    await second._claim_connection.count("update streamfw.member set until = '-infinity'")
+    await second._group.claim_connection.count("update streamfw.member set until = '-infinity'")
     share = "select mine from streamfw.share_keys(1, 77, 30, 0, null, 0)"
-    assert await asyncio.wait_for(second._claim_connection.value(share), BEFORE_TIMERS) == 0
+    assert await asyncio.wait_for(second._group.claim_connection.value(share), BEFORE_TIMERS) == 0
     await claims.fetch("commit")
-    assert await second._claim_connection.value(share) == ALL_SHARDS
+    assert await second._group.claim_connection.value(share) == ALL_SHARDS
 
 
 @pytest.mark.parametrize("ends_at_once", [False, True])

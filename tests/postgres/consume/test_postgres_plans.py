@@ -355,7 +355,7 @@ async def test_a_long_foreign_transaction_does_not_make_claims_walk_over_the_dea
                 read = await on.sql.fetchval(reads)
         finally:
             await other.close()
-    ticks = source._claim_connection.statements - total // size
+    ticks = source._group.claim_connection.statements - total // size
     # Each claim reads what it takes; each tick may walk over all of it. From the bottom it would be total / 2 a claim.
     assert read <= 2 * total + total * (ticks + 1)
     assert read < total * (total / size) / 4

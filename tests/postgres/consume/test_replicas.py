@@ -174,7 +174,7 @@ async def test_a_retry_that_is_stored_during_a_drain_wakes_another_replica(servi
     first.fails = True
 
     async def fail_after_the_takeover():
-        poller = second.sources[0]._connection.poller
+        poller = second.sources[0]._host.poller
         await eventually(lambda: second.place == "leader" and not poller._wants_extra)
         await poller._connection.fetch("select")  # waits for the poll of the takeover, which could find the retry too
         await eventually(lambda: second.rests)
@@ -290,7 +290,7 @@ async def test_the_next_takes_over_from_a_lost_session(service, patient):
 
 async def test_the_poll_takes_over_from_a_first_that_does_nothing(service, patient):
     first, second = await service.start(2, "q", poll=0.2)
-    for role in (first.sources[0]._claim_connection, first.connection._sources.batchers.unordered.connection):
+    for role in (first.sources[0]._group.claim_connection, first.connection._sources.batchers.unordered.connection):
         await role._lock.acquire()
         service.stack.callback(role._lock.release)
     await service.send(1)
@@ -299,7 +299,7 @@ async def test_the_poll_takes_over_from_a_first_that_does_nothing(service, patie
 
 async def test_a_new_urgent_message_hides_no_old_one_from_a_process_that_stands_by(service):
     (one,) = await service.start(1, "q")
-    poll = one.connection.poller._sql, [one.sources[0]._claimer.consumer], [STANDS_BY], [False], 3600, []
+    poll = one.connection.poller._sql, [one.sources[0]._group.consumer], [STANDS_BY], [False], 3600, []
     async with service.sql.transaction():  # so the replica cannot claim them
         await service.sql.execute("select streamfw.publish('q', '1'), streamfw.publish('q', '2', priority => -1)")
         assert not any(row["ready"] for row in await service.sql.fetch(*poll))
@@ -415,7 +415,7 @@ async def test_a_killed_owner_of_keys_gets_no_wake_ups_after_its_lease(service):
 async def test_the_first_waits_longer_for_the_server_than_for_a_worker(service, patient, monkeypatch):
     first, _ = await service.start(2, "q")
     (source,) = first.sources
-    async with source._claim_connection._lock, first.connection._sources.batchers.unordered.connection._lock:
+    async with source._group.claim_connection._lock, first.connection._sources.batchers.unordered.connection._lock:
         claims = first.claims
         source.wake()
         await eventually(lambda: first.claims > claims)

@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock, Mock, call
 import pytest
 
 from streamfw.brokerkit.leases.rows import OpenRows
+from streamfw.brokerkit.leases.source import SourceSettings
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerUnavailable
 from streamfw_postgres.consume.maintenance import SourceMaintenance
@@ -28,6 +29,7 @@ class Member:
     def __init__(self, rows=(), keyed=True, permits=None):
         self.fair = self.fair_permits = 4
         self.free = 0b1111
+        self.free_permits = 4
         self.again = None
         self.has_group = True
         self.delay = 0
@@ -38,12 +40,18 @@ class Member:
         self.out = OpenRows()
         self.out.add([SimpleNamespace(id=row) for row in rows])
         role = session(fetch=lambda _, ids: [(row, row) for row in ids])
-        events = {"on_gained": "gained", "on_lost": "lost", "notify_members": "tell"}
-        calls = {name: lambda event=event: self.events.append(event) for name, event in events.items()}
-        self.shards = ShardMembership(
-            role, self, Mock(), self.out, 1, TERM, POLL, keyed, 0, permits, release_rows=self.give_back, **calls
+        host = Mock(upkeep=self, address=0)
+        group = Mock(host=host, consumer=1, settle_connection=role, subscription=Mock(permits=permits))
+        source = SimpleNamespace(
+            in_flight=self.out,
+            on_share_gained=lambda: self.events.append("gained"),
+            on_share_lost=lambda: self.events.append("lost"),
+            notify_others=lambda: self.events.append("tell"),
+            release_unstarted=self.give_back,
         )
-        self.shards.start(Supervisor())
+        settings = SourceSettings(lease=TERM, poll=POLL, max_body=1)
+        self.shards = ShardMembership(source, group, settings, Supervisor(), owns_keys=keyed)
+        self.shards.start()
 
     def next_aligned_time(self, at, period):
         return at + period
@@ -54,9 +62,8 @@ class Member:
         self.used = used
         await asyncio.sleep(self.delay)
         mine = kept | self.free if self.fair == 4 else kept
-        return (
-            (mine, self.fair, max(used, self.fair_permits), self.fair_permits, self.again) if self.has_group else None
-        )
+        permits = min(max(used, self.fair_permits), self.free_permits)
+        return (mine, self.fair, permits, self.fair_permits, self.again) if self.has_group else None
 
     async def after(self, seconds=0.5, **changes):
         """Return the events since the last call. Changes are announced."""
@@ -137,14 +144,14 @@ async def test_leaving_shards_stay_if_the_other_members_have_gone():
 @in_virtual_time
 async def test_a_member_that_was_removed_starts_over_with_another_token():
     member = await joined(rows=range(4))
-    former = member.shards.token
+    former = member.shards.row.token
     member.remove_member.side_effect = [BrokerUnavailable("away"), None]
     await member.after(fair=2)
     assert await member.after(fair=None) == ["lost"]
     assert not member.shards.may_claim
     assert await member.after(fair=4, free=0b0111) == ["gained", "tell"]
     assert member.shards.claimable == 0b0111
-    assert member.shards.token != former
+    assert member.shards.row.token != former
     assert member.remove_member.mock_calls == [call(1, former, TERM / 4)] * 2
 
 
@@ -152,7 +159,7 @@ async def test_a_member_that_was_removed_starts_over_with_another_token():
 @in_virtual_time
 async def test_nothing_is_claimed_between_the_end_of_the_term_and_a_late_renewal(is_noticed):
     member = await joined()
-    former = member.shards.token
+    former = member.shards.row.token
     assert member.shards.valid_until == about(member.exchanges[0] + 0.95 * TERM)
     member.delay = 0.9 * TERM
     assert await member.after(0.95 * TERM) == []
@@ -161,7 +168,7 @@ async def test_nothing_is_claimed_between_the_end_of_the_term_and_a_late_renewal
     if is_noticed:
         member.shards.lose_all()
     assert await member.after(RENEWAL) == ["gained", *["tell"] * is_noticed]
-    assert (member.shards.token != former) is is_noticed
+    assert (member.shards.row.token != former) is is_noticed
 
 
 @in_virtual_time
@@ -181,6 +188,14 @@ async def test_permits_are_handed_over_when_they_are_not_in_use():
     assert member.shards.may_claim
     member.shards.lose_all()
     permits.allow.assert_called_with(0)
+
+
+@in_virtual_time
+async def test_a_member_that_lacks_permits_asks_the_others_until_it_has_them():
+    member = Member(keyed=False, permits=Mock(total=4, in_use=0))
+    assert await member.after(free_permits=1) == ["gained", "tell"]
+    assert await member.after(POLL) == ["tell"]
+    assert await member.after(free_permits=4) == ["gained"]
 
 
 @pytest.mark.parametrize("ends", [False, True])
@@ -204,7 +219,7 @@ async def test_a_member_that_stays_away_leaves_after_its_rows_and_its_claim(ends
 @in_virtual_time
 async def test_a_closed_member_tries_to_leave_until_that_has_worked():
     member = await joined()
-    token = member.shards.token
+    token = member.shards.row.token
     await member.shards.close()
     member.remove_member.side_effect = [BrokerUnavailable("away"), None]
     for events in (["tell"], []):

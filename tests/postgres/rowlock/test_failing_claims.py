@@ -42,9 +42,10 @@ class Process:
         self.host.settings = Mock(schema="streamfw", poll=1, max_body=1000, pool_size=2)
         self.host.pool.isolation = isolation
         self.host.poller.next_at = 0
-        self.source = RowLockSource(self.host, Subscription("q", attempts=3, **options), 1, LEASE, LOCKS, 1)
+        self.source = RowLockSource(self.host, Subscription("q", attempts=3, **options), 1, LEASE, 1)
         self.journal = self.source.open_claims.journal
-        self.source._settle_connection = self.source._messages._connection = self.journal._connection = self.beside
+        self.source._group.settle_connection = self.beside
+        self.source._messages._connection = self.journal._connection = self.beside
         self.connection = session(execute=None, fetch=None, fetchval=lambda _, ids, *__: ids, _get_statement=None)
         self.role = borrowed(self.connection)
         for holder in self.source.open_claims.connections.all:

@@ -374,7 +374,7 @@ async def test_a_claim_on_its_way_at_stop_lets_go(on: Kit) -> None:
 
 
 def _waiting(source: RowLockSource) -> bool:
-    return source._claim_connection._lock.locked() or any(
+    return source._group.claim_connection._lock.locked() or any(
         h.borrowed._lock.locked() for h in source.open_claims.connections.all
     )
 

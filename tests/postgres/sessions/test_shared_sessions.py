@@ -78,7 +78,7 @@ async def test_one_statement_polls_all_idle_queues(database):
 
 
 async def test_locked_rows_hold_up_no_other_subscriber(database, monkeypatch):
-    monkeypatch.setattr("streamfw_postgres.consume.queue_source.LOCK_TIMEOUT", 3600)
+    monkeypatch.setattr("streamfw_postgres.consume.group.LOCK_TIMEOUT", 3600)
     async with kit(database, command_timeout=3600, lease=3600) as on:
         sources = [await on.open("q", f"g{n}", ordered_by="key") for n in range(6)]
         await on.publish("q", b"x")

@@ -7,11 +7,13 @@ from dataclasses import dataclass
 from unittest.mock import Mock
 
 from streamfw.broker import Settlement, Subscription, Waiting
+from streamfw.brokerkit.leases.claim_state import PollTiming
 from streamfw.brokerkit.leases.claims import Claims
 from streamfw.brokerkit.leases.due_rows import DueRow
 from streamfw.brokerkit.leases.rows import LeasedDelivery
-from streamfw.brokerkit.leases.source import TableSource
+from streamfw.brokerkit.leases.source import SourceSettings, TableSource, TableTraits
 from streamfw.brokerkit.leases.table import BACK, DEAD, DEFER, DONE, update_for_outcome
+from streamfw.brokerkit.own_tables.source import RowSource
 from streamfw.contracts.subscription import NoPump
 from streamfw.errors import BrokerUnavailable
 from streamfw.outcome import ACK
@@ -236,16 +238,26 @@ class TableClaims(Claims):
 
 
 class Source(TableSource):
-    def __init__(self, rows, subscription):
-        self._rows_lock_their_key = self._stores_delays = subscription.ordered_by is not None
-        self.table = self._due_reader = Table(rows, self._rows_lock_their_key)
+    def __init__(self, rows, subscription, may_have_triggers):
+        is_ordered = subscription.ordered_by is not None
+        self.table = Table(rows, is_ordered)
         self.home = Mock(closed=False)
         self.freed = []
-        super().__init__(self.home, subscription, self.table, TERM, POLL)
-        self._claimer = TableClaims(self.table, self.in_flight, self._outcomes, subscription, TERM, MAX_BODY)
+        settings = SourceSettings(lease=TERM, poll=POLL, max_body=MAX_BODY)
+        traits = TableTraits(
+            rows_lock_their_key=is_ordered, stores_delays=is_ordered, may_have_triggers=may_have_triggers
+        )
+        super().__init__(self.home, subscription, self.table, settings, traits)
+        self._claimer = TableClaims(self._claim_context)
+        self._timing = PollTiming(POLL, self._timing_changed)
+        self._due_reader = self.table
 
     def _on_row_free(self, priority, row_id):
         self.freed.append(row_id)
+
+    # The two steps that `RowSource` has for any table.
+    _due_or_wait = RowSource._due_or_wait
+    _after_claim = RowSource._after_claim
 
     async def _seconds_until_due(self):
         pauses = [row.until - now() for row in self.table.rows.values() if not row.token and row.until > now()]
@@ -265,11 +277,12 @@ class Source(TableSource):
         return {error.delivery.id: type(error) for error in errors}
 
 
-async def opened(rows, **options):
+async def opened(rows, may_have_triggers=False, **options):
     """`rows`: a `Stored` for each, or a text with a key for each. A dash is no key."""
     if isinstance(rows, str):
         rows = [Stored(None if key == "-" else key) for key in rows]
-    source = Source(rows, Subscription("q", **{"workers": 10, "dead_letter": "q.dead", "pump": Pump(), **options}))
+    subscription = Subscription("q", **{"workers": 10, "dead_letter": "q.dead", "pump": Pump(), **options})
+    source = Source(rows, subscription, may_have_triggers)
     await source.start()
     return source, source.table, source.pump
 

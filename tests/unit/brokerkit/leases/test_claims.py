@@ -10,6 +10,7 @@ from streamfw.brokerkit.leases.in_doubt import InDoubtClaims
 from streamfw.brokerkit.leases.rows import Claim
 from streamfw.brokerkit.leases.source import CLOSE_TIMEOUT_SECONDS
 from streamfw.brokerkit.suspects import ALONE, ISOLATION_SECONDS, SURVIVED
+from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerClosed, BrokerRefused, BrokerUnavailable
 from streamfw.outcome import RELEASE, DeadLetter, Drop
 from tests.virtual_time import about, in_virtual_time, moment, now, started
@@ -116,9 +117,10 @@ async def test_the_looks_for_such_rows_go_on_until_shortly_before_their_lease_en
         looks.append(now() - began)
         return answer()
 
-    unanswered = InDoubtClaims(give_back, TERM, Mock())
+    tasks = Supervisor()
+    unanswered = InDoubtClaims(give_back, TERM, Mock(), tasks)
     unanswered.record(Claim(1, began + TERM))
-    await unanswered.tasks.wait()
+    await tasks.wait()
     assert looks == about(times)
 
 
@@ -273,7 +275,7 @@ async def test_due_messages_are_those_that_a_claim_could_take(order, due):
 @in_virtual_time
 async def test_a_busy_source_leaves_new_rows_to_others_but_helps_with_a_backlog(has_others):
     source, table, pump = await opened("--")
-    source.candidate = Mock(has_others=has_others)
+    source.join_election(Mock(has_others=has_others))
     pump.has_idle_worker = False
     assert [ids(await source.take(1)) for _ in range(3)] == [[1], [2], []]
     source.candidate.start_sampling.assert_called_with(source)

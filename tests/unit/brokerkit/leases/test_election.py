@@ -35,7 +35,7 @@ async def standing_by():
 async def test_with_other_subscriptions_it_answers_until_it_joins_their_election(adds):
     candidate, last = await standing_by()
     name = candidate.name
-    assert last.candidate is candidate
+    last.join_election.assert_called_once_with(candidate)
     if adds:
         candidate.add(member("c"), "")
     else:

@@ -272,3 +272,24 @@ async def test_a_closed_member_tries_to_leave_until_it_has_expired(failures, tri
     keep_leaving(tasks, leave, TERM)
     await asyncio.sleep(3 * TERM)
     assert leave.await_count == tries
+
+
+@pytest.mark.parametrize(("part_of_term", "is_lost"), [(0.9, False), (0.96, True)])
+@in_virtual_time
+async def test_a_row_whose_claim_has_used_up_nearly_all_its_lease_is_lost_before_it_can_start(part_of_term, is_lost):
+    source, table, pump = await opened("-")
+    table.after["claim"].append(part_of_term * TERM)
+    (row,) = await source.take(within=TERM)
+    assert row.lost is is_lost
+    assert is_lost or now() < pump.valid_until < row.claim.until
+
+
+@in_virtual_time
+async def test_the_search_for_an_unanswered_claim_ends_with_its_source():
+    source, table, _ = await opened("")
+    table.before["claim"].append(BrokerUnavailable("cut"))
+    with pytest.raises(BrokerUnavailable):
+        await source.take()
+    await source.close()
+    await asyncio.sleep(2 * TERM)
+    assert len(table.sent["unseen"]) == 1

@@ -38,13 +38,19 @@ async def test_rows_with_an_obstacle_stay_open_until_it_is_gone(obstacle, outcom
 
 
 @in_virtual_time
-async def test_a_slow_group_is_halved_until_its_slow_row_is_alone(caplog):
-    source, table, _ = await opened("-----")
-    *rows, later = await source.take()
+async def test_a_slow_statement_is_an_outage_in_a_table_without_triggers():
+    source, table, _ = await opened("--")
+    rows = await source.take()
     table.rows[1].obstacle = "slow"
     with pytest.raises(BrokerUnavailable):
         await source.end(rows)
-    source._outcomes.splits_slow_groups = True
+
+
+@in_virtual_time
+async def test_a_slow_group_is_halved_until_its_slow_row_is_alone(caplog):
+    source, table, _ = await opened("-----", may_have_triggers=True)
+    *rows, later = await source.take()
+    table.rows[1].obstacle = "slow"
     for left in ([1, 2, 3, 4], [1, 2, 3, 4], [1, 2]):
         assert "waits too long" not in caplog.text
         began = now()
@@ -165,7 +171,7 @@ async def test_each_pause_beyond_the_lease_goes_to_the_table_and_the_others_when
         await moment()
         assert table.leased() == leased
     pump.retry(rows[3], 0)
-    source._on_buffer_full()
+    source.make_room()
     await moment()
     assert [row.until - now() for row in table.rows.values()] == about([5, 90, 80, 1])
     assert [row.lane for row in rows] == ["a", "b", None, "d"]
