@@ -71,16 +71,24 @@ class AdvisoryClaimer(Claimer):
                 row_id: locks for row_id, locks in self._locks_by_row.items() if row_id in self._in_flight.rows
             }
             rows_to_skip = {**dict.fromkeys(self._in_flight.rows), **self.rows_to_skip()}
+
             if self._is_ordered:
                 # A row may need two locks: its own and its key's.
                 ids = await self._lock_keys(min(limit, max(1, capacity // 2)), rows_to_skip)
+                read_sql = self._advisory_sql.read_ordered
+                may_have_more = True
             else:
+                row_limit = min(limit, capacity)
                 ranges = self._cursors.ranges(time.monotonic())
-                values = self.group.consumer, min(limit, capacity), list(rows_to_skip), *ranges
+                values = self.group.consumer, row_limit, list(rows_to_skip), *ranges
                 ids = self._record_locks(await self._locks.take_locks(self._advisory_sql.lock_rows, *values))
-            read_sql = self._advisory_sql.read_ordered if self._is_ordered else self._advisory_sql.read
-            may_have_more = bool(ids) and (self._is_ordered or len(ids) == min(limit, capacity))
-            return await self._locks.connection.fetch(read_sql, ids, max_inline_bytes) if ids else [], may_have_more
+                read_sql = self._advisory_sql.read
+                may_have_more = len(ids) == row_limit
+            if not ids:
+                return [], False
+
+            # Read with a new snapshot, because the last owner may have settled a row just before we got its lock.
+            return await self._locks.connection.fetch(read_sql, ids, max_inline_bytes), may_have_more
 
     async def _lock_keys(self, limit: int, rows_to_skip: Mapping[RowId, str | None]) -> list[int]:
         """Lock the keys of the first rows, and those rows. Return the ids of the locked rows.

@@ -22,7 +22,7 @@ class MemberKey(NamedTuple):
     token: int
 
 
-class Share(NamedTuple):
+class Grant(NamedTuple):
     """What the server grants to a member at a renewal."""
 
     shards: int  # the shards that it owns now, one bit each
@@ -32,7 +32,7 @@ class Share(NamedTuple):
     next_expiry_in: float | None  # seconds until the first other member expires, if there is one
 
 
-class NoShare(enum.Enum):
+class NoGrant(enum.Enum):
     """Why a renewal has granted nothing."""
 
     GROUP_REMOVED = enum.auto()
@@ -73,7 +73,7 @@ class MemberRow:
         """The key that statements check."""
         return MemberKey(self.consumer, self.token)
 
-    async def renew(self, kept_shards: int, total_permits: int | None, kept_permits: int) -> Share | NoShare:
+    async def renew(self, kept_shards: int, total_permits: int | None, kept_permits: int) -> Grant | NoGrant:
         """Create or renew the row. Give up all shards and permits but the kept ones, and take free ones.
 
         `total_permits` is the limit that all members divide, if there is one. Call `confirm` to accept the result.
@@ -81,11 +81,11 @@ class MemberRow:
         arguments = self.consumer, self._requested_token, self._lease, kept_shards, total_permits, kept_permits
         reply = await self._maintenance.renew_member(self._lease, *arguments)
         if reply is None:
-            return NoShare.GROUP_REMOVED
+            return NoGrant.GROUP_REMOVED
         shards, fair_shard_count, permits, fair_permits, next_expiry_in, *_ = reply
         if fair_shard_count is None:
-            return NoShare.EXCLUDED
-        return Share(shards, fair_shard_count, permits, fair_permits, next_expiry_in)
+            return NoGrant.EXCLUDED
+        return Grant(shards, fair_shard_count, permits, fair_permits, next_expiry_in)
 
     def confirm(self) -> None:
         """Record that the row exists, so that statements may use its token."""

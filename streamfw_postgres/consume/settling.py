@@ -25,10 +25,10 @@ from streamfw_postgres.schema import headers
 from streamfw_postgres.sessions.dedicated import Cut, DedicatedConnection
 
 from .deliveries import PostgresDelivery
-from .group import QueueGroup
+from .group import LOCK_TIMEOUT, QueueGroup
 from .member_row import MemberKey
 
-__all__ = ["MessageTable"]
+__all__ = ["LOCK_TIMEOUT", "MessageTable"]  # earlier releases had the timeout here
 
 
 class BatchedAcks(Protocol):

@@ -45,7 +45,7 @@ from streamfw.errors import BrokerError
 
 from .deliveries import PostgresDelivery
 from .group import QueueGroup
-from .member_row import MemberRow, NoShare, Share
+from .member_row import Grant, MemberRow, NoGrant
 from .shares import OwnedShards, PermitShare
 
 log = logging.getLogger("streamfw.postgres")
@@ -228,47 +228,47 @@ class ShardMembership:
         # that they share one statement.
         self._renew_at = self._group.host.upkeep.next_aligned_time(sent_at, RENEW_AFTER * self._lease)
 
-        share = await self.row.renew(kept_shards, self._permits.total, kept_permits)
+        grant = await self.row.renew(kept_shards, self._permits.total, kept_permits)
         if self.row.token != old_token:  # the shards have expired by our clock meanwhile, and their rows are lost
             return
         was_member = bool(old_token)
-        if isinstance(share, NoShare):
+        if isinstance(grant, NoGrant):
             self._renew_at = sent_at + self._poll  # the group may be registered again, or the other process may end
-            if share is NoShare.EXCLUDED and was_member:
+            if grant is NoGrant.EXCLUDED and was_member:
                 self.lose_all()
                 self._source.on_share_lost()
             return
 
-        has_gained = self._is_gain(share, kept_shards)
-        self._permits.record_grant(share.permits, share.fair_permits)
-        self._shards.record_renewal(share.shards, share.fair_shard_count, given_up=emptied)
+        has_gained = self._is_gain(grant, kept_shards)
+        self._permits.record_grant(grant.permits, grant.fair_permits)
+        self._shards.record_renewal(grant.shards, grant.fair_shard_count, given_up=emptied)
         self._valid_until = sent_at + VALID_FOR * self._lease
         self.row.confirm()
 
         if has_gained:
             self._source.on_share_gained()
         # The others can take the shards that we have freed. If we are new or lack permits, they must hand some over.
-        if emptied or not was_member or share.permits < kept_permits:
+        if emptied or not was_member or grant.permits < kept_permits:
             self._source.notify_others()
-        self._plan_next_renewal(share, sent_at)
+        self._plan_next_renewal(grant, sent_at)
         if self._shards.cancel_needless_leaving():
             self._source.on_share_gained()
 
-    def _is_gain(self, share: Share, kept_shards: int) -> bool:
-        """Return whether a share that is not recorded yet lets the source claim rows that it could not claim before."""
-        has_new_shards = bool(share.shards & ~kept_shards)
-        has_more_permits = share.permits > self._permits.allowed
+    def _is_gain(self, grant: Grant, kept_shards: int) -> bool:
+        """Return whether a grant that is not recorded yet lets the source claim rows that it could not claim before."""
+        has_new_shards = bool(grant.shards & ~kept_shards)
+        has_more_permits = grant.permits > self._permits.allowed
         # The reply is late, but has come before `lose_all`. Claims have stopped since the expiry.
-        is_valid_again = bool(share.shards) and time.monotonic() >= self._valid_until
+        is_valid_again = bool(grant.shards) and time.monotonic() >= self._valid_until
         return has_new_shards or has_more_permits or is_valid_again
 
-    def _plan_next_renewal(self, share: Share, sent_at: float) -> None:
+    def _plan_next_renewal(self, grant: Grant, sent_at: float) -> None:
         """Renew earlier than usual if our share may change without a notification."""
         # A member that has died notifies nobody, so look half a poll after its row would expire.
-        if share.next_expiry_in is not None:
-            self._renew_by(sent_at + max(share.next_expiry_in, 0.0) + self._poll / 2)
+        if grant.next_expiry_in is not None:
+            self._renew_by(sent_at + max(grant.next_expiry_in, 0.0) + self._poll / 2)
         # A handover is under way, to us or from us.
-        if share.shards.bit_count() != share.fair_shard_count or share.permits != share.fair_permits:
+        if grant.shards.bit_count() != grant.fair_shard_count or grant.permits != grant.fair_permits:
             self._renew_by(sent_at + self._poll)
 
     def _renew_by(self, latest: float) -> None:

@@ -111,7 +111,7 @@ class StatementBatcher:
         return await claim.result
 
     async def acknowledge(self, rows: Sequence[PostgresDelivery], member: tuple[int, ...]) -> int | None:
-        """Delete handled rows with the next statement, and return how many were deleted. See `PublishedTable.finish`.
+        """Delete handled rows with the next statement, and return how many were deleted.
 
         Return None if no claim is expected soon. `member`: the consumer and the token by which a source with shards
         proves that it owns them.

@@ -283,3 +283,15 @@ async def test_a_former_owner_of_keys_commits_nothing_and_holds_no_key(rows):
             with pytest.raises((LeaseLost, BrokerError)):
                 await _commit_effect(rows, process, [delivery], Terms(shared=delivery is shared))
         assert [await rows.db.count(table) for table in ("effect", "streamfw.held_key", rows.table)] == [0, 0, 3]
+
+
+@on(["postgres-own-advisory", "postgres-own-rowlock", "mysql-own-rowlock"])
+async def test_a_lost_lock_acknowledges_no_row_of_another_server(rows):
+    """There, the id may belong to another row."""
+    async with rows.process() as process:
+        await process.put("a1")
+        (delivery,) = await process.claimed()
+        process.source.lose_all_rows()
+        process.source.reconnected(is_another_server=True)
+        await process.settle([delivery], ACK)
+        assert await rows.stored(delivery)

@@ -161,6 +161,16 @@ async def test_a_group_that_is_forgotten_while_it_runs_is_registered_again(file,
     assert "was forgotten while it runs" in caplog.text
 
 
+async def test_a_source_that_reopens_registers_its_forgotten_group_at_once(file, monkeypatch):
+    monkeypatch.setattr("streamfw.brokerkit.sql.connection._MAINTENANCE_SECONDS", 3600)
+    async with file.broker().connect() as connection:
+        source = await connection.open(Subscription("orders", group="a"))
+        await connection.open(Subscription("orders", group="b"))
+        await connection.withdraw("orders", "a")
+        await source.reopen()
+        assert len(file.rows("select * from streamfw_consumer where queue = 'orders'")) == 2
+
+
 async def test_the_commit_of_another_process_wakes_a_subscriber(file, monkeypatch):
     monkeypatch.setattr("streamfw_sqlite.connection.POLL", 3600)
     app, seen = App(broker=file.broker()), []
