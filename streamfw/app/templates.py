@@ -106,7 +106,7 @@ def _value_mistakes(built: Built, template: BuiltTemplate, values: Mapping[str, 
     if (routes := built.publish_paths[broker].routes) and routes.table_of(name):
         yield "the name belongs to a table"
     if any(model.destination_of(target) == (broker, name) for model in template.models for target in model.targets()):
-        yield "the handler publishes to that name"
+        yield "the handler publishes to that queue"
 
     subscriptions = [subscriber.subscription for subscriber in built.declared() if subscriber.broker == broker]
     subscriptions += [subscriber.subscription for subscriber in built.left_out if subscriber.broker == broker]

@@ -40,13 +40,13 @@ _REMEDIES_BY_METHOD: Final = {
     "on_startup after_startup on_shutdown after_shutdown on_event": (
         "write an `async def` with one `yield` between the start and the end, and give it as App(.., lifespan=..)"
     ),
-    "task": 'mark the function with @app.subscriber("a name"), and start it with app.publish("a name", payload)',
-    "publisher": 'write @subscriber(.., publishes="a name"), or make a Publisher for App(.., publishers=[..])',
-    "consumer handler": 'mark the function with @app.subscriber("a name")',
+    "task": 'mark the function with @app.subscriber("a queue"), and start it with app.publish("a queue", payload)',
+    "publisher": 'write @subscriber(.., publishes="a queue"), or make a Publisher for App(.., publishers=[..])',
+    "consumer handler": 'mark the function with @app.subscriber("a queue")',
     "every cron periodic": "mark the function with @every(..) or @cron(..) from streamfw, and give it to App(..)",
     "middleware add_middleware": "give middleware to the app, as in App(.., middleware=[timed])",
-    "send send_task enqueue": 'await app.publish("a name", payload), or use SyncApp(app, subscribe=False).publish(..)',
-    "publish_batch": 'write await app.publish_many("a name", payloads)',
+    "send send_task enqueue": 'await app.publish("a queue", payload), or use SyncApp(app, subscribe=False).publish(..)',
+    "publish_batch": 'write await app.publish_many("a queue", payloads)',
     "start startup": "write `async with app.running():`, or app.run() as the whole program",
     "connect": "write `async with app.running(subscribe=False):` to publish, or app.run() to run the handlers",
     "stop close shutdown": "the app drains at the end of `async with app.running():`, and app.run() drains on SIGTERM",

@@ -430,7 +430,7 @@ class TestApp(Observations):
             if seconds >= timeout_seconds:
                 raise ValueError(
                     f"advance({seconds:g}) with live=True really takes so long, and timeout is {timeout_seconds:g} s: "
-                    "let the pauses be shorter in this test, or give it more time with timeout="
+                    "let the delays be shorter in this test, or give it more time with timeout="
                 )
             await asyncio.sleep(seconds)
             await self._await_and_raise_errors(self._wait_until_settled(work, timeout_seconds))

@@ -87,6 +87,6 @@ class CommitLimits:
         if self.max_text_length:
             effect = f"commits now have at most {self.max_text_length}, and list fewer finished messages and attempts"
         else:
-            effect = "after a crash, messages that are finished may be handled again; attempts and pauses are forgotten"
+            effect = "after a crash, messages that are finished may be handled again; attempts and delays are forgotten"
         text = "%r: the server keeps less than %d bytes of text beside an offset (offset.metadata.max.bytes): %s"
         log.warning(text, self._subscription, refused_length, effect)

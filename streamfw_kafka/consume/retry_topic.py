@@ -171,8 +171,8 @@ class RetryWriter:
             return
         self._has_warned = True
         log.warning(
-            "%r: a pause of %g s needs a longer retention of %r, which is %s. The retry is written again in time while "
-            "the subscriber runs, but a stop of half the retention can lose it; set retention.ms well above the pause",
+            "%r: a delay of %g s needs a longer retention of %r, which is %s. The retry is written again in time while "
+            "the subscriber runs, but a stop of half the retention can lose it; set retention.ms well above the delay",
             self._subscription, delay, topic,
             "unknown without the right DescribeConfigs" if retention is None else f"{retention:g} s",
         )  # fmt: skip

@@ -137,7 +137,7 @@ class AttemptLog:
         elif not self._is_disabled:
             self._is_disabled = True
             if not isinstance(error, BrokerClosed) and not self._read_only:
-                text = "%s; without the queues %r and %r, pauses end with the process, and crashes are not counted"
+                text = "%s; without the queues %r and %r, delays end with the process, and crashes are not counted"
                 log.warning(text, error, self._queue, self._lock_queue)
 
     async def close(self) -> None:

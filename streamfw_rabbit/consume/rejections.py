@@ -13,7 +13,7 @@ from streamfw_rabbit.topology.declarations import TopologyPlan
 from .delivery import RabbitDelivery
 
 LOST_ROUTING_KEY_REASON: Final = (
-    "a rejected message stays unsettled: it has lost its routing key in a requeue or a pause, so the queue's dead "
+    "a rejected message stays unsettled: it has lost its routing key in a requeue or a retry, so the queue's dead "
     "letter exchange might delete it. Name that exchange as dead_letter=, with declare='passive'; or use Drop"
 )
 

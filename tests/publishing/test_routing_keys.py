@@ -43,7 +43,7 @@ async def test_the_events_of_a_user_keep_their_order(way, request, tmp_path):
 
 async def test_another_broker_refuses_a_routing_key(tmp_path):
     async with App(broker=f"sqlite:///{tmp_path}/a.db").running() as app:
-        with pytest.raises(Rejected, match="routes only by name"):
+        with pytest.raises(Rejected, match="has no routing keys"):
             await app.publish("events", 1, routing_key="user.created")
 
 

@@ -22,7 +22,7 @@ _FORM_DESCRIPTIONS: Final = {
 }
 
 _PAUSE_NOT_STORED: Final = Exemption(
-    ("pause lasts",), "without a column for due=, a pause is known only to the process that waits"
+    ("pause lasts",), "without a column for due=, a delay is known only to the process that waits"
 )
 _RETRY_NOT_STORED: Final = Exemption(("last error",), "the retry is not stored, so only its process knows the error")
 _COUNT_NOT_STORED: Final = Exemption(

@@ -266,7 +266,7 @@ class QueueTable(_Table, frozen=True, kw_only=True, repr_omit_defaults=True, for
         if subscription.ordered_by != "key":
             return
         if self.key is None:
-            yield needs_column("ordered_by='key'", "key", "text, or any type with an order")
+            yield needs_column("ordered_by='key'", "key", "text, or any sortable type")
         if self.form == "rowlock":
             yield "ordered_by='key' needs form='lease' or form='advisory': a row lock does not hold a key"
         if self.on_retry is not None:

@@ -17,7 +17,7 @@ logger = logging.getLogger("streamfw")
 
 def queue_only_error(name: str, feature: str, message_id: str = "") -> Rejected:
     """Return the error for something that only a queue can do."""
-    reason = f"a broadcast goes at once to every process that listens, so it has no {feature}: use a plain name"
+    reason = f"a broadcast goes at once to every process that listens, so it has no {feature}: use a plain queue"
     return Rejected(reason, name=name, message_id=message_id)
 
 
@@ -52,5 +52,5 @@ class PublishedBroadcasts:
         It is no error, because another service may read the plain name.
         """
         self.namesakes.discard(name)
-        text = "a message to the plain name %r does not reach this app's listeners: for them, publish to Broadcast(%r)"
+        text = "a message to the queue %r does not reach this app's listeners: for them, publish to Broadcast(%r)"
         logger.warning(text, name, name)

@@ -259,7 +259,7 @@ class PublishPath:
 
     def _refuse_unroutable_job(self, name: str) -> None:
         if self._jobs is not None and name in self._jobs.names:
-            raise ValueError(f"allow_unroutable=True: {name!r} is a name of Jobs, and a discarded job never ends")
+            raise ValueError(f"allow_unroutable=True: {name!r} is listed in Jobs, and a discarded job never ends")
 
     async def cancel_or_reschedule(
         self,

@@ -43,7 +43,9 @@ class MessagePreparer:
         for malformed options."""
         has_routing_key = "routing_key" in options and options["routing_key"] is not None
         if has_routing_key and not self._destination.capabilities.routing_keys:
-            reason = f"routing_key=: broker {self._destination.broker!r} routes only by name: use a name for each route"
+            reason = (
+                f"routing_key=: broker {self._destination.broker!r} has no routing keys: use a queue for each route"
+            )
             raise Rejected(reason, name=name)
         if type(name) is str or isinstance(name, str):  # the first test saves a call
             if name[PREFIX_SLICE] == BROADCAST_PREFIX:  # `startswith` without a call

@@ -32,7 +32,7 @@ R = TypeVar("R")
 
 
 class Publisher(Generic[T]):
-    """Publishes one type of payload to one name.
+    """Publishes one type of payload to one queue.
 
     As a parameter of a handler, it publishes on the handler's broker: ``receipts: Annotated[Publisher[Receipt],
     "receipts"]``. To publish on another of the app's brokers, write a `Publisher` instead of the name:

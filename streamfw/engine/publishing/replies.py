@@ -136,7 +136,7 @@ class ReplyInbox:
                 return
             if not self._capabilities.replies:
                 raise Unsupported(
-                    f"request(): broker {self.broker!r} has no replies; publish the answer to a name of its own, "
+                    f"request(): broker {self.broker!r} has no replies; publish the answer to a queue of its own, "
                     "or send requests over another broker"
                 )
             # Ordered if possible. The broker then gives the inbox an owner with a lease, which shows other processes

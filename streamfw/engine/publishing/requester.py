@@ -101,4 +101,4 @@ def _timeout_advice(name: str) -> str:
             "this handler waits for its own subscriber, which needs another free worker: call the function directly, "
             "or raise workers="
         )
-    return "see that an app subscribes to this name, and read its log, because a handler that fails sends no reply"
+    return "see that an app subscribes to this queue, and read its log, because a handler that fails sends no reply"

@@ -165,7 +165,7 @@ class Reservations:
         except (Unsupported, BrokerRefused) as error:
             if needed:
                 raise
-            text = "%s: its rate is not stored, and starts anew after a restart or when another process takes over: %s"
+            text = "%s: its rate is not stored, and is reset after a restart or when another process takes over: %s"
             logger.warning(text, self._where, error)
             self._rates = None
             self._all_stored = False

@@ -45,7 +45,7 @@ class Shared(StoreBackedSource):
     # The guarantees that this kind of source does not give, each with its reason.
     exemptions = (
         Exemption(
-            ("last error",), "only a retry's count and pause are stored, so the error is only in the process's log"
+            ("last error",), "only a retry's count and delay are stored, so the error is only in the process's log"
         ),
     )
 

@@ -41,7 +41,7 @@ async def test_a_retry_is_written_again_before_the_retention_ends(
     assert (await committed(kafka, retry, group))[0] < end
     assert calls == [0]
     assert len({(copy[ATTEMPT], copy[NOT_BEFORE]) for copy in copies}) == 1
-    assert f"a pause of 3600 s needs a longer retention of '{retry}', which is 1 s" in caplog.text
+    assert f"a delay of 3600 s needs a longer retention of '{retry}', which is 1 s" in caplog.text
 
 
 async def test_the_start_warns_of_topics_that_drop_records(kafka: Kafka, caplog: pytest.LogCaptureFixture) -> None:

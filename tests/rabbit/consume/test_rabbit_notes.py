@@ -139,7 +139,7 @@ async def test_notes_that_may_not_be_stored_stop_no_message(
     async with app_of(rabbit, handle).running() as app:
         await app.publish(name, 1)
         await eventually(lambda: attempts == [1, 2, 3])
-    assert caplog.text.count("pauses end with the process") == 1
+    assert caplog.text.count("delays end with the process") == 1
 
 
 async def test_damaged_notes_stop_no_message(rabbit: Rabbit) -> None:

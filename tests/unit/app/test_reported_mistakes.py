@@ -359,7 +359,7 @@ async def a_list_parameter_without_a_batch() -> None:
 # -- Waiting for an answer
 
 
-@reported(TASKIQ + "issues/131", "'order' was not answered", "see that an app subscribes to this name")
+@reported(TASKIQ + "issues/131", "'order' was not answered", "see that an app subscribes to this queue")
 async def a_request_that_nobody_handles() -> None:
     async with app_of(shipping()).running() as app:
         await app.request("order", Order(1), int, timeout=0.01)
