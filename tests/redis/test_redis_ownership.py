@@ -57,6 +57,15 @@ async def test_a_lost_delivery_does_not_settle_the_next_one_of_its_process(own_r
         assert one.source.in_flight.rows == {new.id: new}, "it is still renewed"
 
 
+async def test_an_entry_that_no_handler_has_seen_is_released_before_the_next_claim(own_redis):
+    async with member(own_redis, ordered_by="key") as process:
+        await process.send("orders", b"first", key="a")
+        process.source._claimer.abandon(await process.take(1))
+        await process.send("orders", b"second", key="a")
+        (entry,) = await process.source.fetch(1, 10**6)
+        assert (entry.body, entry.attempt) == (b"first", 1)
+
+
 async def test_a_join_that_arrives_late_releases_nothing(own_redis, client):
     async with member(own_redis) as one:
         pending = one.source._pending
