@@ -247,7 +247,7 @@ class StreamSource(TableSource[ClaimedEntry]):
     async def _due_or_wait(self) -> bool:
         """Return True after a wake-up, or if a poll is due. Otherwise wait for either, and return False."""
         await self._clean_up_lost_rows()
-        if self._timing.take_turn():
+        if self._timing.begin_claim_if_due():
             return True
         await self._wait_for_wakeup(self._timing.poll_at)
         return False

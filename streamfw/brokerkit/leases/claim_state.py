@@ -90,7 +90,7 @@ class PollTiming(ClaimState):
             self.want_claim()
         self._on_change()
 
-    def take_turn(self) -> bool:
+    def begin_claim_if_due(self) -> bool:
         """Return whether a claim is wanted or a poll is due. If so, plan the next poll, because the caller claims."""
         now = asyncio.get_running_loop().time()
         if not self.wants_claim and now < self.poll_at:

@@ -10,7 +10,7 @@ can be claimed.
 from __future__ import annotations
 
 from collections.abc import Collection, Hashable, Sequence
-from typing import Final, NamedTuple, Protocol, runtime_checkable
+from typing import Final, NamedTuple, Protocol
 
 from .rows import RowId
 
@@ -29,7 +29,6 @@ class DueRow(NamedTuple):
     attempts: int | None
 
 
-@runtime_checkable
 class DueRowReader(Protocol):
     """Reads that share no state with the claims of their source, and change nothing. They raise `BrokerError`."""
 

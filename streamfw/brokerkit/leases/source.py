@@ -10,6 +10,8 @@ A row goes through three steps here:
 3. `settle` writes its outcome. A retry returns the row to the queue with a due time, and a later `fetch` claims it
    again. To *release* a row is to return it without counting an attempt.
 
+A retry may also wait in the pump, as in an ordered subscription. Its row then stays in flight; see ``put_back.py``.
+
 Further terms:
 - A row is *lost* if its claim has ended too early, so that another process may take it.
 - A *lane* is the rows of one key in an ordered subscription, which run one after another. A lane is *broken* if one of
@@ -248,7 +250,8 @@ class TableSource(Source, Generic[Row]):
                 self._timing.want_claim()
             return False
 
-        # After a long outage, give the other processes time to renew their expired leases.
+        # After a long outage, give the other processes time to renew their expired leases. That grace period starts
+        # when the server answers again. After a failed request for several sources, this one has to probe for that.
         outage = self._renewer.outage
         if outage.needs_probe:
             await self._table.renew([])  # without rows, this only reaches the server
@@ -262,8 +265,10 @@ class TableSource(Source, Generic[Row]):
         if self._claimer.in_crash_recovery and not await self._has_worker_or_wait():
             return False
 
+        # A new claim reads the current state of every lane, so only the lanes that break from here on matter.
+        self._broken_lanes.clear()
+
         # The usual wait of an idle source: for a wake-up, a due time or a poll.
-        self._broken_lanes.clear()  # a new claim reads the current state of every lane
         if not await self._due_or_wait():
             return False
 
@@ -293,7 +298,7 @@ class TableSource(Source, Generic[Row]):
     async def _due_or_wait(self) -> bool:
         """Return True if `_timing` says that a claim is due. Otherwise wait for a change, and return False.
 
-        It must call `_clean_up_lost_rows` before it returns True.
+        It must call `_clean_up_lost_rows` before it returns True, or the claim could overtake lost and requeued rows.
         """
 
     async def _leave_to_others(self) -> None:

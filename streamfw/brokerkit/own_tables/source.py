@@ -43,13 +43,13 @@ class TableAccess:
     """Claims, renews and settles rows."""
     due_reader: DueRowReader
     failovers: FailoverCounter | None = None
-    """The counter of `rows`, if they need to know of changes of the server. The source does the counting."""
+    """The source counts changes of the server here. `rows` read the count, to spare another server's rows."""
     waiter_rows: WaiterStatements[TableRow] | None = None
     """The statements by which a subscriber with locks leaves its waiters in the table, if there are any."""
     register_group: Callable[[RowSource], Awaitable[None]] | None = None
     """Registers the group of a source again, if the table has groups."""
     may_reuse_ids: bool = True
-    """See `TableTraits`. That must be assumed of a user's table."""
+    """See `TableTraits`. True is the safe answer, and a user's table needs it."""
 
 
 class _RowClaims(Claims[TableRow]):
@@ -141,7 +141,7 @@ class RowSource(TableSource[TableRow]):
     async def _due_or_wait(self) -> bool:
         """Return True after a wake-up, or if a poll is due. Otherwise wait for either, and return False."""
         await self._clean_up_lost_rows()
-        if self._timing.take_turn():
+        if self._timing.begin_claim_if_due():
             return True
         await self._wait_for_wakeup(self._timing.poll_at)
         return False

@@ -87,7 +87,8 @@ class SqlRows(FencedRows):
         self._ordered = subscription.ordered_by is not None  # the rows of a key must not overtake each other
         self._ids_per_statement = 1000 if len(layout.ids) == 1 else 200
         self._in_doubt = deque[list[TableRow]](maxlen=16)  # the rows of claims whose commit had no reply
-        self.in_flight: Mapping[RowId, TableRow] = {}  # the source's unsettled rows; the source sets it
+        self.in_flight: Mapping[RowId, TableRow] = {}
+        """The unsettled rows of a `LeaseSource`, which sets this. It stays empty for claims by row locks."""
         self.skipped_keys: Collection[object] = ()
         """The keys that the last claim has skipped."""
         self.has_listed_all = False

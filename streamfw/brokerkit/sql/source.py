@@ -47,6 +47,7 @@ class LeaseSource(RowSource):
         access: TableAccess,
         has_poller: bool,
     ) -> None:
+        # Both apply only to leases. A source that claims by row locks keeps the defaults, even on the standard table.
         access = replace(
             access,
             waiter_rows=rows if isinstance(rows, LockWaiterRows) else None,
@@ -105,7 +106,7 @@ class LeaseSource(RowSource):
             await super()._after_claim(claimed)
 
     async def _due_or_wait(self) -> bool:
-        """Return whether a claim may start now. During a cooldown, store the released rows, wait, and return False."""
+        """Return whether a claim may start now. During a cooldown, store the requeued rows, wait, and return False."""
         if (cooldown := self._cooldown_until - time.monotonic()) > 0:
             await self._flush_requeued()
             await self._wait_for_wakeup(asyncio.get_running_loop().time() + cooldown)
