@@ -5,8 +5,10 @@ from unittest.mock import Mock
 import pytest
 
 from streamfw.broker import Waiting
+from streamfw.outcome import Drop
+from streamfw_postgres import Queue
 from tests.helpers import eventually
-from tests.postgres.postgres_kit import RecordingPump, abandon, bodies, fetch, kit
+from tests.postgres.postgres_kit import RecordingPump, abandon, bodies, fetch, kit, settle
 
 pytestmark = pytest.mark.usefixtures("migrated")
 
@@ -47,6 +49,26 @@ async def test_an_ordered_source_becomes_a_member_of_the_new_group(database):
         await eventually(lambda: on.sql.fetchval("select count(*) from streamfw.member where consumer = $1", consumer))
         await on.publish("q", b"1", key="a")
         assert bodies(await fetch(source)) == [b"1"]
+
+
+async def test_a_member_of_the_removed_group_settles_as_a_member_of_the_new_one(database):
+    async with kit(database, poll=0.05) as on:
+        await on.open("q", "other")
+        source = await on.open("q", ordered_by="key")
+        await eventually(lambda: source.health().state != "standby")
+        await on.connection.withdraw("q", "g")
+        await source.reopen()
+        await on.publish("q", b"1", key="a")
+        (row,) = await fetch(source)
+        assert not await settle(source, (row, Drop()))  # an acknowledgement would count even for a former member
+
+
+async def test_the_new_group_of_a_fair_queue_is_fair(database):
+    async with kit(database) as on:
+        source, _ = await registered_again(on, source=Queue("q", fair=True))
+        await on.publish("q", b"a1", b"a2", key="a")
+        await on.publish("q", b"b1", key="b")
+        assert bodies(await fetch(source)) == [b"a1", b"b1", b"a2"]
 
 
 async def test_row_locks_are_journaled_for_the_new_group(database, monkeypatch):
