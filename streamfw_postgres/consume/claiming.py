@@ -1,8 +1,10 @@
 """`Claimer`: claims rows of streamfw's queue table by lease, and turns them into deliveries.
 
-`QueueSource` has one `Claimer`. The advisory form uses a subclass, and the row lock form uses it only for the rows that
-need a lease. A claim writes its token and an expiry into the rows. It is sent in one of three ways (`_send_claim`): by
-`KeyedClaims` if each key belongs to one process, together with the claims of other queues, or alone.
+`QueueSource` has one `Claimer`, which also sends its ticks and moves its cursors, in every form. The advisory form uses
+a subclass. The row lock form claims through it only the rows that need a lease.
+
+A claim writes its token and an expiry into the rows. It is sent in one of three ways (`_send_claim`): by `KeyedClaims`
+if each key belongs to one process, together with the claims of other queues, or alone.
 
 Claims do not read the queue from its beginning, but from *cursors*, which this class moves forward; see
 `claim_cursors`. A *tick* is a regular statement that makes due rows available and finds the rows before the cursors;
@@ -255,16 +257,8 @@ class Claimer(Claims[PostgresDelivery]):
             if claim.until - time.monotonic() < self._lease / 2:  # Sent alone, this old claim would get a new deadline.
                 return [], True
         ranges = self._cursors.ranges(time.monotonic())
-        arguments = (
-            self.group.consumer,
-            limit,
-            claim.token,
-            self._lease,
-            max_inline_bytes,
-            *ranges,
-            list(rows_to_skip),
-        )
-        return await self._deadlines.fetch(self._sql.claim, *arguments), False
+        arguments = self.group.consumer, limit, claim.token, self._lease, max_inline_bytes
+        return await self._deadlines.fetch(self._sql.claim, *arguments, *ranges, list(rows_to_skip)), False
 
 
 keep_names(__name__)

@@ -36,7 +36,8 @@ class QueueGroup:
     """One subscription's group, with the statements and connections that the parts of its source share.
 
     - `host`: the broker's connection.
-    - `consumer`: the current id of the group. Only `register` changes it.
+    - `consumer`: the current id of the group. Only `register` changes it. The member's row, the journal of row locks
+      and the advisory form's holder of keys keep a copy, which `_register` of their source updates.
     - `sql`: the statements. The default is those that claim by lease.
     - `claim_connection`, `settle_connection`: each borrows a session of the host's pool for each call.
     """
@@ -66,7 +67,10 @@ class QueueGroup:
         )
 
     async def record_seen_if_due(self, register: Callable[[], Awaitable[None]]) -> None:
-        """Record once per minute that this group is read. If it was removed meanwhile, call `register`."""
+        """Record once per minute that this group is read, and for how many days its history must be kept.
+
+        If the group was removed meanwhile, call the argument `register`, by which the source starts over.
+        """
         now = asyncio.get_running_loop().time()
         if now < self.record_seen_at:
             return

@@ -88,7 +88,7 @@ class MemberRow:
         return Grant(shards, fair_shard_count, permits, fair_permits, next_expiry_in)
 
     def confirm(self) -> None:
-        """Record that the row exists, so that statements may use its token."""
+        """Record that the row exists, so that statements may use its token. Not after a `give_up` during `renew`."""
         self.token = self._requested_token
 
     def give_up(self) -> None:

@@ -64,7 +64,7 @@ class MessageTable:
         self._claim_connection = connection or group.claim_connection  # reads large bodies
         self._maintenance = group.host.upkeep
         self._sql = group.sql
-        self._group = group.subscription.group
+        self._group_name = group.subscription.group
         self._dead_letter = group.subscription.dead_letter
         self._lease = lease
         self._batched = batched
@@ -175,7 +175,8 @@ class MessageTable:
         tells it from a drop.
         """
         if ending.action == DEAD:
-            return headers.encode(dead_letter_headers_of(ending.row, ending.outcome, self._group, self._dead_letter))
+            letter_headers = dead_letter_headers_of(ending.row, ending.outcome, self._group_name, self._dead_letter)
+            return headers.encode(letter_headers)
         return b"ack" if ending.outcome is ACK else retry_headers(ending)
 
     async def find_existing(self, rows: Sequence[PostgresDelivery]) -> Collection[RowId]:

@@ -59,8 +59,9 @@ MIN_IDLE_TIMEOUT = 5.0
 class RowLockSource(QueueSource):
     """One subscription to a queue, in the row lock form.
 
-    `locker` makes its claims, on up to `connection_count` connections, and `open_claims` ends them. The parts of the
-    base classes serve the rows that need a lease. `lease` is the user's option, in seconds.
+    `locker` makes its claims, and `open_claims` ends them. They use up to `connection_count` connections, unless the
+    handlers run in them. The base classes decide when to claim, and they claim, renew and settle the rows that need a
+    lease. `lease` is the user's option, in seconds.
     """
 
     leases_before_handling = False
