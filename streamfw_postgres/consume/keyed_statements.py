@@ -10,6 +10,7 @@ with the tokens, the shards and the keys to skip.
 
 from __future__ import annotations
 
+from streamfw.brokerkit.suspects import ALONE
 from streamfw_postgres.schema.fair import FIRST_TURN
 from streamfw_postgres.schema.row_ages import requeued_mark_sql
 from streamfw_postgres.schema.shards import ALL_SHARDS, SHARD_SQL
@@ -93,22 +94,23 @@ TICK_COLUMNS = f""",
 # $1 consumer, $2 shards.
 END_HOLDS = f"delete from {{schema}}.held_key h where {_HOLD_HAS_EXPIRED}"
 
+_DUE_MARK = requeued_mark_sql("u.after", "now()")
 # Releases rows, and holds the keys of those that wait for a retry. $1 consumer, $2 the member's token, $3 ids, $4
 # tokens, $5 next attempts, $6 see `requeued_mark_sql`, $7 whether the key waits too, $8 new headers or null. Returns
-# our ids.
-RELEASE_AND_HOLD = """
+# our ids. As for a release by `SETTLE_OTHERS`, ``recovered`` keeps its count of crashes and loses its level.
+RELEASE_AND_HOLD = f"""
 with back as (
-  update {schema}.message m set token = 0, lease_until = {returned}, attempt = u.attempt - 1,
-    recovered = m.recovered % 100, headers = coalesce(u.headers, m.headers),
+  update {{schema}}.message m set token = 0, lease_until = {_DUE_MARK}, attempt = u.attempt - 1,
+    recovered = m.recovered % {ALONE}, headers = coalesce(u.headers, m.headers),
     run_at = case when u.after > 0 and not u.holds then now() + u.after * interval '1 s' end
   from unnest($3::bigint[], $4::bigint[], $5::int[], $6::float8[], $7::bool[], $8::bytea[])
     u (id, token, attempt, after, holds, headers)
-  where m.id = u.id and {ours} returning m.id, m.key, u.after, u.holds),
+  where m.id = u.id and {{ours}} returning m.id, m.key, u.after, u.holds),
 held as (
-  insert into {schema}.held_key (consumer, key_hash, until)
+  insert into {{schema}}.held_key (consumer, key_hash, until)
   select $1::int, hashtextextended(key, 0), now() + max(after) * interval '1 s' from back where holds group by 2
   on conflict (consumer, key_hash) do update set until = excluded.until)
-select array(select id from back)""".replace("{returned}", requeued_mark_sql("u.after", "now()"))
+select array(select id from back)"""
 # The row is still ours: it has our token, and the member $2 still exists.
 IS_OWNED_BY_MEMBER = (
     "m.token = u.token and exists (select from {schema}.member o where o.consumer = $1 and o.token = $2)"

@@ -151,7 +151,7 @@ class MessageTable:
                 update.row.id,
                 update.row.claim.token,
                 update.row.attempt,
-                _delay_value(update),
+                _encode_due_time(update),
                 update.delay > 0 and update.row.lane is not None,  # whether its key waits too
             )
             for update in updates
@@ -161,23 +161,29 @@ class MessageTable:
 
     async def _write_outcomes(self, updates: Sequence[RowUpdate[PostgresDelivery]], timeout: float | None) -> set[int]:
         rows = [
-            (update.row.id, update.row.claim.token, update.action, _delay_value(update), self.headers_column(update))
+            (
+                update.row.id,
+                update.row.claim.token,
+                update.action,
+                _encode_due_time(update),
+                self.headers_column(update),
+            )
             for update in updates
         ]
         sql = self._sql.settle_others if self._member is None else self._sql.settle_others_ordered
         columns = zip(*rows, strict=True)
         return set(await self._connection.value(sql, *columns, self._dead_letter, *self.fence(), timeout=timeout))
 
-    def headers_column(self, ending: RowUpdate[PostgresDelivery]) -> bytes | None:
+    def headers_column(self, update: RowUpdate[PostgresDelivery]) -> bytes | None:
         """Return a row's value for the parameter $5 of `SETTLE_OTHERS`.
 
         That is the headers of a dead letter or a retry. For an acknowledgement it is ``ack``, by which the history
         tells it from a drop.
         """
-        if ending.action == DEAD:
-            letter_headers = dead_letter_headers_of(ending.row, ending.outcome, self._group_name, self._dead_letter)
+        if update.action == DEAD:
+            letter_headers = dead_letter_headers_of(update.row, update.outcome, self._group_name, self._dead_letter)
             return headers.encode(letter_headers)
-        return b"ack" if ending.outcome is ACK else retry_headers(ending)
+        return b"ack" if update.outcome is ACK else retry_headers(update)
 
     async def find_existing(self, rows: Sequence[PostgresDelivery]) -> Collection[RowId]:
         return {
@@ -206,13 +212,19 @@ class MessageTable:
         return "cut" if isinstance(error, Cut) else "locked" if is_lock_timeout(error) else None
 
 
-def _delay_value(ending: RowUpdate[PostgresDelivery]) -> float:
-    """Return the value for `requeued_mark_sql`: a retry's delay, or for a released row its `due_since`, negated.
+def _encode_due_time(update: RowUpdate[PostgresDelivery]) -> float:
+    """Return when a row is due, as the one number that the statements call ``after``.
 
-    One number serves both: a positive value is a delay in seconds, and a negative value is the time since which the row
-    has been due, so that it keeps its age.
+    A retry is due after a delay. A released row is due since some time already, and must keep that age. Both share one
+    parameter, so the time is negated, and `requeued_mark_sql` tells them apart by the sign:
+
+    - ``2.5``: due in 2.5 seconds.
+    - ``-1800000000.0``: due since that time, in seconds since 1970.
     """
-    return -due_since(ending.row) if ending.action == BACK else ending.delay
+    if update.action == BACK:
+        timestamp = due_since(update.row)
+        return -timestamp
+    return update.delay
 
 
 def _ids_and_tokens(rows: Sequence[PostgresDelivery]) -> tuple[list[int], list[int]]:

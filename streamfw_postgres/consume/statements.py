@@ -16,12 +16,16 @@ The main columns of the table ``message`` are:
 
 - ``run_at``: when a delayed row is due. It is null for an available row. Each of the two kinds has a partial index.
 - ``token`` and ``lease_until``: the claim that has the row (0: none), and when its lease ends.
-- ``recovered``: how often the row was claimed again after a lease had expired, which suggests a crash. Multiples of 100
-  are flags; see `streamfw.brokerkit.suspects`.
+- ``recovered``: how often the row was claimed again after a lease had expired, which suggests a crash. While the row is
+  suspected of causing the crashes, a *level* is added to that count, such as `ALONE` (100): 102 means "two crashes,
+  and it last started alone". The column holds both, and the remainder by `ALONE` is the count; see
+  `streamfw.brokerkit.suspects`.
 """
 
 from __future__ import annotations
 
+from streamfw.brokerkit.leases.table import BACK, DEAD, DEFER, DONE, RETRY
+from streamfw.brokerkit.suspects import ALONE
 from streamfw.deprecated.imports import keep_names
 from streamfw_postgres.history.tables import DONE as DONE_OUTCOME
 from streamfw_postgres.history.tables import History, delete_with_history, history_cte
@@ -48,10 +52,19 @@ from streamfw_postgres.schema.shards import SHARD_SQL
 from . import keyed_statements as keyed
 from .claim_deadlines import one_unless_late_sql
 
-__all__ = ["ABANDONED", "ABOVE_ALL_PRIORITIES", "HISTORY_OUTCOME", "NOT_PAUSED", "SETTLE_OTHERS", "Statements"]
+__all__ = [
+    "ABANDONED",
+    "ABOVE_ALL_PRIORITIES",
+    "HISTORY_OUTCOME",
+    "MAX_DUE_PER_TICK",
+    "NOT_PAUSED",
+    "SETTLE_OTHERS",
+    "Statements",
+]
 
 # The end of the last range of a claim, above every priority.
 ABOVE_ALL_PRIORITIES = 2**40
+MAX_DUE_PER_TICK = 1000  # delayed rows that one tick makes available
 # $1 consumer. A replica that stands by learns of a pause only at its next poll.
 NOT_PAUSED = "(select g.paused_at from {schema}.consumer g where g.id = $1) is null"
 
@@ -109,7 +122,7 @@ with recursive due as (
     lease_until = case when lease_until < now() then {mark} else lease_until end
   where id = any(array(
     select q.id from {schema}.message q where q.consumer = $1 and q.run_at <= now(){keys}
-    order by q.run_at limit 1000 for no key update skip locked))
+    order by q.run_at limit {max_due} for no key update skip locked))
   returning priority, id),
 head as (
   (select q.priority, q.id from {schema}.message q where q.consumer = $1 and q.run_at is null and {free}
@@ -127,7 +140,7 @@ select array(select priority from low order by priority), array(select id from l
     where consumer = $1 and run_at > now()),
   c.paused_at is not null, c.fair_time{more}
 from (select 1) x left join {schema}.consumer c on c.id = $1""".replace("{turns}", str(FIRST_TURN))
-_TICK = _TICK.replace("{mark}", due_mark_sql("run_at"))
+_TICK = _TICK.replace("{mark}", due_mark_sql("run_at")).replace("{max_due}", str(MAX_DUE_PER_TICK))
 
 # Claims by row locks may record themselves in the table ``claim_journal``. This says whether the transaction of the
 # entry `j` has ended without deleting it. A transaction id beyond our snapshot comes from another server, whose dump
@@ -156,43 +169,47 @@ _ACK = """delete from {schema}.message where id = any((select $1::bigint[])::big
 # A *fence*: the statement has an effect only while this process is still a member.
 _MEMBER_FENCE = " and exists (select from {schema}.member o where o.consumer = ${n} and o.token = ${m})"
 
-# Settles with other outcomes than a plain acknowledgement. $1 ids, $2 tokens, $3 `RowUpdate.action` (1 retry, 2
-# release, 3 done, 4 dead letter, 5 defer), $4 see `requeued_mark_sql`, $5 new headers or null, $6 the queue of dead
-# letters. ``back`` returns rows to the queue, ``gone`` deletes rows, and ``dead`` inserts their dead letters. Returns
-# the ids of the rows that were ours. A released row has not crashed its process, so ``% 100`` clears the flags of
-# ``recovered``. A dead letter whose queue is unknown stays unchanged and is not returned. The caller registers the
-# queue and tries again.
-_SETTLE_OTHERS_TEMPLATE = """
+# The parts of `SETTLE_OTHERS`. A retry without a delay is due now, which `requeued_mark_sql` writes as ``-infinity``.
+_DUE_TIME = f"(case when u.what = {BACK} or u.after > 0 then u.after else '-infinity' end)"
+_DUE_MARK = requeued_mark_sql(_DUE_TIME, "{now}")
+_LETTER_CONTENT = content_select_list("m", headers="u.headers")
+_DEAD_LETTER_PRIORITY = f"case when g.priority < {FIRST_TURN} then g.priority else c.usual_priority end"
+_INSERT_DEAD_LETTERS = insert_sql("g", consumer="c.id", priority=_DEAD_LETTER_PRIORITY)
+
+# Settles with other outcomes than a plain acknowledgement, and returns the ids of the rows that were ours. $1 ids, $2
+# tokens, $3 (``what``) `RowUpdate.action`, $4 (``after``) see `requeued_mark_sql`, $5 new headers or null, $6 the queue
+# of dead letters.
+# - ``back`` returns rows to the queue. After `RETRY` or `DEFER`, the handler has ended without a crash, so
+#   ``recovered`` starts again at 0. A release (`BACK`) proves nothing, so the count of crashes stays. Only the level
+#   goes, by the remainder, because the row does not run alone any more, and a later crash must not be blamed on it.
+# - ``gone`` deletes rows. A dead letter whose queue is unknown stays unchanged and is not returned. The caller
+#   registers the queue and tries again.
+# - ``dead`` inserts the dead letters.
+SETTLE_OTHERS = f"""
 with u as materialized (
   select * from unnest($1::bigint[], $2::bigint[], $3::int[], $4::float8[], $5::bytea[])
     u (id, token, what, after, headers)
-  where true{fence}),
+  where true{{fence}}),
 back as (
-  update {schema}.message m set token = 0, lease_until = {returned}, attempt = {attempt},
-    recovered = case when u.what = 2 then {recovered} % 100 else 0 end, headers = coalesce(u.headers, m.headers),
-    run_at = case when u.what in (1, 5) and u.after > 0 then {now} + u.after * interval '1 s' end
-  from u where m.id = u.id and {ours} and u.what in (1, 2, 5) returning m.id),
+  update {{schema}}.message m set token = 0, lease_until = {_DUE_MARK}, attempt = {{attempt}},
+    recovered = case when u.what = {BACK} then {{recovered}} % {ALONE} else 0 end, \
+headers = coalesce(u.headers, m.headers),
+    run_at = case when u.what in ({RETRY}, {DEFER}) and u.after > 0 then {{now}} + u.after * interval '1 s' end
+  from u where m.id = u.id and {{ours}} and u.what in ({RETRY}, {BACK}, {DEFER}) returning m.id),
 gone as (
-  delete from {schema}.message m using u where m.id = u.id and {ours}
-    and (u.what = 3 or u.what = 4 and exists (select from {schema}.consumer c where c.queue = $6))
-  returning m.id, u.what, m.priority, m.consumer, m.attempt, m.created_at, {content}){kept},
+  delete from {{schema}}.message m using u where m.id = u.id and {{ours}}
+    and (u.what = {DONE} or u.what = {DEAD} and exists (select from {{schema}}.consumer c where c.queue = $6))
+  returning m.id, u.what, m.priority, m.consumer, m.attempt, m.created_at, {_LETTER_CONTENT}){{kept}},
 dead as (
-  {insert}
-  from gone g join {schema}.consumer c on c.queue = $6 where g.what = 4 order by g.id, c.id)
+  {_INSERT_DEAD_LETTERS}
+  from gone g join {{schema}}.consumer c on c.queue = $6 where g.what = {DEAD} order by g.id, c.id)
 select array(select id from back union all select id from gone)"""
-_DEAD_LETTER_PRIORITY = f"case when g.priority < {FIRST_TURN} then g.priority else c.usual_priority end"
-_INSERT_DEAD_LETTERS = insert_sql("g", consumer="c.id", priority=_DEAD_LETTER_PRIORITY)
-SETTLE_OTHERS = _SETTLE_OTHERS_TEMPLATE.replace("{content}", content_select_list("m", headers="u.headers")).replace(
-    "{insert}", _INSERT_DEAD_LETTERS
-)
-_DELAY = "(case when u.what = 2 or u.after > 0 then u.after else '-infinity' end)"  # a retry without a delay is due now
-SETTLE_OTHERS = SETTLE_OTHERS.replace("{returned}", requeued_mark_sql(_DELAY, "{now}"))
 # How a row of SETTLE_OTHERS was settled, for the history.
-HISTORY_OUTCOME = "case when g.what = 4 then 'dead letter' when g.headers = 'ack' then 'done' else 'dropped' end"
+HISTORY_OUTCOME = f"case when g.what = {DEAD} then 'dead letter' when g.headers = 'ack' then 'done' else 'dropped' end"
 
-# The claim has counted the attempt, and the token proves the lease.
+# The claim has counted the attempt, so the actions that use up none subtract it again. The token proves the lease.
 _LEASE_PLACEHOLDERS = {
-    "attempt": "m.attempt - (u.what in (2, 5))::int",
+    "attempt": f"m.attempt - (u.what in ({BACK}, {DEFER}))::int",
     "recovered": "m.recovered",
     "now": "now()",
     "ours": "m.token = u.token",

@@ -13,6 +13,7 @@ an expired lease, which adds one to that count.
 
 from __future__ import annotations
 
+from streamfw.brokerkit.leases.table import RETRY
 from streamfw_postgres.consume.statements import ABANDONED, HISTORY_OUTCOME, NOT_PAUSED, SETTLE_OTHERS
 from streamfw_postgres.history.tables import History, delete_with_history, history_cte
 from streamfw_postgres.schema.identifiers import DEFAULT_SCHEMA, with_schema
@@ -46,10 +47,10 @@ _INTERRUPTED = f"""
 update {{schema}}.message set lease_until = {due_mark_sql("statement_timestamp()")} where id = any(array(
   select id from {{schema}}.message where id = any($1::bigint[]) and token = 0 for no key update skip locked))"""
 
-# Fills the placeholders of `SETTLE_OTHERS`, the statement for all outcomes but acknowledgements. `u.what = 1` is a
-# retry, the only action that uses up an attempt.
+# Fills the placeholders of `SETTLE_OTHERS`, the statement for all outcomes but acknowledgements. `RETRY` is the
+# only action that uses up an attempt.
 _FRAGMENTS_FOR_LOCKED_ROWS = {
-    "attempt": "m.attempt + (u.what = 1)::int",
+    "attempt": f"m.attempt + (u.what = {RETRY})::int",
     "recovered": "(m.recovered + (m.token <> 0)::int)",
     "now": "statement_timestamp()",
     "ours": "u.token = 0",  # no check is needed, because the caller has locked them

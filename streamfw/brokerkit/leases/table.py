@@ -18,7 +18,7 @@ from streamfw.util.clock import wall_time
 
 from .rows import LeasedDelivery, LeaseTable, Row, RowId
 
-# The actions of a row update.
+# The actions of a row update. They are numbers, because Postgres's statement gets them in an array of integers.
 RETRY = 1  # due again after a delay; the attempt counts
 BACK = 2  # available at once; the attempt does not count
 DONE = 3  # acknowledged or dropped
