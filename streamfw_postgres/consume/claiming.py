@@ -35,7 +35,7 @@ from .claim_requests import BatchedClaims, ClaimRequest, Record
 from .deliveries import PostgresDelivery
 from .group import QueueGroup
 from .keyed_claims import KeyedClaims
-from .statements import ABOVE_ALL_PRIORITIES
+from .statements import ABOVE_ALL_PRIORITIES, MAX_DUE_PER_TICK
 from .timing import TickFindings
 
 __all__ = ["Claimer", "by_priority"]
@@ -117,14 +117,13 @@ class Claimer(Claims[PostgresDelivery]):
         )
         # Whether an empty tick shows that a claim would be empty too.
         replaces_claim = self.keyed_claims is None and not self.in_crash_recovery
-        # A tick makes at most 1,000 rows available, so there may be more.
         return TickFindings(
-            keys_need_claim or bool(priorities),
-            bool(priorities),
-            due_count >= 1000,
-            next_due,
-            is_paused,
-            replaces_claim,
+            should_claim=keys_need_claim or bool(priorities),
+            has_ready_rows=bool(priorities),
+            more_are_due=due_count >= MAX_DUE_PER_TICK,
+            next_due=next_due,
+            is_paused=is_paused,
+            replaces_claim=replaces_claim,
         )
 
     async def _store_turn(self, stored_turn: int, is_empty: bool) -> None:
@@ -239,26 +238,64 @@ class Claimer(Claims[PostgresDelivery]):
         """Claim up to `limit` rows. Return them, and whether there may be more even if these are none."""
         rows_to_skip = cast("Mapping[int, str | None]", self.rows_to_skip())
         batched = None
-        if self._batched is not None and self._batched.takes_claims and not rows_to_skip:
+        if self._batched is not None and self._batched.takes_claims and not rows_to_skip:  # it takes no ids to skip
             batched = self._batched
-        request = ClaimRequest(self.group.consumer, limit, claim.token, self._lease, max_inline_bytes)
+
         if self.keyed_claims is not None:
-            member = self.keyed_claims.member_token
-            result = await self.keyed_claims.claim_rows(request, rows_to_skip, batched)
-            if self.keyed_claims.member_token != member:  # the shards were lost, so the reply was dropped
-                self.in_doubt.record(claim)  # it may have leased rows, which must be released
-            return result
+            return await self._claim_own_keys(self.keyed_claims, limit, claim, max_inline_bytes, rows_to_skip, batched)
         if batched is not None:
-            deadline = time.time() + self._deadlines.deadline_offset
-            # The same five fields, and two more.
-            request = ClaimRequest(*request[:5], self._in_flight.tokens(), deadline=deadline)
-            if (rows := await batched.claim(request)) is not None:  # None: send it alone
-                return rows, False
-            if claim.until - time.monotonic() < self._lease / 2:  # Sent alone, this old claim would get a new deadline.
-                return [], True
+            result = await self._claim_with_other_queues(batched, limit, claim, max_inline_bytes)
+            if result is not None:
+                return result
+        return await self._claim_alone(limit, claim, max_inline_bytes, rows_to_skip), False
+
+    async def _claim_alone(
+        self, limit: int, claim: Claim, max_inline_bytes: int, ids_to_skip: Collection[int]
+    ) -> Sequence[Record]:
+        """Claim with a statement for this queue only, which reads from the cursors."""
         ranges = self._cursors.ranges(time.monotonic())
         arguments = self.group.consumer, limit, claim.token, self._lease, max_inline_bytes
-        return await self._deadlines.fetch(self._sql.claim, *arguments, *ranges, list(rows_to_skip)), False
+        return await self._deadlines.fetch(self._sql.claim, *arguments, *ranges, list(ids_to_skip))
+
+    async def _claim_with_other_queues(
+        self, batched: BatchedClaims, limit: int, claim: Claim, max_inline_bytes: int
+    ) -> tuple[Sequence[Record], bool] | None:
+        """Claim in a shared statement. Return the result of `_send_claim`, or None if the claim must be sent alone."""
+        request = ClaimRequest(
+            consumer=self.group.consumer,
+            limit=limit,
+            token=claim.token,
+            lease=self._lease,
+            max_inline_bytes=max_inline_bytes,
+            deadline=time.time() + self._deadlines.deadline_offset,
+            open_tokens=self._in_flight.tokens(),
+        )
+        rows = await batched.claim(request)
+        if rows is not None:
+            return rows, False
+        # A claim is late after half a lease; see `claim_deadlines`. Sent alone, it would get a new deadline and pass
+        # as fresh. So it ends here, and "there may be more" causes a new one.
+        is_late = claim.until - time.monotonic() < self._lease / 2
+        if is_late:
+            return [], True
+        return None
+
+    async def _claim_own_keys(
+        self,
+        keyed_claims: KeyedClaims,
+        limit: int,
+        claim: Claim,
+        max_inline_bytes: int,
+        rows_to_skip: Mapping[int, str | None],
+        batched: BatchedClaims | None,
+    ) -> tuple[Sequence[Record], bool]:
+        """Claim rows of the keys that this process owns. `KeyedClaims` decides whether it uses `batched`."""
+        request = ClaimRequest(self.group.consumer, limit, claim.token, self._lease, max_inline_bytes)
+        member = keyed_claims.member_token
+        result = await keyed_claims.claim_rows(request, rows_to_skip, batched)
+        if keyed_claims.member_token != member:  # the shards were lost, so the reply was dropped
+            self.in_doubt.record(claim)  # it may have leased rows, which must be released
+        return result
 
 
 keep_names(__name__)

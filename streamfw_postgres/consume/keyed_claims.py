@@ -80,9 +80,17 @@ class KeyedClaims:
         # Try to share a statement with other queues. The cursors then stay where they are, and remain valid for their
         # old snapshot.
         if batched is not None and not skipped_keys:
-            batched_rows = await batched.claim(
-                ClaimRequest(consumer, *request[1:5], self._in_flight.tokens(), shards, member)
+            member_request = ClaimRequest(
+                consumer=consumer,
+                limit=limit,
+                token=request.token,
+                lease=request.lease,
+                max_inline_bytes=request.max_inline_bytes,
+                open_tokens=self._in_flight.tokens(),
+                shards=shards,
+                member=member,
             )
+            batched_rows = await batched.claim(member_request)
             if self._member_row.token != member:  # the shards were lost meanwhile
                 return [], False
             if batched_rows is not None:
