@@ -107,8 +107,8 @@ class QueueScanner:
             self._slowness = self._slowness + slowness if slowness else 0
         elif tick.started_at >= self._scan_started_at + _STALE_SCAN_SECONDS:
             self._timing.want_claim()
-        may_idle = includes_scan and self.scans_quickly and not self._claimer.has_rows_in_flight
-        return self._timing.tick_ended(tick, findings, duration, may_idle)
+        may_stop_ticks = includes_scan and self.scans_quickly and not self._claimer.has_rows_in_flight
+        return self._timing.tick_ended(tick, findings, duration, may_stop_ticks)
 
     async def _scan_in_background(self) -> StepResult:
         loop = asyncio.get_running_loop()

@@ -183,7 +183,7 @@ class QueueSource(TableSource[PostgresDelivery]):
         if not self._timing.claim_is_due:
             # Rows whose claims were lost still need ticks.
             if self._outcomes.late_successes or self._lost_rows.maybe_running:
-                self._timing.stop_idling()
+                self._timing.resume_ticks()
             await self._wait_for_wakeup(min(self._timing.tick_at, self._group.record_seen_at))
             return False
 
@@ -203,7 +203,7 @@ class QueueSource(TableSource[PostgresDelivery]):
         )
         if is_last_claim:
             if self._claimer.last_turn != FIRST_TURN:  # the tick stores it for the publishers
-                self._timing.stop_idling()
+                self._timing.resume_ticks()
             await self._on_queue_empty()
 
     async def _on_queue_empty(self) -> None:

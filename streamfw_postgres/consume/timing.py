@@ -13,9 +13,25 @@ per notification is enough. Notifications are only hints, so each queue is also 
 
 - A busy source sends a *tick* (`queue_scanner`). It makes due rows available, and finds rows that lie before the
   cursors from which claims read. A known due time brings the tick forward.
-- After a tick that finds nothing, the source is *idle*, and sends nothing. One *poll* (`polling`) checks all idle
-  queues of the process. A finding causes a tick and a claim. A *batched* claim (`lease.batching`), which shares a
-  statement with other queues, needs no tick, because it reads its queue from the start.
+- After a tick that finds nothing, the source *relies on the poller*, and sends no ticks. One *poll* (`polling`) checks
+  all such idle queues of the process. A finding causes a tick and a claim. A *batched* claim (`lease.batching`), which
+  shares a statement with other queues, needs no tick, because it reads its queue from the start.
+
+The state answers three separate questions. These events change the answers:
+
+1. Who checks the queue? `relies_on_poller` says that, and `tick_at` when the source's next tick is due.
+   - `start_tick`: the source does. `tick_at` is infinite, until an event during the tick asks for the next one.
+   - `tick_ended`: the poller, if the tick has found no work, nothing has asked for another tick, and the scanner
+     allows it. Otherwise `tick_at` is set.
+   - `resume_ticks`: the source again, for example after a due time, a claim with rows of a backlog, or a poll's finding
+     that needs a tick. A notification alone does not cause that, so a source that keeps up claims without any ticks.
+   - `tick_now`: one tick is due at once, whoever checks the queue.
+2. May there be rows to claim? That is `wants_claim`.
+   - It is set by a notification (`woken`), by `start_over`, by a tick or a poll that finds rows, and by a claim that
+     may have left some (`plan_next_claim`).
+   - It is cleared when a claim or a tick starts. `tick_ended` restores it, unless the tick counts as an empty claim.
+3. Must a wanted claim wait? It does while `is_paused`, which each tick reads from the database, and until
+   `no_claim_before`, which a busy relay sets after a claim.
 
 Two rules delay a claim, so that it gets more rows. In a *burst* of commits, most send no notification, and frequent
 polls start the claims. And a busy *relay*, which forwards an outbox's messages, claims only every
@@ -65,7 +81,7 @@ class RunningTick(NamedTuple):
 
     started_at: float
     wanted_claim: bool
-    was_idle: bool
+    relied_on_poller: bool
 
 
 class TickFindings(NamedTuple):
@@ -97,9 +113,9 @@ class QueueTiming(ClaimState):
         self._clock = clock
         self._on_change = on_change
         self._is_relay = is_relay
-        self.is_idle = False  # the poller checks the queue, and the source sends no ticks
+        self.relies_on_poller = False  # the source sends no regular ticks, but it may still claim
         self.is_paused = False  # in the database, as the last tick has found
-        self.tick_at = 0.0  # when the next tick is due; infinite while one runs, and while idle
+        self.tick_at = 0.0  # when the next tick is due; infinite if none is planned
         self._earliest_tick_at = 0.0  # keeps the gap between two ticks
         self._last_tick_duration = 0.0  # seconds
         self.no_claim_before = -math.inf  # monotonic; only a busy relay sets it
@@ -121,7 +137,7 @@ class QueueTiming(ClaimState):
 
         `rescan`: rows may be anywhere in the queue, for example because this process has stopped standing by.
         """
-        if rescan and self.is_idle:
+        if rescan and self.relies_on_poller:
             self._poller.poll_soon()
             return
         if rescan or after > 0:
@@ -140,10 +156,10 @@ class QueueTiming(ClaimState):
         self.tick_at = 0.0
         self._on_change()
 
-    def stop_idling(self) -> None:
-        """Stop being idle. The next tick takes the place of the next poll."""
-        if self.is_idle:
-            self.is_idle = False
+    def resume_ticks(self) -> None:
+        """Stop relying on the poller. The next tick takes the place of the next poll."""
+        if self.relies_on_poller:
+            self.relies_on_poller = False
             self.tick_at = min(self.tick_at, max(self._earliest_tick_at, self._poller.next_at))
 
     # -- claims
@@ -156,9 +172,9 @@ class QueueTiming(ClaimState):
         """
         if self._is_relay:
             self._space_claims(row_count)
-        is_last = self.load == "steady" and is_notified
-        if not is_last and self.load != "empty":
-            self.stop_idling()
+        waits_for_notification = self.load == "steady" and is_notified
+        if not waits_for_notification and self.load != "empty":
+            self.resume_ticks()
             if row_count and not was_full and self._poller.in_burst:
                 # Wait for the burst's polls, because claims of single rows would slow the committers down.
                 self._tick_within(2 * BURST_SECONDS)
@@ -167,7 +183,7 @@ class QueueTiming(ClaimState):
         if skipped_rows and not was_full:  # the skipped rows may be all that is left
             self.want_claim()
             self._tick_within(0.0)
-        return is_last
+        return waits_for_notification
 
     def _space_claims(self, row_count: int) -> None:
         """Delay the next claim of a busy relay. A backlog never waits, nor does a message that finds the relay idle."""
@@ -191,9 +207,9 @@ class QueueTiming(ClaimState):
         now = self._clock()
         if now < self.tick_at:
             return None
-        tick = RunningTick(now, self.wants_claim, self.is_idle)
+        tick = RunningTick(started_at=now, wanted_claim=self.wants_claim, relied_on_poller=self.relies_on_poller)
         self.wants_claim = False
-        self.is_idle = False
+        self.relies_on_poller = False
         self.tick_at = math.inf
         return tick
 
@@ -201,9 +217,20 @@ class QueueTiming(ClaimState):
         """Keep the tick due."""
         self.tick_at = tick.started_at
 
-    def tick_ended(self, tick: RunningTick, findings: TickFindings, duration: float, may_idle: bool) -> bool:
-        """Plan the next tick, or become idle. Return True if the tick counts as an empty claim."""
+    def tick_ended(self, tick: RunningTick, findings: TickFindings, duration: float, may_stop_ticks: bool) -> bool:
+        """Plan the next tick, or leave the queue to the poller. Return True if the tick counts as an empty claim."""
         self.record_findings(findings)
+        self._plan_next_tick(findings, duration, may_stop_ticks)
+        has_left_queue_to_poller = self.relies_on_poller and not tick.relied_on_poller
+        counts_as_empty_claim = has_left_queue_to_poller and findings.replaces_claim
+        if counts_as_empty_claim:
+            self.record_no_backlog()
+        elif tick.wanted_claim:  # `start_tick` has cleared it
+            self.want_claim()
+        return counts_as_empty_claim
+
+    def _plan_next_tick(self, findings: TickFindings, duration: float, may_stop_ticks: bool) -> None:
+        """Set `tick_at` after a tick that took `duration` seconds, or rely on the poller if nothing needs a tick."""
         now = self._clock()
         poll = self._poller.poll
         # A lock or a blocked event loop may have delayed a single tick.
@@ -213,20 +240,13 @@ class QueueTiming(ClaimState):
 
         due_in = math.inf if findings.next_due is None else findings.next_due
         has_work = not findings.is_paused and (findings.has_ready_rows or due_in < 2 * poll)
-        was_woken = self.tick_at < math.inf  # during the tick
+        is_tick_requested = self.tick_at < math.inf  # by an event during this tick
         if findings.more_are_due:
             self.tick_at = now
-        elif has_work or was_woken or not may_idle:
+        elif has_work or is_tick_requested or not may_stop_ticks:
             self._tick_within(min(due_in, poll * random.uniform(1.0, 1.3) - _TIMER_SLACK))
         else:
-            self.is_idle = True
-
-        is_empty = self.is_idle and not tick.was_idle and findings.replaces_claim
-        if is_empty:
-            self.record_no_backlog()
-        elif tick.wanted_claim:
-            self.want_claim()
-        return is_empty
+            self.relies_on_poller = True
 
     def record_findings(self, findings: TickFindings) -> None:
         """Record the findings of a tick, also of one that has run in the background."""
@@ -235,8 +255,8 @@ class QueueTiming(ClaimState):
             self.want_claim()
 
     def _tick_within(self, seconds: float) -> None:
-        """Stop being idle, and bring the next tick forward, but not before the gap to the last one has passed."""
-        self.stop_idling()
+        """Resume the ticks, and bring the next one forward, but not before the gap to the last one has passed."""
+        self.resume_ticks()
         wanted_at = self._clock() + seconds + _TIMER_SLACK
         self.tick_at = max(self._earliest_tick_at, min(self.tick_at, wanted_at))
 
@@ -244,7 +264,7 @@ class QueueTiming(ClaimState):
 
     def joins_poll(self, is_extra: bool, can_batch: bool, scans_quickly: bool) -> bool:
         """Return whether a poll includes this queue. An extra poll is also for busy sources that wait."""
-        if not self.is_idle and (self.wants_claim or not is_extra):
+        if not self.relies_on_poller and (self.wants_claim or not is_extra):
             return False
         if scans_quickly or self.batches_claim(can_batch):
             return True
@@ -261,11 +281,10 @@ class QueueTiming(ClaimState):
         if has_ready_rows and not needs_tick and self.batches_claim(can_batch):
             return self._claim_without_tick(has_claimed=is_claiming or self.claimed_at > sent_at)
         in_burst = self._poller.in_burst
-        is_busy = in_burst or not self.is_idle
-        self._tick_within(_BUSY_TICK_DELAY if has_ready_rows and is_busy else 0.0)
-        # A claim has already run since the burst's last sign.
-        was_notified = in_burst and self.claimed_at > self._poller.burst_at
-        if has_ready_rows and not was_notified:
+        claims_run_anyway = in_burst or not self.relies_on_poller
+        self._tick_within(_BUSY_TICK_DELAY if has_ready_rows and claims_run_anyway else 0.0)
+        has_claimed_since_burst_sign = in_burst and self.claimed_at > self._poller.burst_at
+        if has_ready_rows and not has_claimed_since_burst_sign:
             self.want_claim()
         self._on_change()
         return False

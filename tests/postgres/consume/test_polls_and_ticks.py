@@ -109,10 +109,10 @@ async def test_each_source_learns_of_a_failed_or_slow_poll():
 @in_virtual_time
 async def test_what_follows_a_tick(found, pause, claims):
     timing = timing_of()
-    is_empty = timing.tick_ended(timing.start_tick(), NOTHING._replace(**found), duration=1, may_idle=True)
+    is_empty = timing.tick_ended(timing.start_tick(), NOTHING._replace(**found), duration=1, may_stop_ticks=True)
     assert (timing.tick_at - now(), timing.claim_is_due) == (pause, claims)
     assert is_empty is timing.is_caught_up is not claims
-    assert timing.is_idle is (pause == math.inf)
+    assert timing.relies_on_poller is (pause == math.inf)
 
 
 @pytest.mark.parametrize("should_claim", [False, True])
@@ -122,7 +122,7 @@ async def test_a_tick_tells_of_a_pause_and_of_rows_that_no_claim_has_seen(should
     timing = timing_of()
     timing.record_claim_start(now())
     found = NOTHING._replace(should_claim=should_claim, is_paused=is_paused)
-    timing.tick_ended(timing.start_tick(), found, duration=0, may_idle=False)
+    timing.tick_ended(timing.start_tick(), found, duration=0, may_stop_ticks=False)
     assert (timing.wants_claim, timing.is_paused) == (should_claim, is_paused)
 
 
@@ -141,7 +141,7 @@ async def test_a_tick_tells_of_a_pause_and_of_rows_that_no_claim_has_seen(should
 @in_virtual_time
 async def test_what_follows_a_claim_in_a_burst(load, changes, claims, tick):
     timing = timing_of(in_burst=True)
-    timing.tick_ended(timing.start_tick(), NOTHING, 0, may_idle=True)
+    timing.tick_ended(timing.start_tick(), NOTHING, 0, may_stop_ticks=True)
     timing.load = load
     timing.plan_next_claim(**{"row_count": 2, "was_full": False, "skipped_rows": False, "is_notified": True} | changes)
     assert (timing.claim_is_due, timing.tick_at - now()) == (claims, about(tick))
@@ -161,7 +161,7 @@ async def test_what_follows_a_claim_in_a_burst(load, changes, claims, tick):
 @in_virtual_time
 async def test_what_follows_a_poll(in_burst, ready, needs_tick, has_claimed, claims, tick):
     timing = timing_of(in_burst)
-    timing.tick_ended(timing.start_tick(), NOTHING, 0, may_idle=True)
+    timing.tick_ended(timing.start_tick(), NOTHING, 0, may_stop_ticks=True)
     timing.record_claim_start(now() + (1 if has_claimed else -1))
     timing.record_claim_result(found_rows=True, is_last=True)
     for is_news in (claims and not needs_tick, False):
@@ -211,7 +211,7 @@ async def test_slow_scans_run_in_the_background_until_they_are_quick_again(monke
     for claimer.last_duration in (0.03, 0.03, 0, 0.03, 0.03, 0.03):
         assert ticks.scans_quickly
         await tick(1)
-        assert timing.is_idle is ticks.scans_quickly
+        assert timing.relies_on_poller is ticks.scans_quickly
     assert not timing.joins_poll(is_extra=True, can_batch=False, scans_quickly=ticks.scans_quickly)
     assert timing.claim_is_due
     assert [await tick(after) for after in (0, 0.1, 0.1, 1, 0.1, 4)] == [

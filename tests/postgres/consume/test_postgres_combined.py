@@ -46,7 +46,9 @@ async def waiting(on, count, order):
     async def is_quiet():
         before = on.connection.sent
         await asyncio.sleep(0.2)
-        return on.connection.sent == before and all(s._timing.is_idle and s._timing.is_caught_up for s in sources)
+        return on.connection.sent == before and all(
+            s._timing.relies_on_poller and s._timing.is_caught_up for s in sources
+        )
 
     await eventually(is_quiet)
     return sources, fetches
@@ -134,7 +136,7 @@ async def test_the_error_of_one_queue_is_its_own(on):
 async def test_a_stuck_statement_holds_up_no_other_queue(on, monkeypatch):
     sources = [await on.open(f"q{number}") for number in range(2)]
     stuck, other = (asyncio.create_task(fetch(source)) for source in sources)
-    await eventually(lambda: all(source._timing.is_caught_up and source._timing.is_idle for source in sources))
+    await eventually(lambda: all(source._timing.is_caught_up and source._timing.relies_on_poller for source in sources))
     await on.sql.execute(WAITING)
     await on.sql.execute(SILENT, b"1", "k")
     monkeypatch.setattr(batching, "STUCK_SECONDS", 0.05)

@@ -103,7 +103,7 @@ async def test_a_source_that_stops_resting_takes_over_the_poll_that_it_asked_for
         poller, clock = on.connection.poller, asyncio.get_running_loop().time
         await source._scanner.tick_if_due()
         await eventually(lambda: poller.next_at > clock() + 30 and not poller._wants_extra)
-        source._timing.is_idle, source._timing.tick_at = True, math.inf
+        source._timing.relies_on_poller, source._timing.tick_at = True, math.inf
         source.wake(rescan=True)  # a delayed message was published
-        source._timing.stop_idling()  # a claim finds another one, before the poller runs
+        source._timing.resume_ticks()  # a claim finds another one, before the poller runs
         assert source._timing.tick_at < clock() + 1

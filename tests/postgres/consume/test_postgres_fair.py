@@ -40,7 +40,7 @@ async def handled(source: QueueSource, count: int, at_once: int = 100) -> list[b
 
 async def tick(source: QueueSource) -> None:
     """Wait until the next fetch looks at the queue from its beginning."""
-    source._timing.stop_idling()
+    source._timing.resume_ticks()
     await asyncio.sleep(source._timing.tick_at - asyncio.get_running_loop().time() + 0.01)
 
 

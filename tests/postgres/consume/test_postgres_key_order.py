@@ -122,7 +122,7 @@ async def test_ordered_claims_read_each_row_once_beside_an_open_transaction(data
             source.wake()
             await handled(source, 50)
             source._timing.tick_at = source._timing._earliest_tick_at = math.inf
-            source._timing.is_idle = False
+            source._timing.relies_on_poller = False
         await on.flush_statistics()
         reads = "select idx_tup_read from pg_stat_user_indexes where indexrelname = $1"
         for index in ("message_ready", "message_arrived"):

@@ -126,7 +126,7 @@ async def test_polling_continues_after_a_slow_tick(database):
         source = await on.open("q")
         asyncio.get_running_loop().call_soon(time.sleep, 0.3)
         await source._scanner.tick_if_due()
-        source._timing.stop_idling()
+        source._timing.resume_ticks()
         assert source._timing.tick_at <= asyncio.get_running_loop().time() + 0.07
         await on.sql.execute("select streamfw.publish('q', 'x')")
         assert bodies(await fetch(source)) == [b"x"]

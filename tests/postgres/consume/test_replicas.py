@@ -72,7 +72,9 @@ class Replica:
 
     @property
     def rests(self):
-        return all(s._timing.is_idle and s._wakeup._waiters and not s._timing.wants_claim for s in self.sources)
+        return all(
+            s._timing.relies_on_poller and s._wakeup._waiters and not s._timing.wants_claim for s in self.sources
+        )
 
 
 class Service:

@@ -544,7 +544,7 @@ async def test_an_idle_subscriber_sends_a_statement_a_poll(database: Postgres) -
     async with kit(database, form="rowlock", poll=0.2) as on:
         source = await opened(on, attempts=3)
         idle = asyncio.create_task(fetch(source))
-        await eventually(lambda: source._timing.is_idle and on.connection.poller._connection.statements > 1)
+        await eventually(lambda: source._timing.relies_on_poller and on.connection.poller._connection.statements > 1)
         await eventually(
             lambda: on.connection._wakeups.listener._election.place == "leader"
         )  # joining takes statements, once
