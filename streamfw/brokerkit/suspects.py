@@ -5,32 +5,31 @@ too. It must become a dead letter in the end. But many handlers run at once, and
 caused it. So messages that were in several crashes run in smaller and smaller groups, until one crashes a process
 alone.
 
-The evidence is one number per message, `recovered`, which the message's *source* (the back end's object that fetches
-it) stores. It combines two facts:
-- The remainder below `ALONE` counts the crashes that are known to have happened while the message was delivered. An
-  orderly stop adds nothing.
-- The rest is a *level*: 0, `ALONE` (100) or `SURVIVED` (1000). So 102 means "two crashes, and it last started alone".
-  `mark` sets the level.
+For example, a subscriber has ``attempts=3``, and its workers can take 64 messages. The handler of order 17 kills the
+process. The *source*, the back end's object that fetches messages, keeps one number for each message: `recovered`.
 
-The rules:
-- After a crash, a source delivers only what its workers can start at once. So the next crash counts only for messages
-  whose handlers ran.
-- From the second crash on, a message is a *suspect*. Suspects run while no other handler runs in the process. Their
-  group has an eighth of what the workers can take, an eighth of that after each further crash, and finally one message.
-- A message beyond its attempts is *condemned*, and becomes a dead letter without its handler, only if it was alone when
-  the process died (level `ALONE`). So no message is lost for another's crash, but crashes can cost deliveries beyond
-  `attempts`.
-- If a suspect survives for `ISOLATION_SECONDS`, or waits for a reply or for the limit of its key, the level `SURVIVED`
-  is stored, and other handlers run again. If the process dies then, the suspect was not alone, and next time it stays
-  alone for up to `LONG_ISOLATION_SECONDS`.
-- A *long runner* is a handler that has outlasted `ISOLATION_SECONDS`. It is not waited for again. While it runs, no
-  suspect can be alone, so suspects start at once and stop nothing.
-- Reply queues are never stopped, because a suspect may wait for a reply.
-- A message that kills its process may never be alone when it does: another handler does not end, or the crash takes
-  longer than `LONG_ISOLATION_SECONDS`. So after `_EXTRA_DELIVERIES` deliveries beyond its attempts, a suspect counts as
-  alone even beside running handlers. After twice as many, it also keeps counting as alone once `LONG_ISOLATION_SECONDS`
-  are over. That second limit comes later, so that a message that crashes quickly is dead-lettered before an endless
-  handler is blamed for it.
+1. Order 17 crashes the process. It comes back with `recovered` 1, and so do the other messages that the process had.
+   The source now delivers only what the workers can start at once, so the next crash counts only for handlers that ran.
+2. It crashes again, and comes back with 2. That makes it a *suspect*: all other handlers of the process are stopped
+   while it runs, and it runs in a group of at most 8 suspects, an eighth of 64.
+3. It crashes again, and comes back with 3. The group shrinks to an eighth again, so order 17 runs alone. Its attempts
+   are used up, but nothing proves yet that it is the cause. Before it starts, the source adds `ALONE` and stores 103.
+4. It crashes again, and comes back with 104: four crashes, and it was alone in the last one. With that proof, and
+   without attempts left, it is *condemned*: it becomes a dead letter, and its handler is not called.
+
+So no message is lost for another's crash, but crashes can cost deliveries beyond `attempts`. An orderly stop is no
+crash. `recovered` is the count of crashes plus a *level*, which `mark` sets: 0, `ALONE` (100) or `SURVIVED` (1000).
+
+The other handlers cannot be stopped for ever, so the story can take other turns:
+- Order 17 still runs after `ISOLATION_SECONDS`, or waits for a reply or for the limit of its key. The source stores
+  1003 (`SURVIVED`) in place of 103, and the others run again. A crash then proves nothing. Next time, the order stays
+  alone for up to `LONG_ISOLATION_SECONDS`. Reply queues are never stopped, because a suspect may wait for a reply.
+- Another handler does not end within `ISOLATION_SECONDS`. Such a *long runner* is not waited for again. While it runs,
+  no suspect can be alone, so suspects start at once and stop nothing.
+- Order 17 is never alone when it crashes: another handler never ends, or the crash takes longer than
+  `LONG_ISOLATION_SECONDS`. So after `_EXTRA_DELIVERIES` deliveries beyond its attempts, it counts as alone even beside
+  running handlers. After twice as many, it also keeps counting as alone once `LONG_ISOLATION_SECONDS` are over. That
+  second limit comes later, so that a message that crashes quickly is dead-lettered before an endless handler is blamed.
 
 Before a source delivers a message, it takes these steps:
 1. If `is_condemned`, it calls `bury` instead of delivering the message.
@@ -275,8 +274,8 @@ class Isolator(Generic[DeliveryT]):
             # `rests` returns True once no delivery of the source runs, so the suspects have finished.
             while not (have_finished := await evidence.rests(POLL_SECONDS)) and not self.needs_others.is_set():
                 if time.monotonic() >= deadline:
-                    # The suspect has outlived its time alone. It stays blamed only as the last resort; see the module's
-                    # last rule.
+                    # The suspect has outlived its time alone. It stays blamed only as the last resort; see the last
+                    # case in the module's docstring.
                     self._subscription.pump.solo.note_long_runners()
                     stays_blamed = (
                         stays_blamed and self._deliveries_beyond_attempts(suspects[0]) > 2 * _EXTRA_DELIVERIES

@@ -183,10 +183,9 @@ class Renewer(Generic[Row]):
 
     async def _renew_and_schedule(self) -> StepResult:
         """Renew once, or wait for rows if there are none. Return the seconds until the next renewal."""
-        interval = RENEW_AFTER * self._lease
         if not self._in_flight.rows and not self.trouble.text:  # after a failure, keep trying even without rows
             await self._wait_for_rows()
-            return interval
+            return RENEW_AFTER * self._lease
         sent_at = time.monotonic()
         self._renewal_sent_at = sent_at
         try:
@@ -201,11 +200,23 @@ class Renewer(Generic[Row]):
             self._renewal_sent_at = math.inf
         self.outage.record_reply(sent_at)
         self.outage.record_recovery()
+        return self._seconds_to_next_renewal(renewed_all)
+
+    def _seconds_to_next_renewal(self, renewed_all: bool) -> float:
+        """Return the seconds until the oldest lease is one renewal interval old.
+
+        Leases that are older already could not be renewed just now. They are left out, or the renewals would repeat
+        without a pause. Unless `renewed_all`, they get another try after half an interval.
+        """
         now = time.monotonic()
-        # The next renewal is due one interval after the oldest lease began. Leases that are overdue already are ignored
-        # here, because they could not be renewed just now. They get another try after half an interval.
-        next_due_at = self._in_flight.earliest_expiry(after=now + self._lease - interval) - self._lease + interval
-        return min(interval if renewed_all else interval / 2, next_due_at - now)
+        interval = RENEW_AFTER * self._lease
+        # Rows record only when their lease ends, which is one term after it began.
+        end_of_new_lease = now + self._lease
+        end_of_oldest_lease = self._in_flight.earliest_expiry(after=end_of_new_lease - interval)
+        start_of_oldest_lease = end_of_oldest_lease - self._lease
+        next_due_at = start_of_oldest_lease + interval
+        longest_wait = interval if renewed_all else interval / 2
+        return min(longest_wait, next_due_at - now)
 
     async def renew(self) -> bool:
         """Renew the leases that are at least half a renewal interval old.
