@@ -84,14 +84,16 @@ class PendingEntries:
     """The `TableStatements` of one consumer of a stream.
 
     A table in a database gives each claim a token. Here the consumer's unique name serves as that. Nothing is ever
-    locked, and a claim brings all bodies. The source sets `out` to its entries in flight.
+    locked, and a claim brings all bodies. `in_flight` has the source's unsettled entries, and is only read here.
     """
 
     log = logging.getLogger("streamfw.redis")
-    out: OpenRows[ClaimedEntry]
 
-    def __init__(self, client: RedisClient, subscription: Subscription, settings: Settings) -> None:
+    def __init__(
+        self, client: RedisClient, subscription: Subscription, settings: Settings, in_flight: OpenRows[ClaimedEntry]
+    ) -> None:
         self._client = client
+        self._in_flight = in_flight
         self._subscription = subscription
         self._trim = int(settings.trim)  # 1 if finished entries are removed from the stream
         self._group = to_bytes(subscription.group)
@@ -198,7 +200,7 @@ class PendingEntries:
     async def leave(self) -> None:
         """Release all entries, and remove the consumer."""
         ids_and_due_times: list[Argument] = []
-        for row in self.out.rows.values():
+        for row in self._in_flight.rows.values():
             due_since_ms = _due_since_ms(row)
             if due_since_ms:
                 ids_and_due_times += (row.id, due_since_ms)
@@ -303,7 +305,7 @@ class PendingEntries:
         dead_letter_keys: list[bytes] = []  # The script gets this key only if it needs it.
         for update in updates:
             row = update.row
-            is_claimed_again = self.out.rows.get(row.id, row) is not row
+            is_claimed_again = self._in_flight.rows.get(row.id, row) is not row
             if is_claimed_again:  # The entry now belongs to a newer delivery in this process.
                 continue
             if update.action == BACK:

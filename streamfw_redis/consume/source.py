@@ -26,7 +26,7 @@ from streamfw.broker import Health, Subscription
 from streamfw.brokerkit.leases.claim_state import PollTiming
 from streamfw.brokerkit.leases.claims import ClaimContext, Claimed, Claims
 from streamfw.brokerkit.leases.election import COOLDOWN_SECONDS
-from streamfw.brokerkit.leases.rows import Claim
+from streamfw.brokerkit.leases.rows import Claim, OpenRows
 from streamfw.brokerkit.leases.source import SourceOwner, SourceSettings, TableSource, TableTraits
 from streamfw.brokerkit.leases.term import term_of
 from streamfw_redis.client import RedisClient
@@ -214,13 +214,13 @@ class StreamSource(TableSource[ClaimedEntry]):
     ) -> None:
         self._watcher = watcher
         self._standby = standby
-        self._pending = PendingEntries(client, subscription, settings)
+        in_flight: OpenRows[ClaimedEntry] = OpenRows()
+        self._pending = PendingEntries(client, subscription, settings, in_flight)
         self._last_ids: Sequence[bytes] = ()  # the group's last delivered ids, as the last claim has seen them
         self._lost_races = 0  # claims in a row which have found that another process was first
         self._standby_until = 0.0  # until then it leaves new entries to others, because its handlers keep failing
         source_settings = SourceSettings(lease=term_of(settings.lease), poll=settings.poll, max_body=settings.max_body)
-        super().__init__(home, subscription, self._pending, source_settings, TableTraits())
-        self._pending.out = self.in_flight
+        super().__init__(home, subscription, self._pending, source_settings, TableTraits(), in_flight)
         self._claimer = StreamClaims(self._claim_context, self._pending, settings.poll)
         self._timing = PollTiming(settings.poll, self._timing_changed)
         self._due_reader = None  # `due_messages` has a script for that

@@ -134,7 +134,9 @@ class TableSource(Source, Generic[Row]):
         table: TableStatements[Row],
         settings: SourceSettings,
         traits: TableTraits,
+        in_flight: OpenRows[Row] | None = None,
     ) -> None:
+        """Pass an empty `in_flight` if `table` needs to see the rows in flight too."""
         self._owner = owner
         self.subscription = subscription
         self._table = table
@@ -151,7 +153,7 @@ class TableSource(Source, Generic[Row]):
         self.candidate: Candidate | None = None  # only after `join_election`
         self._failure_rate = FailureRate()
 
-        self.in_flight: OpenRows[Row] = OpenRows()
+        self.in_flight: OpenRows[Row] = OpenRows() if in_flight is None else in_flight
         self._renewer = Renewer(table, self.in_flight, settings.lease, self.drop_lost, self._check_leases)
         self._lost_rows = LostRows(self.in_flight, self._on_row_free)
         self._outcomes = OutcomeWriter(
