@@ -57,7 +57,8 @@ GRACE_SECONDS = 6.0  # for which the left rows of a name hold back all names
 _TURN_SECONDS: Final = 30.0  # until the turn of a killed process expires
 _MIN_POLL_SECONDS: Final = 0.05
 _MAX_SEARCHED_ROWS: Final = 500  # rows that are searched for one that may be sent
-# The result of sending one row: refused for now, failed for good, or None if it was accepted.
+ACCEPTED: Final = None  # the broker has the row's message
+# The result of sending one row: refused for now, failed for good, or `ACCEPTED`.
 SendResult = PublishError | DeadLetter | None
 
 

@@ -72,7 +72,8 @@ _OPTIONS_HEADER: Final = "streamfw-outbox-options"
 SORTED_HEADER: Final = "streamfw-outbox-sorted"
 # A message that has waited this long in the outbox gets a header with its original time, so that its age stays right.
 KEEP_AGE_AFTER_SECONDS: Final = 5.0
-# Publishes messages to the broker, and returns an error or None for each.
+# Publishes messages to the broker, and returns an error or None for each. In an app, it is `forward_messages` of
+# `streamfw.app.forwarding`.
 Forward = Callable[..., Awaitable[Sequence[PublishError | None]]]
 
 

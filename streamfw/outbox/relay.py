@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -44,7 +44,7 @@ from streamfw.vocabulary.middleware import Next
 from .delays import DelayAdjuster
 from .failover import RelayFailover, SubscriberControl, is_outage
 from .held_names import concerns_only_name, may_succeed_soon
-from .held_queues import HeldRowSender, SendResult
+from .held_queues import ACCEPTED, HeldRowSender, SendResult
 from .outbox import (
     KEEP_AGE_AFTER_SECONDS,
     Forward,
@@ -57,7 +57,7 @@ from .outbox import (
 )
 from .ownership import Origin, normalize_aliases
 from .refusals import RefusalTracker
-from .relay_results import SEND_HERE, MoveStep, RelayResult, outcomes_after_failure, outcomes_after_success
+from .relay_results import ACKNOWLEDGE, SEND_HERE, MoveStep, RelayResult, outcomes_after_failure, outcomes_after_success
 from .routing import TARGET_GROUP, OutboxSnapshot, RowRouter, is_duplicate, queue_of_target
 
 logger = logging.getLogger("streamfw")
@@ -68,8 +68,12 @@ Outcomes = list[Outcome | None]
 class Relay(Component):
     """Sends the stored messages of `broker`.
 
-    A batch passes `_relay_batch` (routing), `_deliver` (held queues and retries) and `_send` (the publish). Meanwhile
-    `run` does the background work of the helpers.
+    In the plain case, `_relay_batch` finds that all rows are for this relay, `_send` publishes them, and the handler
+    acknowledges them, so that the store deletes them. The methods follow in that order. After them come the rows that
+    the broker has not accepted, and then the background work of the helpers.
+
+    `forward` does the publish. `App` supplies `forward_messages` of `streamfw.app.forwarding`, which ends in
+    `Forwarder.forward`. `streamfw.engine.assembly.resources.outbox` passes it on when it creates the relays.
 
     The relay is also a middleware of its own subscribers. That does nothing to a batch, but makes the app start this
     component only in processes that run them. The app sets `running`.
@@ -140,6 +144,192 @@ class Relay(Component):
             middleware=[self],
         )
 
+    # -- the way of a batch
+
+    async def _relay_batch(self, rows: Sequence[Message], is_common: bool) -> Outcomes:
+        """Publish rows or move them to other queues, and return their outcomes.
+
+        `is_common`: they come from the common queue.
+        """
+        router = self._router
+        if router is None:  # the store cannot keep apps apart, so all rows are for this relay
+            return outcomes_after_success(await self._deliver(rows, held_queues=()))
+
+        # Each step replaces `results`, so that after a failure of the store they say what is still to be done.
+        results: list[RelayResult] = [SEND_HERE] * len(rows)
+        try:
+            # 1. Decide which rows this relay sends. With a single app, that is normally all of them.
+            snapshot = await router.snapshot()
+            if is_common:
+                results = await router.route(rows, snapshot)
+            else:
+                results = _skip_duplicates(rows, snapshot)
+
+            # 2. Publish those.
+            results = await self._deliver_own(rows, results, snapshot)
+
+            # 3. Move the rows that belong in other queues, in one transaction. In the plain case there are none.
+            if is_common and self._retry_blocks_others(snapshot):
+                results = _move_retries(results, router.queue)  # retry them in this target's own queue instead
+            moves = [
+                (row, result.queue) for row, result in zip(rows, results, strict=True) if isinstance(result, MoveStep)
+            ]
+            if moves:
+                await router.hand_over(moves)
+        except BrokerError as error:
+            self._routing_trouble.failed(error)
+            self._retried_by = time.monotonic() + 2 * self._outbox.backoff.max + POLL_SECONDS
+            return outcomes_after_failure(results)
+
+        if is_common:
+            self._routing_trouble.worked()
+        if self._held_sender is not None and (held_count := sum(router.is_held(queue) for _, queue in moves)):
+            self._held_sender.record_added(held_count)
+
+        # 4. Acknowledge the published and the moved rows. Without `emit`, the store then deletes them.
+        return outcomes_after_success(results)
+
+    async def _deliver_own(
+        self, rows: Sequence[Message], results: Sequence[RelayResult], snapshot: OutboxSnapshot
+    ) -> list[RelayResult]:
+        """Deliver the rows whose result is `SEND_HERE`, and return the results of all rows after that."""
+        own_indexes = [index for index, result in enumerate(results) if result is SEND_HERE]
+        delivered = await self._deliver([rows[index] for index in own_indexes], snapshot.held_queues)
+        updated = list(results)
+        for index, result in zip(own_indexes, delivered, strict=True):
+            updated[index] = result
+        return updated
+
+    async def _deliver(self, rows: Sequence[Message], held_queues: Sequence[str]) -> Sequence[RelayResult]:
+        """Send all rows except those that must follow a row in one of the `held_queues`. Return the result of each."""
+        behind_held: dict[int, str] = {}
+        if held_queues:
+            behind_held = await self._find_rows_behind_held(rows, held_queues)
+
+        sendable = [index for index in range(len(rows)) if index not in behind_held]
+        send_results = await self._send([rows[index] for index in sendable])
+
+        if behind_held or any(send_results):
+            return self._handle_unaccepted(rows, dict(zip(sendable, send_results, strict=True)), behind_held)
+        self._refusals.record(rows, [ACCEPTED] * len(rows), self._outbox.backoff.max)
+        return [ACKNOWLEDGE] * len(rows)
+
+    async def _send(self, rows: Sequence[Message]) -> list[SendResult]:
+        """Publish rows in order by key. Only a message that its broker can never take becomes a dead letter."""
+        results: list[SendResult] = [ACCEPTED] * len(rows)  # each failure below replaces its entry
+
+        # Unwrap the message of each row.
+        messages: list[Outgoing] = []
+        indexes: list[int] = []  # of each message's row
+        now = wall_time()
+        for index, row in enumerate(rows):
+            try:
+                message = restore_message(row)
+                messages.append(message)
+                if row.timestamp < now - KEEP_AGE_AFTER_SECONDS:  # saves a call for most rows
+                    message.headers = with_age(message.headers, row, now)
+                indexes.append(index)
+            except (ValueError, msgspec.DecodeError) as error:
+                results[index] = DeadLetter(f"no message of an outbox: {error}")
+        if not messages:
+            return results
+
+        # Publish them. `DelayAdjuster.send` shortens their delays by the time in the outbox, and calls `forward`.
+        readable_rows = [rows[index] for index in indexes]
+        publish = partial(
+            self._delays.send, readable_rows, messages, is_own=lambda index: self._is_own(readable_rows[index])
+        )
+        if self._failover is None:
+            errors = await publish()
+        else:
+            errors = await self._failover.call(messages, publish)  # the same call, unless a standby refuses or ends it
+
+        # Enter the refusals. A reply whose requester is gone counts as accepted.
+        for index, message, refusal in zip(indexes, messages, errors, strict=True):
+            if refusal is None or (isinstance(refusal, Unroutable) and message.is_reply):
+                continue
+            if is_permanent(refusal):
+                results[index] = DeadLetter(f"{type(refusal).__name__}: {refusal}")
+            else:
+                results[index] = refusal
+        self.forwarded += results.count(ACCEPTED)
+        return results
+
+    def _is_own(self, row: Message) -> bool:
+        """Return whether this app has stored a row, and not a neighbour."""
+        if self._origin is None or (origin := origin_of(row)) is None:
+            return True
+        return origin.may_be_app(self._origin.app) or origin.app in self._outbox.aliases
+
+    # -- rows that the broker has not accepted
+
+    async def _find_rows_behind_held(self, rows: Sequence[Message], held_queues: Sequence[str]) -> dict[int, str]:
+        """Return, by index, the held queue for each row that must follow a held row of its key."""
+        if self._router is None or self._held_sender is None:
+            return {}
+        return await self._router.find_rows_behind_held(rows, held_queues, self._held_sender.accepted_queues)
+
+    def _handle_unaccepted(
+        self, rows: Sequence[Message], send_results: Mapping[int, SendResult], behind_held: Mapping[int, str]
+    ) -> list[RelayResult]:
+        """Return the results of a batch in which some rows were not accepted, and record its refusals for health.
+
+        The index of each row is either in `send_results`, or in `behind_held` with the held queue that it must join.
+
+        A row that is refused because of its name moves to a held queue. After any other refusal, a row is retried where
+        it is. `forward` sends nothing behind a refused message of the same key, so those rows are retried too.
+        """
+        results: list[RelayResult] = []
+        # For each key with a failed row: the retry delay of its later rows. None is the usual backoff.
+        delay_by_key: dict[str | None, float | None] = {}
+        # For each row that was tried: the error for which it is retried here, if any.
+        tried: dict[int, PublishError | None] = {}
+        for index, row in enumerate(rows):
+            if index in behind_held:  # never sent
+                if row.key in delay_by_key:  # a move would overtake the failed row
+                    results.append(Retry(delay_by_key[row.key]))
+                else:
+                    results.append(MoveStep(behind_held[index]))
+                continue
+
+            send_result = send_results[index]
+            delay: float | None = 0.0  # if this row leaves the queue, the later ones need not wait
+            if send_result is ACCEPTED:
+                results.append(ACKNOWLEDGE)
+                tried[index] = None
+            elif isinstance(send_result, DeadLetter):
+                results.append(send_result)
+                tried[index] = None
+            elif row.key in delay_by_key:  # behind a failed row of its key
+                results.append(Retry(delay_by_key[row.key]))
+            elif self._router is not None and self._held_sender is not None and concerns_only_name(send_result):
+                results.append(MoveStep(self._router.held_queue(row, may_succeed_soon(send_result))))
+                tried[index] = None  # from now on, the `HeldRowSender` reports it
+            else:
+                delay = self._retry_delay(row, send_result)
+                results.append(Retry(delay))
+                tried[index] = send_result
+            if send_result is not ACCEPTED and row.key is not None:
+                delay_by_key.setdefault(row.key, delay)
+        self._refusals.record([rows[index] for index in tried], list(tried.values()), self._outbox.backoff.max)
+        return results
+
+    def _retry_delay(self, row: Message, error: PublishError) -> float | None:
+        """Return the delay before the retry of a failed row, or None for the usual backoff.
+
+        The delay stays short in an outage, because a relay that takes the key over must also wait for it.
+        """
+        if self._failover is None or not is_outage(error):
+            return None
+        backoff = self._outbox.backoff
+        return min(backoff.pause(row.attempt), max(backoff.first, POLL_SECONDS))
+
+    def _retry_blocks_others(self, snapshot: OutboxSnapshot) -> bool:
+        """Return whether a retry in the common queue would keep the write-ahead log from advancing, or block the same
+        key of another app.
+        """
+        return self._outbox.emit or not snapshot.has_one_target
+
     # -- as a component
 
     def __call__(self, message: object, call_next: Next) -> Awaitable[object]:
@@ -162,16 +352,12 @@ class Relay(Component):
             await router.announce()
             held_rows = router.registry.held()
             self._router = router
-            self._held_sender = (
-                None
-                if held_rows is None
-                else HeldRowSender(self._outbox, router, held_rows, self._send, self._activity)
-            )
-            self._failover = (
-                None
-                if held_rows is None
-                else RelayFailover(self._activity, partial(app.connection, self._broker), POLL_SECONDS)
-            )
+            if held_rows is None:
+                self._held_sender = None
+                self._failover = None
+            else:
+                self._held_sender = HeldRowSender(self._outbox, router, held_rows, self._send, self._activity)
+                self._failover = RelayFailover(self._activity, partial(app.connection, self._broker), POLL_SECONDS)
 
     async def run(self) -> None:
         """Stay known to the other relays, check for rows without one, and send held rows."""
@@ -252,147 +438,10 @@ class Relay(Component):
         held_count = 0 if self._held_sender is None else self._held_sender.count
         return {"targets_without_relay": len(self._router.stray_origins), "held": held_count}
 
-    # -- relaying
-
-    async def _relay_batch(self, rows: Sequence[Message], is_common: bool) -> Outcomes:
-        """Send rows, or move them to other queues. `is_common`: they come from the common queue."""
-        if (router := self._router) is None:
-            return outcomes_after_success(await self._deliver(rows, ()))
-
-        results: list[RelayResult] = [SEND_HERE] * len(rows)
-        try:
-            # Decide where each row goes, send this relay's own rows, and then move the others in one transaction.
-            snapshot = await router.snapshot()
-            results = await router.route(rows, snapshot) if is_common else _skip_duplicates(rows, snapshot)
-            results = await self._deliver_own(rows, results, snapshot)
-            if is_common and self._retry_blocks_others(snapshot):
-                results = _move_retries(results, router.queue)  # retry them in this target's own queue instead
-            moves = [
-                (row, result.queue) for row, result in zip(rows, results, strict=True) if isinstance(result, MoveStep)
-            ]
-            if moves:
-                await router.hand_over(moves)
-        except BrokerError as error:
-            self._routing_trouble.failed(error)
-            self._retried_by = time.monotonic() + 2 * self._outbox.backoff.max + POLL_SECONDS
-            return outcomes_after_failure(results)
-
-        if is_common:
-            self._routing_trouble.worked()
-        if self._held_sender is not None and (held_count := sum(router.is_held(queue) for _, queue in moves)):
-            self._held_sender.record_added(held_count)
-        return outcomes_after_success(results)
-
-    def _retry_blocks_others(self, snapshot: OutboxSnapshot) -> bool:
-        """Return whether a retry in the common queue would keep the write-ahead log from advancing, or block the same
-        key of another app.
-        """
-        return self._outbox.emit or not snapshot.has_one_target
-
-    async def _deliver_own(
-        self, rows: Sequence[Message], results: Sequence[RelayResult], snapshot: OutboxSnapshot
-    ) -> list[RelayResult]:
-        """Deliver the rows whose result is `SEND_HERE`, and return the results of all rows after that."""
-        own_indexes = [index for index, result in enumerate(results) if result is SEND_HERE]
-        delivered = await self._deliver([rows[index] for index in own_indexes], snapshot.held_queues)
-        updated = list(results)
-        for index, result in zip(own_indexes, delivered, strict=True):
-            updated[index] = result
-        return updated
-
-    async def _deliver(self, rows: Sequence[Message], held_queues: Sequence[str]) -> Sequence[RelayResult]:
-        """Send rows to the broker, and return the result of each.
-
-        A row whose key already waits in one of the `held_queues` is not sent, but moved behind the waiting row. A row
-        that is refused because of its name moves to a held queue too. After any other failure, a row is retried where
-        it is, and holds back its key.
-        """
-        router = None if self._held_sender is None else self._router
-        held_queue_by_index: dict[int, str] = {}
-        if router is not None and self._held_sender is not None and held_queues:
-            held_queue_by_index = await router.find_rows_behind_held(
-                rows, held_queues, self._held_sender.accepted_queues
-            )
-        sendable = [index for index in range(len(rows)) if index not in held_queue_by_index]
-        send_results = dict(zip(sendable, await self._send([rows[index] for index in sendable]), strict=True))
-        results: list[RelayResult] = [None] * len(rows)
-        if not held_queue_by_index and not any(send_results.values()):  # the usual case: all were accepted
-            self._refusals.record(rows, [None] * len(rows), self._outbox.backoff.max)
-            return results
-        # For each key with a failed row: the delay for its later rows, which were not sent.
-        delay_by_key: dict[str | None, float | None] = {}
-        tried: dict[int, PublishError | None] = {}  # what `_refusals` learns about each row
-        for index, row in enumerate(rows):
-            send_result = send_results.get(index)
-            delay: float | None = 0.0
-            if index in send_results and not isinstance(send_result, PublishError):  # sent, or a dead letter
-                results[index] = send_result
-                tried[index] = None
-            elif row.key in delay_by_key:  # behind a failed row of its key
-                results[index] = Retry(delay_by_key[row.key])
-            elif not isinstance(send_result, PublishError):  # not tried, because it follows a held row
-                results[index] = MoveStep(held_queue_by_index[index])
-            elif router is not None and concerns_only_name(send_result):  # refused because of its name
-                results[index] = MoveStep(router.held_queue(row, may_succeed_soon(send_result)))
-                tried[index] = None
-            else:
-                delay = self._retry_delay(row, send_result)
-                results[index] = Retry(delay)
-                tried[index] = send_result
-            if send_result is not None and row.key is not None:
-                delay_by_key.setdefault(row.key, delay)
-        self._refusals.record([rows[index] for index in tried], list(tried.values()), self._outbox.backoff.max)
-        return results
-
-    def _retry_delay(self, row: Message, error: PublishError) -> float | None:
-        """Return the delay before the retry of a failed row, or None for the usual backoff.
-
-        The delay stays short in an outage, because a relay that takes the key over must also wait for it.
-        """
-        if self._failover is None or not is_outage(error):
-            return None
-        backoff = self._outbox.backoff
-        return min(backoff.pause(row.attempt), max(backoff.first, POLL_SECONDS))
-
-    async def _send(self, rows: Sequence[Message]) -> list[SendResult]:
-        """Publish rows in order by key. Only a message that its broker can never take becomes a dead letter."""
-        results: list[SendResult] = [None] * len(rows)
-        messages: list[Outgoing] = []
-        indexes: list[int] = []
-        now = wall_time()
-        for index, row in enumerate(rows):
-            try:
-                messages.append(message := restore_message(row))
-                if row.timestamp < now - KEEP_AGE_AFTER_SECONDS:  # saves a call for most rows
-                    message.headers = with_age(message.headers, row, now)
-                indexes.append(index)
-            except (ValueError, msgspec.DecodeError) as error:
-                results[index] = DeadLetter(f"no message of an outbox: {error}")
-        if not messages:
-            return results
-        readable_rows = [rows[index] for index in indexes]
-        send = partial(
-            self._delays.send, readable_rows, messages, is_own=lambda index: self._is_own(readable_rows[index])
-        )
-        errors = await (send() if self._failover is None else self._failover.call(messages, send))
-        for index, message, refusal in zip(indexes, messages, errors, strict=True):
-            # A reply whose requester is gone counts as sent.
-            if refusal is None or (isinstance(refusal, Unroutable) and message.is_reply):
-                continue
-            results[index] = DeadLetter(f"{type(refusal).__name__}: {refusal}") if is_permanent(refusal) else refusal
-        self.forwarded += results.count(None)
-        return results
-
-    def _is_own(self, row: Message) -> bool:
-        """Return whether this app has stored a row, and not a neighbour."""
-        if self._origin is None or (origin := origin_of(row)) is None:
-            return True
-        return origin.may_be_app(self._origin.app) or origin.app in self._outbox.aliases
-
 
 def _skip_duplicates(rows: Sequence[Message], snapshot: OutboxSnapshot) -> list[RelayResult]:
     """Return the results for rows from the target's own queue: send each, unless another group sends its own copy."""
-    return [None if is_duplicate(row, snapshot.relays) else SEND_HERE for row in rows]
+    return [ACKNOWLEDGE if is_duplicate(row, snapshot.relays) else SEND_HERE for row in rows]
 
 
 def _move_retries(results: Sequence[RelayResult], queue: str) -> list[RelayResult]:

@@ -28,13 +28,14 @@ class MoveStep(PendingStep, frozen=True):
 
 
 SEND_HERE: Final = SendStep()
+ACKNOWLEDGE: Final = None  # the outcome after which the store deletes a row
 RelayResult: TypeAlias = PendingStep | Outcome | None
-"""A pending step, or the row's outcome. As from any handler, None acknowledges the row."""
+"""A pending step, or the row's outcome. As from any handler, None (`ACKNOWLEDGE`) acknowledges the row."""
 
 
 def outcomes_after_success(results: Sequence[RelayResult]) -> list[Outcome | None]:
     """Return the outcomes of a batch whose steps were all taken. The rows with a step are acknowledged."""
-    return [None if isinstance(result, PendingStep) else result for result in results]
+    return [ACKNOWLEDGE if isinstance(result, PendingStep) else result for result in results]
 
 
 def outcomes_after_failure(results: Sequence[RelayResult]) -> list[Outcome | None]:

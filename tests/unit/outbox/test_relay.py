@@ -78,6 +78,26 @@ async def test_the_outcomes_of_a_batch(refusals, outcomes, held):
     assert ids(process.store.rows.values()) == held
 
 
+@pytest.mark.parametrize(
+    ("batch", "outcomes", "held"), [("bk2 ak3", [1, 1], "ak1"), ("ak3 bk2", ["ack", 1], "ak1 ak3")]
+)
+@in_virtual_time
+async def test_a_row_joins_a_held_row_unsent_unless_it_would_overtake_a_retry(batch, outcomes, held):
+    process = await Process(refusals={"ak1": UNHEARD, "bk2": OUTAGE}).begun()
+    await process.common(rows("ak1"))
+    assert shown(await process.common(rows(batch))) == outcomes
+    assert (ids(process.sent), ids(process.store.rows.values())) == ("ak1 bk2", held)
+
+
+@in_virtual_time
+async def test_a_row_joins_a_held_row_although_the_rest_of_its_batch_is_accepted():
+    process = await Process(refusals={"ak1": UNHEARD}).begun()
+    await process.common(rows("ak1"))
+    assert shown(await process.common(rows("ak2 aj3"))) == ["ack", "ack"]
+    assert (ids(process.sent), ids(process.store.rows.values())) == ("ak1 aj3", "ak1 ak2")
+    assert process.relay.forwarded == 1
+
+
 @pytest.mark.parametrize(("has_held_queues", "pauses"), [(True, [2, 3]), (False, [None, None])])
 @in_virtual_time
 async def test_pauses_stay_short_in_an_outage_if_another_relay_could_take_over(has_held_queues, pauses):
