@@ -66,7 +66,7 @@ class CrashRecovery:
         self._capacity = min(subscription.workers * (subscription.batch or 1), MAX_READ_AHEAD)
         self._is_starved = False  # workers are idle, and none of the queued messages can start
         self._in_flight: list[KafkaDelivery] = []  # delivered in careful mode, and not settled
-        self._careful_commits = 0  # rounds in careful mode so far
+        self._careful_rounds = 0  # the calls of `take` in this careful mode that announced messages or starved
         self._isolator = Isolator(subscription, self, log)
 
     async def close(self) -> None:
@@ -117,9 +117,10 @@ class CrashRecovery:
             if partition.attempts.is_careful or partition.attempts.suspects
         ]
         if not careful or not self._membership.committer.stores_facts:
-            self._careful_commits = 0
+            self._careful_rounds = 0
             self._in_flight = []
             return False
+        max_rounds = max(MAX_CAREFUL_COMMITS, CAREFUL_COMMITS_PER_PARTITION * len(partitions))
         for partition in careful:
             notes = partition.attempts
             position = partition.watermark.position
@@ -127,10 +128,7 @@ class CrashRecovery:
             if notes.careful_until is None:
                 notes.careful_until = self._membership.consumer.last_fetch(partition.tp)[1]
             is_past_old_messages = notes.careful_until is not None and position >= notes.careful_until
-            if notes.is_careful and (
-                is_past_old_messages
-                or self._careful_commits >= max(MAX_CAREFUL_COMMITS, CAREFUL_COMMITS_PER_PARTITION * len(partitions))
-            ):
+            if notes.is_careful and (is_past_old_messages or self._careful_rounds >= max_rounds):
                 notes.end_careful_mode()
             # Such suspects were deleted from the log.
             notes.forget([offset for offset in notes.suspects if offset < position])
@@ -170,46 +168,60 @@ class CrashRecovery:
         """
         self._in_flight = [delivery for delivery in self._in_flight if _is_open(delivery)]
         self._is_starved = False
-        # A message whose retry is not due needs no announcement, because it only waits in the pump.
+
+        # 1. A message whose retry is not due needs no announcement, because it only waits in the pump.
         if delayed := self._delayed_deliveries(queue, limit):
             _remove_from_queue(queue, delayed)
             self._in_flight += delayed
             return delayed
-        # Choose as many messages as there are free workers. A delayed message in flight occupies no worker.
-        delayed_count = sum(
-            delivery.owned_partition.attempts.by_offset[delivery.offset].due > 0 for delivery in self._in_flight
-        )
-        chosen = self._choose_startable(queue, min(limit, self._capacity - len(self._in_flight) + delayed_count))
+
+        # 2. Choose messages that can start at once.
+        chosen = await self._choose_or_wait(queue, limit)
         if not chosen:
-            if await self.wait_for_progress():
-                return []
-            # Messages that wait for a limit leave their workers idle.
-            idle = self._capacity - len(self._pump.at_work())
-            if not (chosen := self._choose_startable(queue, min(limit, idle))):
-                self._is_starved = idle > 0
-                self._careful_commits += self._is_starved  # a starved round counts too, so that careful mode ends
-                return []
-        # All chosen messages have the same crash count, so the first one decides: condemned, suspect, or ordinary.
+            return []
+
+        # 3. They all have the same crash count, so the first one decides: condemned, suspect, or ordinary.
         first = chosen[0]
-        if is_condemned(_crash_count(first), first.attempt, self._subscription.attempts):
+        crash_count = _crash_count(first)
+        if is_condemned(crash_count, first.attempt, self._subscription.attempts):
             _remove_from_queue(queue, [first])
             await self._dead_letter(first)
             return []
-        if is_suspect(_crash_count(first)):
-            may_start = await self._isolate(chosen)
-        # 0 if the subscription shares its workers with others, and it is not its turn.
-        elif workers := self._pump.reserve_workers(self._membership.committer.progress.set):
-            del chosen[workers * (self._subscription.batch or 1) :]
-            may_start = await self._announce(chosen, AttemptState.RUNNING)
+        if is_suspect(crash_count):
+            announced = await self._announce_suspects(chosen)
         else:
-            await self.wait_for_progress()
-            return []
-        if not may_start:
-            return []
-        _remove_from_queue(queue, chosen)
-        self._careful_commits += 1
-        self._in_flight += chosen
-        return chosen
+            announced = await self._announce_ordinary(chosen)
+
+        # 4. Deliver the announced messages. The others stay in the queue.
+        if announced:
+            _remove_from_queue(queue, announced)
+            self._in_flight += announced
+            self._careful_rounds += 1
+        return announced
+
+    async def _choose_or_wait(self, queue: deque[KafkaDelivery], limit: int) -> list[KafkaDelivery]:
+        """Return deliveries for the free workers. If there are none, wait a moment, and record a starvation."""
+        # Each message in flight counts as occupying a worker, unless it has a retry delay.
+        delayed_count = sum(
+            delivery.owned_partition.attempts.by_offset[delivery.offset].due > 0 for delivery in self._in_flight
+        )
+        free = self._capacity - (len(self._in_flight) - delayed_count)
+        if chosen := self._choose_startable(queue, min(limit, free)):
+            return chosen
+
+        if await self.wait_for_progress():
+            return []  # a worker or a lane may be free now, and the source calls `take` again
+
+        # Nothing has moved. The messages in flight may be waiting for a limit, such as a rate limit, which leaves their
+        # workers idle. So count only the messages that are really at work.
+        idle = self._capacity - len(self._pump.at_work())
+        if chosen := self._choose_startable(queue, min(limit, idle)):
+            return chosen
+
+        if idle > 0:
+            self._is_starved = True  # `records_to_read` now reads further ahead, to find messages of other lanes
+            self._careful_rounds += 1  # or a lane that stays blocked would keep careful mode on for ever
+        return []
 
     def _delayed_deliveries(self, queue: deque[KafkaDelivery], limit: int) -> list[KafkaDelivery]:
         """Return deliveries whose retry delay is not over, and that follow no other queued one of their lane."""
@@ -237,21 +249,22 @@ class CrashRecovery:
         """
         while queue and not queue[0].owned_partition.is_live:  # the partition has moved to another member
             queue.popleft()
-        size = self._subscription.batch or 1
-        retries_free_key = not self._subscription.retries_hold_key
-        # A lane is full at `size` messages, and one with a message in flight counts as full.
-        lanes = Counter(
-            {
-                delivery.lane: size
-                for delivery in self._in_flight
-                if not (retries_free_key and delivery.owned_partition.attempts.delay_left(delivery.offset))
-            }
-        )
+        batch_size = self._subscription.batch or 1
+        # A message in flight occupies its lane, unless it waits for a retry that others of its key may pass.
+        busy_lanes = {
+            delivery.lane
+            for delivery in self._in_flight
+            if self._subscription.retries_hold_key or not delivery.owned_partition.attempts.delay_left(delivery.offset)
+        }
         chosen: list[KafkaDelivery] = []
+        chosen_per_lane: Counter[Hashable] = Counter()
         for delivery in queue:
             if len(chosen) >= max_count:
                 break
-            if not delivery.owned_partition.is_live or (delivery.lane is not None and lanes[delivery.lane] >= size):
+            if not delivery.owned_partition.is_live:
+                continue
+            lane = delivery.lane
+            if lane is not None and (lane in busy_lanes or chosen_per_lane[lane] >= batch_size):
                 continue
             crash_count = _crash_count(delivery)
             if chosen and (
@@ -259,17 +272,25 @@ class CrashRecovery:
             ):
                 break
             max_count = min(max_count, together(crash_count, self._capacity))  # the group gets smaller with each crash
-            lanes[delivery.lane] += 1
+            chosen_per_lane[lane] += 1
             chosen.append(delivery)
         return chosen
+
+    async def _announce_ordinary(self, chosen: list[KafkaDelivery]) -> list[KafkaDelivery]:
+        """Announce as many of these messages as the pump grants workers for. Return those that may start."""
+        workers = self._pump.reserve_workers(self._membership.committer.progress.set)
+        if not workers:  # the subscription shares its workers with others, and it is not its turn
+            await self.wait_for_progress()
+            return []
+        granted = chosen[: workers * (self._subscription.batch or 1)]
+        may_start = await self._announce(granted, AttemptState.RUNNING)
+        return granted if may_start else []
 
     async def _announce(self, chosen: Sequence[KafkaDelivery], state: AttemptState) -> bool:
         """Commit that these messages start. Return False if they must not start after all."""
         _record_attempts(chosen, state)
-        if (
-            await self._wait_until_committed({delivery.owned_partition for delivery in chosen})
-            and not self._is_other_solo()
-        ):
+        is_committed = await self._wait_until_committed({delivery.owned_partition for delivery in chosen})
+        if is_committed and not self._is_other_solo():
             return True
         _record_attempts(chosen, AttemptState.WAITING)
         return False
@@ -298,13 +319,15 @@ class CrashRecovery:
 
     # -- suspects
 
-    async def _isolate(self, suspects: list[KafkaDelivery]) -> bool:
-        """Stop all other handlers, and announce the suspects. Return False if they must not start now."""
+    async def _announce_suspects(self, suspects: list[KafkaDelivery]) -> list[KafkaDelivery]:
+        """Stop all other handlers, and announce the suspects. Return them, or nothing if they must not start now."""
         # Commits fail, so do not stop other handlers for an announcement that cannot succeed.
         if self._membership.committer.trouble is not None:
             await self.wait_for_progress()
-            return False
-        return await self._isolator.begin(suspects, _crash_count(suspects[0]), self._is_interrupted)
+            return []
+        # The isolator calls `note_begin`, which makes the announcement.
+        may_start = await self._isolator.begin(suspects, _crash_count(suspects[0]), self._is_interrupted)
+        return suspects if may_start else []
 
     async def rests(self, seconds: float, but: Sequence[KafkaDelivery] = ()) -> bool:
         """Wait for at most `seconds` until no handler runs, and return whether none does. Part of `Evidence`."""
