@@ -167,3 +167,26 @@ async def test_waiting_acknowledgements_are_sent_at_once_when_their_source_stops
     queue.batch_acks(still_batches)
     assert await acknowledging == 1
     assert (now() - began >= MAX_ACK_DELAY) is still_batches
+
+
+@pytest.mark.parametrize(("part_of_lease", "is_sent"), [(0.4, True), (0.6, False)])
+@in_virtual_time
+async def test_a_claim_that_the_batch_refuses_is_sent_alone_unless_it_is_late(part_of_lease, is_sent):
+    connection = session(fetch=[[record(1)]])
+    claimer = source_on(connection)._claimer
+
+    async def refuse(request):
+        await asyncio.sleep(part_of_lease * request.lease)
+
+    claimer._batched = Mock(takes_claims=True, claim=refuse)
+    claimed = await claimer.claim(1, 10**8)
+    assert (connection.fetch.called, len(claimed.deliveries)) == (is_sent, int(is_sent))
+
+
+@in_virtual_time
+async def test_a_batched_claim_of_a_member_names_its_rows_in_flight():
+    keyed = Keyed()
+    keyed.out.rows = {1: SimpleNamespace(key="a", claim=Claim(9, 0))}
+    batched = session(claim=lambda _: [])
+    await keyed.claim(batched=batched)
+    batched.claim.assert_awaited_once_with(ClaimRequest(1, 2, 3, 4, 5, open_tokens=[9], shards=1, member=7))

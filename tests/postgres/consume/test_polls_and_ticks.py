@@ -277,3 +277,12 @@ async def test_the_depth_is_measured_only_while_it_is_read():
         assert upkeep.measure_depth.await_count == 1
         assert gauge.read() == {"waiting": 1, "delayed": 2, "oldest_seconds": oldest or 0}
         await asyncio.sleep(1000)
+
+
+@in_virtual_time
+async def test_a_tick_between_two_polls_does_not_replace_a_wanted_claim():
+    timing = timing_of()
+    assert timing.tick_ended(timing.start_tick(), NOTHING, 0, may_stop_ticks=True)
+    timing.start_over()
+    assert not timing.tick_ended(timing.start_tick(), NOTHING, 0, may_stop_ticks=True)
+    assert timing.claim_is_due
