@@ -111,7 +111,7 @@ class ChannelLifecycle:
     async def _open_on(self, connection: ServerConnection) -> None:
         """Declare and consume. Do that again if another process has stored a larger prefetch meanwhile."""
         try:
-            await self._setup.probe_if_damaged()
+            await self._setup.probe_if_damaged(self._probe_prefetch())
             await self._declare_and_consume(connection)
             while await self._prefetch_agreement.has_missed_larger_prefetch() and not self._state.is_stopped:
                 await self.close_channel()
@@ -120,6 +120,16 @@ class ChannelLifecycle:
             self._setup.record_channel_close(error.closed)
             raise
         self._setup.record_consumer_started()
+
+    def _probe_prefetch(self) -> int:
+        """Return how many messages the probe of a queue that may be damaged takes.
+
+        A quorum queue puts returned messages behind those that were returned before. So the probe of an ordered queue
+        must take all that the last consumer has returned, or it would move the first ones to the end.
+        """
+        if self._subscription.ordered_by is None:
+            return 1
+        return max(self._window.size, self._prefetch_agreement.size)
 
     async def _declare_and_consume(self, connection: ServerConnection) -> None:
         await self._setup.declare(connection.server_version)

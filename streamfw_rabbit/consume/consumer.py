@@ -74,13 +74,16 @@ def may_be_queue_damage(closed: CloseReason) -> bool:
     return closed.kind == "connection" and closed.code == _INTERNAL_ERROR
 
 
-async def try_on_own_connection(supervisor: ConnectionSupervisor, plan: TopologyPlan) -> None:
-    """Check on a separate connection whether the queue can be consumed from. Raises a `BrokerError` if not."""
+async def try_on_own_connection(supervisor: ConnectionSupervisor, plan: TopologyPlan, prefetch: int) -> None:
+    """Check on a separate connection whether the queue can be consumed from. Raises a `BrokerError` if not.
+
+    The check takes up to `prefetch` messages, and returns them.
+    """
     try:
         async with supervisor.on_own_connection(
             f"{plan.where}: trying queue {plan.queue!r}, over which a connection ended"
         ) as channel:
-            await channel.basic_qos(prefetch_count=1)
+            await channel.basic_qos(prefetch_count=prefetch)
             await channel.basic_consume(plan.queue, _ignore_delivery)
     except NotFound:
         pass  # it is declared afterwards

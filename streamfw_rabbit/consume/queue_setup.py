@@ -75,10 +75,10 @@ class QueueSetup:
         if may_be_queue_damage(closed):
             self._may_be_damaged = True
 
-    async def probe_if_damaged(self) -> None:
+    async def probe_if_damaged(self, prefetch: int) -> None:
         """Try a queue that may be damaged on a separate connection, unless it is exclusive. Raises a `BrokerError`."""
         if self._may_be_damaged and not self._plan.source.exclusive:
-            await try_on_own_connection(self._consuming, self._plan)
+            await try_on_own_connection(self._consuming, self._plan, prefetch)
 
     def record_consumer_started(self) -> None:
         """Record that the queue is not damaged, because a consumer has started."""

@@ -179,6 +179,27 @@ async def test_a_handler_is_cancelled_before_another_process_has_its_key(
             assert (events[:3], handled) == (["old begins", "old ends", "new begins"], list(range(20)))
 
 
+async def test_the_probe_after_an_internal_error_keeps_the_order(own_rabbit: OwnRabbit) -> None:
+    """The server closes a connection with 541, also when a node goes down. The source then tries its queue apart."""
+    server = own_rabbit.facts
+    queue = RabbitQueue(new_name())
+    may_finish = asyncio.Event()
+    handled: list[int] = []
+
+    async def handle(numbers: list[int]) -> None:
+        await may_finish.wait()
+        handled.extend(numbers)
+
+    async with app_of(queue, handle, RabbitBroker(server.url)).running() as app:
+        await app.publish_many(queue.name, range(20), key_of=lambda _: "hot")
+        await eventually(lambda: gauge(app, "open") == 20)
+        server.evaluate("[exit(Channel, kill) || Channel <- rabbit_channel:list()], ok")
+        await eventually(lambda: reopened(app))
+        may_finish.set()
+        await eventually(lambda: len(handled) == 20)
+    assert handled == list(range(20))
+
+
 async def test_a_process_with_a_smaller_prefetch_takes_the_larger_one(rabbit: Rabbit) -> None:
     """It would take a part of the returned messages, and return them behind the others."""
     queue = RabbitQueue(new_name())
