@@ -191,7 +191,7 @@ class Pump:
         # Step 1: fetch nothing more, and end the waits for limits.
         self._lifecycle.mark_draining()
         if self.plan.limiter is not None:
-            self.plan.limiter.interrupt(close=True)
+            self.plan.limiter.interrupt()
             self.plan.limiter.deadline = deadline
         if leave_threads:
             self.worker_drain.abandon_threads_after(deadline)

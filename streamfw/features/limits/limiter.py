@@ -128,7 +128,6 @@ class Limiter:
         self._deferred_counts: Counter[int] = Counter()
         self._all_back_at = -math.inf  # when the last deferred message is due again, by the monotonic clock
         self._uncounted_delay = 0.0  # the longest of their delays that `_all_back_at` does not include yet
-        self._is_open = True  # False once the pump stops
         self.deadline = math.inf  # of a drain, by the loop's clock; no worker waits for a rate beyond it
         self.member: QuotaMember | None = None  # set only for the subscription of a template
 
@@ -182,7 +181,6 @@ class Limiter:
         """
         self._resume = resume
         self._upcoming = upcoming
-        self._is_open = True
         if self._active_reservations is not None:
             self._active_reservations.start(owner or Supervisor(), self._wake_first_worker)
         self.deadline = math.inf
@@ -226,15 +224,12 @@ class Limiter:
         # Or the store has refused more permits, which other processes have.
         return bool(self._waiting_workers) and any(gate.refused_until > now for gate in self._group_gates)
 
-    def interrupt(self, close: bool = False) -> None:
+    def interrupt(self) -> None:
         """End the wait of all workers, because the pump is paused or stops.
 
-        With `close`, the limiter is closed until the next `open`, whatever pauses follow. It then parks no messages,
-        and a worker gives up if the store fails. Later workers still wait for their limits, because the drain of a log
-        handles the messages that keep its position from advancing.
+        Later workers wait again, also for a failing store. The drain of a log needs that, because it handles the
+        messages that keep its position from advancing. If it gave up, the next process would repeat those behind them.
         """
-        if close:
-            self._is_open = False
         waiting_workers = self._waiting_workers
         self._waiting_workers = OrderedDict()
         for signal in waiting_workers:
@@ -415,8 +410,6 @@ class Limiter:
             # The store, which must grant the start.
             reservations = self._active_reservations
             if reservations is not None and any(gate.needs_reservation(now) for gate in gates):
-                if not self._is_open and reservations.trouble:
-                    return False  # A drain does not wait for a failing store.
                 reservations.request(self._gates_to_reserve)
                 await signal.wait()
                 continue
@@ -454,7 +447,7 @@ class Limiter:
         """
         now = asyncio.get_running_loop().time()
         key = self._key_state_of(message)
-        if key is None or self.are_claimed or not self._is_open or _delay_of(key.gates, now) <= 0:
+        if key is None or self.are_claimed or _delay_of(key.gates, now) <= 0:
             return _INTERRUPTED_DELAY
         key.parked[id(message)] = message
         if key.resumed is message:  # It was refused again, so it keeps its place at the front.

@@ -86,9 +86,9 @@ class _LockLimiter(Limiter):
         await self._background_requests.close()
         await super().close()
 
-    def interrupt(self, close: bool = False) -> None:
+    def interrupt(self) -> None:
         """Like `Limiter.interrupt`. It also forgets the turns that are owed."""
-        super().interrupt(close)
+        super().interrupt()
         self._waits.clear()
 
     @property
@@ -166,7 +166,7 @@ class _LockLimiter(Limiter):
         deadline = clock() + _TURN_TIMEOUT
         self._has_waiting_worker = True
         try:
-            while self._is_open and self._is_owed(key) and clock() < deadline:
+            while self._is_owed(key) and clock() < deadline:
                 if await self._request_locks([key]):
                     return True
                 await asyncio.sleep(_POLL_INTERVAL)
@@ -191,7 +191,7 @@ class _LockLimiter(Limiter):
         A refusal after a grant makes a turn owed. If the last owed turn ended more than `_TURN_TIMEOUT` seconds ago,
         the wait starts again without one.
         """
-        if not self._is_open or not self.keeps_jobs_at_source or self._runs_here(key):
+        if not self.keeps_jobs_at_source or self._runs_here(key):
             return
         if in_background and key not in self._waits:  # it was forgotten during the request
             return

@@ -41,18 +41,17 @@ async def test_a_worker_waits_for_a_rate_only_until_the_deadline(drain_seconds, 
     assert elapsed() == about(waited)
 
 
-@pytest.mark.parametrize(("is_draining", "trouble"), [(False, "it is away"), (True, None), (True, "it is away")])
-async def test_only_a_drain_gives_up_on_a_failing_store(is_draining, trouble):
+@pytest.mark.parametrize("trouble", [None, "it is away"])
+async def test_a_worker_waits_for_the_store_until_the_next_interrupt(trouble):
     silent_store = create_autospec(Reservations, instance=True, shared={}, trouble=trouble)
     limiter = Limiter([Limit(1, by="key")], silent_store, in_store=["key"])
     await limiter.connect(Subscription("jobs"))
-    limiter.interrupt(close=is_draining)
+    limiter.interrupt()
 
     worker = await started(limiter.acquire(SimpleNamespace(key="k")))
-    has_given_up = worker.done()
+    assert not worker.done()
     limiter.interrupt()
     assert not await worker
-    assert has_given_up == (is_draining and trouble is not None)
 
 
 async def test_a_worker_that_waits_for_its_limit_leaves_the_templates_worker_to_others():

@@ -48,10 +48,30 @@ async def test_a_drain_closes_the_gap_within_its_limits(limit):
 
 @pytest.mark.parametrize("limit", STORED_LIMITS, ids=repr)
 @in_virtual_time
-async def test_a_drain_does_not_wait_for_a_failing_store(limit, monkeypatch):
+async def test_a_drain_closes_the_gap_after_a_short_outage_of_the_store(limit, monkeypatch):
+    """Otherwise the next process would handle "quick" again."""
+    reserve = MemoryRates.reserve
+
+    def begin_outage():
+        ends_at = now() + HANDLER_SECONDS
+
+        async def reserve_after_outage(*arguments):
+            if now() < ends_at:
+                raise BrokerError("the store is away")
+            return await reserve(*arguments)
+
+        monkeypatch.setattr(MemoryRates, "reserve", reserve_after_outage)
+
+    handled, _ = await drain_with_a_gap(limit, begin_outage)
+    assert handled == ["quick", "slow", "gap"]
+
+
+@pytest.mark.parametrize("limit", STORED_LIMITS, ids=repr)
+@in_virtual_time
+async def test_a_drain_waits_for_a_failing_store_only_until_its_timeout(limit, monkeypatch):
     async def fail(*arguments):
         raise BrokerError("the store is away")
 
     handled, seconds = await drain_with_a_gap(limit, lambda: monkeypatch.setattr(MemoryRates, "reserve", fail))
     assert handled == ["quick", "slow"]
-    assert seconds < HANDLER_SECONDS
+    assert seconds == pytest.approx(DRAIN_TIMEOUT, abs=5)
