@@ -67,7 +67,7 @@ def test_the_page_on_sizing_has_the_effect_of_each_setting(files_with):
     assert "| `workers=100` instead of 1 | 100 to 1,000 | 90 % less |" in page
     assert "| a Struct instead of a pydantic model | 1,000 to 2,000 | 50 % less |" in page
     assert "| uvloop instead of asyncio | 1,200 to 1,000 | ≈25 % more |" in page
-    assert "commit `12345678`" in page
+    assert "[Benchmarks](../project/benchmarks.md) names the machine." in page
 
 
 def test_a_goal_compares_a_peer_with_our_real_handler_at_the_same_work(measured_cases):
