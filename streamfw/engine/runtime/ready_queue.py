@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 
 from streamfw.broker import Delivery
 from streamfw.brokerkit.signal import Signal
@@ -132,6 +132,20 @@ class ReadyQueue:
         if parked:
             worker.reserve([parked.popleft()])
             self.lanes.active[finished.lane] = parked
+
+    def free_finished_lanes(self, lanes: Iterable[Hashable]) -> None:
+        """Give up the lanes of a finished batch, and make their parked messages the next ready ones.
+
+        They become ready in a pause too. A pause empties the lanes, so a message that is parked now is one that
+        ``pause(but=)`` has left ready. In `paused_buffer` it would not start, and would leave a gap in a log.
+        """
+        for lane in lanes:
+            parked = list(self.lanes.active.pop(lane, None) or ())
+            if self.is_paused:
+                self.ready.extendleft(reversed(parked))
+                self.wake_spare()
+            else:
+                self.put_first(parked)
 
     def request_turn(self) -> bool:
         """Join the template's queue for a worker, and return whether a message may be taken now."""

@@ -16,7 +16,7 @@ them is a `Verdict`. A *template* is a subscriber with many subscriptions, which
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Coroutine, Hashable, Iterable
+from collections.abc import Collection, Coroutine, Hashable
 from typing import Any
 
 import msgspec
@@ -335,7 +335,7 @@ class BatchWorkerPool(WorkerPool):
         self._settler.queue.extend([Settlement(message, ACK) for message in messages])
         self._settler.queue_signal.set()
         if not self.queue.is_closed:
-            self._free_lanes(lanes)
+            self.queue.free_finished_lanes(lanes)
 
     def _settle_batch(self, messages: list[Delivery], outcomes: list[Outcome], lanes: dict[Hashable, None]) -> None:
         """Settle each message. The batch gives up its `lanes`, except those of retried messages."""
@@ -362,12 +362,7 @@ class BatchWorkerPool(WorkerPool):
         for lane, behind in behind_retry.items():
             # The retried message keeps the lane. Those behind it in this batch go before the parked ones.
             self._lanes.park_first(lane, behind)
-        self._free_lanes(lane for lane in lanes if lane not in behind_retry)
-
-    def _free_lanes(self, lanes: Iterable[Hashable]) -> None:
-        """Give up lanes, and make their parked messages the next ready ones."""
-        for lane in lanes:
-            self.queue.put_first(list(self._lanes.active.pop(lane, None) or ()))
+        self.queue.free_finished_lanes(lane for lane in lanes if lane not in behind_retry)
 
 
 def _without(messages: list[Delivery], ids: Collection[int]) -> list[Delivery]:
