@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from pkgutil import resolve_name
 from typing import ClassVar, Protocol, TypeVar
-from weakref import WeakSet
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -78,7 +78,7 @@ class SandboxState:
     host_count: ClassVar[int] = 0
     under_django_tests: ClassVar[bool] = False
     override_count: ClassVar[int] = 0
-    apps_with_publishers: ClassVar[WeakSet[object]] = WeakSet()
+    apps_with_publishers: ClassVar[WeakValueDictionary[int, object]] = WeakValueDictionary()  # by `id`
 
 
 def current_sandbox() -> Sandbox | None:

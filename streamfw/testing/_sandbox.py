@@ -15,7 +15,8 @@ The rules, with the class that implements each:
 - `_TestAppHost`: inside a test app, all apps publish to the test app's brokers. A message goes to the broker for the
   same database or server, and otherwise to the broker with the same name. A `TestApp` leaves alone a server that its
   own app does not name.
-- `_NamesakeHost`: outside Django's tests, a `TestApp` takes only the publishes of its namesakes.
+- `_NamesakeHost`: outside Django's tests, a `TestApp` takes only the publishes of its namesakes. It takes none with
+  ``live=True``, or while the test blocks its event loop.
 - `_ProcessHost`: under Django's tests but outside a test app, a broker in one of Django's real databases is replaced by
   memory of the process, which nothing reads.
 - `_Sandbox.fake_brokers`: an app that the test runs itself has memory of its own in the place of such a broker.
@@ -32,7 +33,7 @@ import os
 import sys
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Mapping
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext
 from functools import cache, partial
 from typing import Any, Final, TypeAlias, cast
 from weakref import WeakKeyDictionary
@@ -46,7 +47,7 @@ from streamfw.contracts.store.sql import SqlStore
 from streamfw.contracts.store.transactions import CallerTransactions
 from streamfw.engine.publishing.path import PublishPath
 from streamfw.engine.publishing.publisher import Publisher
-from streamfw.errors import BrokerRefused, NotRunning
+from streamfw.errors import BrokerRefused
 from streamfw.jobs import Jobs
 from streamfw.memory.broker import MemoryBroker
 from streamfw.util.sync_bridge import run_in_loop, start_thread
@@ -59,7 +60,12 @@ from ._memory import FakeBroker
 
 logger = logging.getLogger("streamfw")
 _MEMORY_ADVICE: Final = 'to keep the messages of tests in memory, set STREAMFW = {"in_tests": "memory"}'
-_LONGEST_BLOCK: Final = 10.0  # seconds for which a test may block its event loop while another thread publishes
+_LONGEST_BLOCK: Final = 2.0  # seconds for which another thread's publish waits for the event loop of a test
+_BLOCKED_LOOP_WARNING: Final = (
+    "app %r keeps its own broker, and the TestApp does not get its messages, because the test's event loop is blocked, "
+    "as under TestClient: use httpx.AsyncClient(transport=httpx.ASGITransport(web), base_url='http://test'), or a "
+    "SyncTestApp"
+)
 _FindPath: TypeAlias = Callable[[], Coroutine[None, None, PublishPath]]
 
 
@@ -217,6 +223,7 @@ class _NamesakeHost(_TestAppHost):
 
     def __init__(self, app: App) -> None:
         super().__init__(app, "memory")
+        self._is_blocked = threading.Event()  # set from a failed check of the event loop until the loop runs again
 
     def takes_publishes_of(self, app: App) -> bool:
         # A namesake has no handlers and does not run.
@@ -230,18 +237,23 @@ class _NamesakeHost(_TestAppHost):
         """Return whether the app under test uses this publisher too, so that it publishes here already."""
         return publisher._publish_path in self._app.build().publish_paths.values()
 
-    def require_unblocked_loop(self) -> None:
-        """Raise `NotRunning` if the test blocks its event loop while another thread publishes. Both would hang."""
+    def is_reachable(self) -> bool:
+        """Return whether this thread can hand work to the test's event loop. Warn if the test blocks that loop.
+
+        The test may be waiting for this thread, and then both would hang.
+        """
         if self.loop is asyncio._get_running_loop():
-            return
+            return True
+        if self._is_blocked.is_set():
+            return False
         has_responded = threading.Event()
         self.loop.call_soon_threadsafe(has_responded.set)
-        if not has_responded.wait(_LONGEST_BLOCK):
-            raise NotRunning(
-                f"a TestApp takes the messages of app {self._name!r}, but its event loop is blocked, as under "
-                "TestClient: use httpx.AsyncClient(transport=httpx.ASGITransport(web), base_url='http://test'), or a "
-                "SyncTestApp"
-            )
+        if has_responded.wait(_LONGEST_BLOCK):
+            return True
+        logger.warning(_BLOCKED_LOOP_WARNING, self._name)
+        self._is_blocked.set()
+        self.loop.call_soon_threadsafe(self._is_blocked.clear)
+        return False
 
 
 class _PublishPathProxy:
@@ -304,6 +316,9 @@ class _Sandbox:
         loop: asyncio.AbstractEventLoop | None
         if host is not None:
             loop = host.loop
+        elif not self.test_app_hosts and not under_django_tests():
+            # A `TestApp` redirects only its namesakes. The test may be blocking its event loop, so a proxy would hang.
+            return None
         else:
             # No host takes the publish, so the app uses its own broker.
             if joins_transaction:
@@ -358,8 +373,7 @@ class _Sandbox:
             await await_in_loop(host.loop, host.stop_copy(app))
         for host in self.namesake_hosts:
             # Without a copy there is nothing to stop, and the test may be blocking the host's loop.
-            if host.running_copy(app) is not None:
-                host.require_unblocked_loop()
+            if host.running_copy(app) is not None and host.is_reachable():
                 await await_in_loop(host.loop, host.stop_copy(app))
 
     async def stop_outside_copies(self) -> None:
@@ -408,8 +422,7 @@ class _Sandbox:
     def _namesake_host_for(self, app: App) -> CopyHost | None:
         for host in reversed(self.namesake_hosts):
             if host.takes_publishes_of(app):
-                host.require_unblocked_loop()
-                return host
+                return host if host.is_reachable() else None
         return None
 
     def path_of_publisher(self, publisher: Publisher[object]) -> PublishPath | None:
@@ -418,7 +431,7 @@ class _Sandbox:
             return None
         owners = [
             app
-            for app in list(SandboxState.apps_with_publishers)
+            for app in list(SandboxState.apps_with_publishers.values())
             if isinstance(app, App) and publisher in app._definition.publishers
         ]
         if any(app._current_run is not None for app in owners):
@@ -518,14 +531,14 @@ def sandbox() -> _Sandbox:
 
 
 @asynccontextmanager
-async def host_other_apps(app: App, always: bool) -> AsyncGenerator[None, None]:
+async def host_other_apps(app: App, always: bool, is_live: bool) -> AsyncGenerator[None, None]:
     """Within the context, let other apps publish to the brokers of `app`, which runs in a test app.
 
     Under Django's tests, or if `always` is true, this applies to all apps. Otherwise it applies only to the namesakes
-    of `app`.
+    of `app`, and not even to them if the test app `is_live`, because they reach its real brokers by themselves.
     """
     if not always and not under_django_tests():
-        async with _hosting_namesakes(app):
+        async with nullcontext() if is_live else _hosting_namesakes(app):
             yield
         return
     host = _TestAppHost(app, "memory" if always else "live")

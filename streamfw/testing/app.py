@@ -262,7 +262,7 @@ class TestApp(Observations):
             raise AssertionError("the app ended before it had started")
 
     async def _run(self, started: asyncio.Future[None]) -> None:
-        async with self.app.running(), host_other_apps(self.app, self._always_hosts):
+        async with self.app.running(), host_other_apps(self.app, self._always_hosts, self._live):
             started.set_result(None)
             await self._stop.wait()
 

@@ -14,7 +14,10 @@ from streamfw import App, Publisher, subscriber
 from streamfw.errors import NotRunning
 from streamfw.integrations.sync import SyncApp
 from streamfw.testing import TestApp
+from tests.helpers import PATIENCE, eventually
 from tests.local_brokers import waiting
+
+LONGEST_BLOCK = "streamfw.testing._sandbox._LONGEST_BLOCK"
 
 
 @subscriber("orders")
@@ -51,7 +54,8 @@ async def publish_with_using(publish, directory):
 
 
 @pytest.mark.parametrize("way", ["app", "publisher", "using", "publisher with using", "blocking"])
-async def test_the_test_app_gets_what_an_endpoint_publishes(worker, tmp_path, way):
+async def test_the_test_app_gets_what_an_endpoint_publishes(worker, tmp_path, monkeypatch, way):
+    monkeypatch.setattr(LONGEST_BLOCK, PATIENCE)
     orders = Publisher("orders")
     web = App(name="shop", broker=url_in(tmp_path), publishers=[orders])
     web.build()
@@ -129,9 +133,67 @@ async def test_an_app_that_the_test_creates_later_is_taken_too(worker, tmp_path)
         assert await in_test_app(tb) == [1, 2]
 
 
-async def test_a_test_that_blocks_its_loop_gets_an_error_and_does_not_hang(worker, tmp_path, monkeypatch):
-    monkeypatch.setattr("streamfw.testing._sandbox._LONGEST_BLOCK", 0.01)
+def block_the_loop(function, *arguments):
+    """Wait for a call in another thread without awaiting it, as Starlette's TestClient does."""
+    other_thread = ThreadPoolExecutor()
+    try:
+        return other_thread.submit(function, *arguments).result(PATIENCE)
+    finally:
+        other_thread.shutdown(wait=False)
+
+
+@pytest.mark.parametrize("way", ["using", "blocking", "running"])
+async def test_it_keeps_its_broker_with_a_warning_while_the_test_blocks_its_loop(
+    worker, tmp_path, monkeypatch, caplog, way
+):
+    monkeypatch.setattr(LONGEST_BLOCK, 0.01)
     web = App(name="shop", broker=url_in(tmp_path))
-    async with TestApp(worker):
-        with ThreadPoolExecutor() as other_thread, pytest.raises(NotRunning, match="event loop is blocked"):
-            other_thread.submit(asyncio.run, web.publish("orders", 1)).result()
+
+    async def publish_in_a_run():
+        async with web.running():
+            await web.publish("orders", 7)
+
+    def publish():
+        if way == "blocking":
+            with closing(SyncApp(web)) as blocking_web:
+                blocking_web.publish("orders", 7)
+        elif way == "using":
+            asyncio.run(publish_with_using(partial(web.publish, "orders"), tmp_path))
+        else:
+            asyncio.run(publish_in_a_run())
+
+    async with TestApp(worker) as tb:
+        await web.publish("orders", 1)
+        block_the_loop(publish)
+        block_the_loop(publish)
+        assert caplog.text.count("event loop is blocked") == 1
+
+        monkeypatch.setattr(LONGEST_BLOCK, PATIENCE)
+        await asyncio.sleep(0)
+        await asyncio.to_thread(asyncio.run, web.publish("orders", 2))
+        assert await in_test_app(tb) == [1, 2]
+    assert await on_real_broker(tmp_path) == [7, 7]
+
+
+async def test_another_thread_publishes_through_the_tested_app_while_the_test_blocks_its_loop(worker):
+    async with TestApp(worker) as tb:
+        block_the_loop(asyncio.run, worker.publish("orders", 1))
+        assert await in_test_app(tb) == [1]
+
+
+async def test_it_keeps_its_broker_under_a_live_test_app(worker, tmp_path, caplog):
+    with closing(SyncApp(App(name="shop", broker=url_in(tmp_path)))) as web:
+        async with TestApp(worker, live=True) as tb:
+            block_the_loop(web.publish, "orders", 1)
+            await eventually(lambda: tb.received(ship))
+    assert "event loop is blocked" not in caplog.text
+
+
+async def test_it_may_be_of_an_unhashable_class(worker, tmp_path):
+    class Web(App):
+        __hash__ = None
+
+    orders = Publisher("orders")
+    async with Web(name="shop", broker=url_in(tmp_path), publishers=[orders]).running():
+        await orders.publish(1)
+    assert await on_real_broker(tmp_path) == [1]
