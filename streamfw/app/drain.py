@@ -10,7 +10,7 @@ one run of that handler.
 
 A call that the deadline cancels is repeated later, and may pay a refund twice. So calls start only in the first half of
 the remaining time. The stop of an app is stricter than a pause, because a kill follows it, perhaps long before the
-deadline. In a stop, a backlog of older dead letters gets only the first second.
+deadline. In a stop, a backlog of older dead letters gets only the first second, unless it would end with the process.
 
 Another process may take the dead letters, so only the broker knows whether any remain. Counting is slow, so the broker
 is queried only if this process has produced or fetched a dead letter.
@@ -69,7 +69,10 @@ async def drain(
     if origin is not None and not subscriber.paused:
         dead_letter_drain = _DeadLetterDrain(subscriber, origin, connections[subscriber.broker])
         try:
-            await dead_letter_drain.keep_running(app_stop, deadline)
+            if built.brokers[subscriber.broker].process_local:  # no later process can handle the rest
+                await dead_letter_drain.wait_until_handled(deadline)
+            else:
+                await dead_letter_drain.keep_running(app_stop, deadline)
         finally:
             await pump.drain(deadline, leave_threads)
         await dead_letter_drain.warn_if_any_remain(deadline + GRACE_SECONDS)
@@ -100,7 +103,7 @@ class _DeadLetterDrain:
         """Return when no further call should start, because of the deadline or of the app's stop."""
         # Two independent limits apply, and the first one to be reached ends the wait.
         tasks = [
-            asyncio.create_task(self._wait_until_handled(deadline)),
+            asyncio.create_task(self.wait_until_handled(deadline)),
             asyncio.create_task(self._limit_calls_after_stop(app_stop)),
         ]
         try:
@@ -111,7 +114,7 @@ class _DeadLetterDrain:
                 task.cancel()
             await asyncio.wait(tasks)
 
-    async def _wait_until_handled(self, deadline: float) -> None:
+    async def wait_until_handled(self, deadline: float) -> None:
         """Return when the dead letters are handled, or time is short.
 
         First wait for the origin's drain: until the deadline while the handler is idle, and only for half the time

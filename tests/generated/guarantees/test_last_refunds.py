@@ -6,6 +6,7 @@ from contextlib import nullcontext
 import pytest
 
 from streamfw import App, DeadLetter, Retry, Template
+from streamfw.memory import MemoryBroker
 from tests.helpers import PATIENCE, eventually
 from tests.virtual_time import elapsed, in_virtual_time
 
@@ -14,6 +15,12 @@ from .forms import FORMS, LONG_SECONDS
 from .test_templates import PLAIN, SERVERS
 
 REMAIN = "dead letters still wait"
+
+
+class LastingBroker(MemoryBroker):
+    """Stands for a broker whose messages outlast the process, and runs in virtual time."""
+
+    process_local = False
 
 
 def pumps_of(app):
@@ -165,7 +172,7 @@ async def test_a_backlog_or_an_outage_does_not_use_up_the_drain(letters, is_away
         if is_away:
             raise Retry(after=0, counted=False)
 
-    app = App(broker="memory://", watchdog=None, drain_timeout=30)
+    app = App(broker=LastingBroker(), watchdog=None, drain_timeout=30)
 
     @app.subscriber(Template("orders.{tenant}"), on_dead_letter=refund)
     async def ship(order: int) -> None:
@@ -179,7 +186,7 @@ async def test_a_backlog_or_an_outage_does_not_use_up_the_drain(letters, is_away
     assert caplog.text.count(REMAIN) == 1
 
 
-async def refunds_of_a_stop(handler_seconds, refund_seconds, closes_first=False, first_retry=None):
+async def refunds_of_a_stop(handler_seconds, refund_seconds, closes_first=False, first_retry=None, broker=None):
     """Stop at the time 1. Return when each refund began, by its order. The orders fail after `handler_seconds`."""
     begun = {}
     retried = set()
@@ -192,7 +199,7 @@ async def refunds_of_a_stop(handler_seconds, refund_seconds, closes_first=False,
         begun[order] = elapsed()
         await asyncio.sleep(refund_seconds)
 
-    app = App(broker="memory://", watchdog=None, drain_timeout=300)
+    app = App(broker=broker or LastingBroker(), watchdog=None, drain_timeout=300)
 
     @app.subscriber(Template("orders.{tenant}"), workers=8, on_dead_letter=refund)
     async def ship(order: int) -> None:
@@ -236,6 +243,12 @@ async def test_a_stop_handles_all_letters_of_its_own_drain(older, caplog):
 @in_virtual_time
 async def test_a_subscription_that_closes_works_off_its_older_letters(caplog):
     assert len(await refunds_of_a_stop([0] * 100, 0.3, closes_first=True)) == 100
+    assert REMAIN not in caplog.text
+
+
+@in_virtual_time
+async def test_a_stop_works_off_older_letters_that_would_end_with_the_process(caplog):
+    assert len(await refunds_of_a_stop([0] * 100, 0.3, broker="memory://")) == 100
     assert REMAIN not in caplog.text
 
 
