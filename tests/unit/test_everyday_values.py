@@ -8,6 +8,7 @@ from enum import Enum, StrEnum
 from pathlib import Path
 from typing import Annotated
 
+import msgspec
 import pytest
 from django.utils.functional import lazystr
 from pydantic import AnyUrl, PostgresDsn, SecretStr
@@ -32,6 +33,7 @@ from streamfw import (
 from streamfw.errors import StreamError
 from streamfw.inbox import Inbox
 from streamfw.jobs import Jobs
+from streamfw.memory import MemoryBroker
 from streamfw.message import Headers
 from streamfw.outbox import Outbox
 from streamfw.testing import TestApp
@@ -314,6 +316,25 @@ async def test_another_value_gets_advice(parameter):
         assert "hunter2" not in str(raised.value)
 
 
+def test_the_source_of_a_third_party_stays_as_it_is():
+    class Start(Enum):
+        LATEST = "latest"
+
+    class Feed(msgspec.Struct, frozen=True):
+        name: str
+        start: Start
+
+        def log(self, text): ...
+
+    class FeedBroker(MemoryBroker):
+        def mistakes(self, subscription):
+            return []
+
+    feed = Feed("orders", Start.LATEST)
+    (built,) = App(subscriber(feed)(handler()), name="shop", broker=FeedBroker("memory://")).build().subscribers
+    assert built.subscription.source is feed
+
+
 def test_a_header_name_that_encodes_itself_stays():
     ((name, _),) = Headers({EscapedName("\udcff"): "value"}).pairs
     assert name.encode() == b"\xff"
@@ -325,3 +346,16 @@ async def test_an_app_whose_name_is_not_text_runs_with_a_warning(name):
     async with app.running():
         await app.publish("orders", 1)
     assert any("a default group needs text; write" in text for text in app.build().warnings)
+
+
+def test_a_schedule_keeps_the_name_that_a_member_prints_as():
+    class Task(Enum):
+        NIGHTLY = 1
+
+        def __str__(self):
+            return "nightly"
+
+    @every(hours=1, name=Task.NIGHTLY)
+    async def job(): ...
+
+    assert App(job, name="shop").build().schedules[0].name == "schedule.shop.nightly"

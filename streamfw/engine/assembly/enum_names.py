@@ -42,6 +42,7 @@ from streamfw.util.conversions import exact_text, is_misformatted, name_text
 from streamfw.util.functions import location_of
 from streamfw.vocabulary.declaration import DEFAULT_DEAD_LETTER, Declaration
 
+from .checks.source_advice import is_streamfw_object
 from .findings import Findings
 
 T = TypeVar("T")
@@ -73,6 +74,8 @@ def _plain_source(source: object, url: str) -> object:
     """
     if isinstance(source, str):
         return exact_text(source) if url.startswith("kafka") else source
+    if not is_streamfw_object(source):  # A third party's broker may expect members.
+        return source
     if hasattr(source, "log") and (log := _plain_source(source.log, url)) is not source.log:  # a `Shared`
         shared = copy(source)
         vars(shared)["log"] = log

@@ -6,10 +6,10 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Never, TypeVar, Unpack
 
-from streamfw.util.conversions import enum_value, exact_text
+from streamfw.util.conversions import enum_value
 from streamfw.vocabulary.declaration import SubscriberOptions, subscriber
 
-from .schedule import NO_ZONE, Cron, Every, Missed, Overlap
+from .schedule import NO_ZONE, Cron, Every, Missed, Overlap, identity_of
 
 __all__ = ["cron", "every"]
 
@@ -45,7 +45,7 @@ def every(
     if without_unit or any(isinstance(number, str | timedelta) for number in (days, hours, minutes, seconds)):
         raise TypeError("@every takes a number with its unit: @every(seconds=60), or minutes=, hours=, days=")
     interval = days * 86400 + hours * 3600 + minutes * 60 + seconds
-    return subscriber(Every(interval, missed, overlap, exact_text(name)), **options)
+    return subscriber(Every(interval, missed, overlap, identity_of(name)), **options)
 
 
 def cron(
@@ -69,4 +69,4 @@ def cron(
     unchecked: object = expression  # typed as `object`, so that the type checker accepts the test below
     if not isinstance(unchecked, str):
         raise TypeError('@cron takes a cron expression: @cron("0 3 * * *"). For an interval, use @every(minutes=5)')
-    return subscriber(Cron(expression, enum_value(tz), missed, overlap, exact_text(name)), **options)
+    return subscriber(Cron(expression, enum_value(tz), missed, overlap, identity_of(name)), **options)

@@ -14,6 +14,7 @@ from itertools import takewhile
 from typing import Final, Literal, TypeAlias, get_args
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, available_timezones
 
+from streamfw.util.conversions import exact_text
 from streamfw.util.django_zone import zone_other_than_utc
 
 Missed: TypeAlias = Literal["once", "skip", "all"]
@@ -22,6 +23,7 @@ Overlap: TypeAlias = Literal["allow", "skip"]
 """What happens to a firing while an earlier one is unfinished."""
 MAX_MISSED_FIRINGS: Final = 1000
 """The most missed firings that are made up for."""
+_IDENTITY: Final = re.compile(r"[\w-]+")
 
 
 class _DefaultText(str):
@@ -35,6 +37,16 @@ class _DefaultText(str):
 
 # The default of `tz=`. It means UTC, but shows that the user has named no zone.
 NO_ZONE: Final[str] = _DefaultText("UTC")
+
+
+def identity_of(name: str | None) -> str | None:
+    """Return the identity for ``name=``. An enum's member means its value, unless it prints as a valid name.
+
+    Up to 0.9.0, such a schedule was stored under the printed name.
+    """
+    if name is not None and _IDENTITY.fullmatch(f"{name}"):
+        return f"{name}"
+    return exact_text(name)
 
 
 class Schedule(ABC):
@@ -78,7 +90,7 @@ class Schedule(ABC):
             mistakes.append(
                 "overlap='skip' leaves firings out, and missed='all' asks for each: use limit=Limit(1) instead"
             )
-        if self.identity is not None and not re.fullmatch(r"[\w-]+", str(self.identity)):
+        if self.identity is not None and not _IDENTITY.fullmatch(str(self.identity)):
             mistakes.append(f"name={self.identity!r}: letters, digits, '_' and '-' are needed")
         return mistakes
 

@@ -108,12 +108,17 @@ def _wildcard_remedy(broker: Broker) -> str:
     return f"put one @subscriber(..) above the handler for each queue{pattern}"
 
 
+def is_streamfw_object(source: object) -> bool:
+    """Return whether the class of `source`, or one of its bases, is from a package of streamfw."""
+    return any(base.__module__.startswith("streamfw") for base in type(source).__mro__)
+
+
 def with_source_advice(source: object, mistakes: Iterable[str]) -> list[str]:
     """Return a broker's `mistakes`. Its refusal of a foreign class gets that class's package, and the remedy."""
+    if is_streamfw_object(source):
+        return list(mistakes)
     cls = type(source)
     package = cls.__module__.partition(".")[0]
-    if any(base.__module__.startswith("streamfw") for base in cls.__mro__):
-        return list(mistakes)
     remedy = "give its name as text"
     if cls.__name__ in _EQUIVALENTS:
         packages = {scheme: entry_point.module for scheme, entry_point in schemes().items()}
