@@ -20,7 +20,7 @@ from sqlalchemy.orm import (
     sessionmaker,
 )
 
-from streamfw import App, Message
+from streamfw import App, Drop, Message
 from streamfw.brokerkit.store.callers import maybe_await
 from streamfw.unit_of_work import after_commit
 from tests.helpers import PATIENCE, eventually
@@ -118,6 +118,21 @@ async def test_a_retry_stores_its_row_once(site, maker, blocking_maker, place, c
     await sales(site, maker if place == "async" else blocking_maker, handler, range(5), **options)
     assert charges(site) == list(range(5))
     assert caplog.text.count(NOT_CLOSED) == (0 if closes else 1)
+
+
+@on("sqlite")
+async def test_a_commit_after_the_last_message_does_not_miss_a_row_in_silence(site, blocking_maker, caplog):
+    async def handler(n: int):
+        if n == 1:
+            buffer.add(Charge(amount=n))
+            raise Drop
+
+    with blocking_maker() as buffer:
+        await sales(site, blocking_maker, handler, range(2), **OPTIONS)
+        assert NOT_CLOSED not in caplog.text
+        buffer.commit()
+    assert charges(site) == []
+    assert caplog.text.count(NOT_CLOSED) == 1
 
 
 @on("sqlite")

@@ -22,6 +22,7 @@ from streamfw.brokerkit.private.sqlalchemy import (
 from streamfw.orm.escapes import warn_in_handler
 
 from .connections import GuestConnection, HostConnection
+from .kept_sessions import warn_if_not_closed
 from .scope import JoinScope, current_scope
 from .stale import SessionUse
 from .unflushed_changes import has_changes
@@ -56,6 +57,7 @@ def install_hooks() -> None:
     event.listen(Session, "after_begin", _on_begin)
     event.listen(Session, "after_flush", _after_flush)
     event.listen(Mapper, "refresh", _on_refresh, raw=True)
+    event.listen(Session, "before_commit", _before_commit)
     event.listen(Session, "before_commit", _delay_listeners_of_empty_commit)
 
 
@@ -96,6 +98,12 @@ def _on_attach(session: Session, state: InstanceState[object]) -> None:
 def _before_flush(session: Session, *_: object) -> None:
     if (scope := _scope_of_session(session)) is not None:
         scope.record_use(session)
+
+
+def _before_commit(session: Session) -> None:
+    """Warn of a failed attempt's discarded changes also if no further message uses the session."""
+    if current_scope() is None:
+        warn_if_not_closed(session, "a commit outside a transactional handler")
 
 
 def _on_begin(session: Session, _: SessionTransaction, connection: Connection) -> None:

@@ -34,6 +34,13 @@ _identity_maps_at_failure: Final[WeakKeyDictionary[Session, ref[IdentityMap]]] =
 _latest_users: Final[WeakKeyDictionary[Session, ref[KeptSessions]]] = WeakKeyDictionary()
 
 
+def warn_if_not_closed(session: Session, place: str) -> None:
+    """Warn if this is the session's first use since a failed attempt, and it was not closed meanwhile."""
+    failed_map = _identity_maps_at_failure.pop(session, None)
+    if failed_map is not None and failed_map() is session.identity_map:
+        warn_once(place, _NOT_CLOSED)
+
+
 class KeptSessions:
     """The sessions that one message or batch (a *scope*) has used, including those without a connection.
 
@@ -68,9 +75,7 @@ class KeptSessions:
         """Take a session from the scope that has used it last, and warn if it is still open after a failure there."""
         if session in _latest_users and (previous := _latest_users[session]()) is not None:
             previous._hand_over(session)
-        failed_map = _identity_maps_at_failure.pop(session, None)
-        if failed_map is not None and failed_map() is session.identity_map:
-            warn_once(self._subscriber, _NOT_CLOSED)
+        warn_if_not_closed(session, self._subscriber)
         if has_changes(session):
             self._with_earlier_changes.add(session)
 
