@@ -206,7 +206,10 @@ class ChannelLifecycle:
         if closed.kind == "lost":
             self._lost_node.record_loss(unsettled)
         self._timeout_guard.adapt_after_loss(parse_server_timeout(closed))
-        self._setup.record_channel_close(closed)
+        # The probe of an ordered queue costs each fetched message a delivery. So a queue whose consumer was working is
+        # not probed. If it is damaged, the next consumer fails to start, and the probe follows then.
+        if self._subscription.ordered_by is None or not self._state.is_receiving:
+            self._setup.record_channel_close(closed)
         self._lose_channel(unsettled, str(closed))
 
     def _on_consumer_cancelled(self, unsettled: UnsettledDeliveries, consumer_tag: str) -> None:

@@ -79,6 +79,8 @@ class QueueSetup:
         """Try a queue that may be damaged on a separate connection, unless it is exclusive. Raises a `BrokerError`."""
         if self._may_be_damaged and not self._plan.source.exclusive:
             await try_on_own_connection(self._consuming, self._plan, prefetch)
+            # Each probe counts against the delivery limit, so do not repeat it if a later step fails.
+            self._may_be_damaged = False
 
     def record_consumer_started(self) -> None:
         """Record that the queue is not damaged, because a consumer has started."""

@@ -10,9 +10,11 @@ from typing import Any, Literal
 import pytest
 
 from streamfw import App, Backoff, Batch, Retry, subscriber
+from streamfw.errors import BrokerUnavailable
 from streamfw_rabbit import MemoryOffsets, RabbitBroker, RabbitQueue, Stream
-from streamfw_rabbit.consume.consumer import Consumer
-from streamfw_rabbit.errors import AccessRefused
+from streamfw_rabbit.consume.consumer import Consumer, try_on_own_connection
+from streamfw_rabbit.consume.queue_setup import QueueSetup
+from streamfw_rabbit.errors import AccessRefused, ChannelGone, CloseReason
 from tests.helpers import PATIENCE, eventually, pumps_of
 from tests.rabbit.rabbit_broker_kit import new_name, raw, version_of
 from tests.rabbit.rabbit_kit import TransportName
@@ -179,8 +181,8 @@ async def test_a_handler_is_cancelled_before_another_process_has_its_key(
             assert (events[:3], handled) == (["old begins", "old ends", "new begins"], list(range(20)))
 
 
-async def test_the_probe_after_an_internal_error_keeps_the_order(own_rabbit: OwnRabbit) -> None:
-    """The server closes a connection with 541, also when a node goes down. The source then tries its queue apart."""
+async def test_an_internal_error_keeps_the_order(own_rabbit: OwnRabbit) -> None:
+    """The server closes a connection with 541, also when a node goes down."""
     server = own_rabbit.facts
     queue = RabbitQueue(new_name())
     may_finish = asyncio.Event()
@@ -198,6 +200,47 @@ async def test_the_probe_after_an_internal_error_keeps_the_order(own_rabbit: Own
         may_finish.set()
         await eventually(lambda: len(handled) == 20)
     assert handled == list(range(20))
+
+
+@pytest.mark.parametrize("is_suspected", [False, True])
+async def test_probes_do_not_use_up_the_delivery_limit(
+    own_rabbit: OwnRabbit, is_suspected: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After an internal error, some declarations fail. Only a suspected queue is probed, and only once."""
+    queue = RabbitQueue(new_name())
+    may_finish = asyncio.Event()
+    handled: list[int] = []
+    failures = probes = 0
+    declare = QueueSetup.declare
+
+    async def handle(numbers: list[int]) -> None:
+        await may_finish.wait()
+        handled.extend(numbers)
+
+    async def declare_unreliably(setup: QueueSetup, server_version: tuple[int, ...]) -> None:
+        nonlocal failures
+        failures += 1
+        if is_suspected and failures == 1:
+            raise ChannelGone(CloseReason("connection", 541, "INTERNAL_ERROR"), "declaring")
+        if failures <= 3:
+            raise BrokerUnavailable("no reply")
+        await declare(setup, server_version)
+
+    async def count_probe(*arguments: Any) -> None:
+        nonlocal probes
+        probes += 1
+        await try_on_own_connection(*arguments)
+
+    async with app_of(queue, handle, RabbitBroker(own_rabbit.facts.url)).running() as app:
+        await app.publish_many(queue.name, range(20), key_of=lambda _: "hot")
+        await eventually(lambda: gauge(app, "open") == 20)
+        monkeypatch.setattr(QueueSetup, "declare", declare_unreliably)
+        monkeypatch.setattr("streamfw_rabbit.consume.queue_setup.try_on_own_connection", count_probe)
+        own_rabbit.facts.evaluate("[exit(Channel, kill) || Channel <- rabbit_channel:list()], ok")
+        await eventually(lambda: reopened(app))
+        may_finish.set()
+        await eventually(lambda: len(handled) == 20)
+    assert (handled, probes) == (list(range(20)), int(is_suspected))
 
 
 async def test_a_process_with_a_smaller_prefetch_takes_the_larger_one(rabbit: Rabbit) -> None:
