@@ -59,6 +59,8 @@ process which handled the message was killed, was suspended or lost a lease at a
   This was seen on Postgres, MySQL and NATS. The overload is the likely cause, but that is not proved.
 - On an overloaded machine, a process with 500 subscribers on Postgres once paused for up to 16 s, for an unknown cause.
   It handled all messages, but its stop did not release all leases in time, and left them to expire.
+- A stop does not handle a log's message that is already waiting for its `limit=`. If the group stores only one
+  position, as on a RabbitMQ stream or with `Wal`, the next process repeats the later messages that had finished.
 
 {failures}
 """
