@@ -28,14 +28,14 @@ order by t.relname"""
 
 async def sequence_warnings(connection: asyncpg.Connection, schema: str) -> list[str]:
     """Return a warning for each sequence that is behind, with the statement that mends it. Sequences that the role may
-    not read are left out."""
+    not read are left out, and so are those of locked tables."""
     warnings = []
     for table_name, sequence in await connection.fetch(_READABLE_SEQUENCES, schema, _TABLES_WITH_IDENTITY):
         table = with_schema(f"{{schema}}.{table_name}", schema)
-        # The sequence is read after the snapshot was taken, so a concurrent publish cannot make it look behind.
-        ((highest_id, next_id),) = await connection.fetch(
-            f"select (select max(id) from {table}), last_value + is_called::int from {sequence}"
-        )
+        try:
+            highest_id, next_id = await _read_ids(connection, table, sequence)
+        except asyncpg.LockNotAvailableError:  # A warning is no reason to hold up a deploy during ``vacuum full``.
+            continue
         if highest_id is None or next_id > highest_id:
             continue
         sequence_literal = await connection.fetchval("select quote_literal($1::text)", sequence)
@@ -45,3 +45,14 @@ async def sequence_warnings(connection: asyncpg.Connection, schema: str) -> list
             f"select setval({sequence_literal}, greatest(max(id), nextval({sequence_literal}))) from {table};"
         )
     return warnings
+
+
+async def _read_ids(connection: asyncpg.Connection, table: str, sequence: str) -> tuple[int | None, int]:
+    """Return the table's highest id, and the sequence's next one. Raises `asyncpg.LockNotAvailableError`."""
+    async with connection.transaction():
+        await connection.execute("set local lock_timeout = '200ms'")
+        # The sequence is read after the snapshot was taken, so a concurrent publish cannot make it look behind.
+        ((highest_id, next_id),) = await connection.fetch(
+            f"select (select max(id) from {table}), last_value + is_called::int from {sequence}"
+        )
+    return highest_id, next_id

@@ -12,7 +12,7 @@ from streamfw import App, subscriber
 from streamfw_postgres import PostgresBroker, Queue, migrate
 from streamfw_postgres.schema.identifiers import quoted
 from tests.commands.cli_kit import commands_on
-from tests.helpers import eventually
+from tests.helpers import PATIENCE, eventually
 from tests.newcomer.blocks import ROOT, Page
 from tests.services.postgres import NEWEST, own
 
@@ -115,3 +115,13 @@ async def test_it_is_silent_without_the_right_to_look(database, warnings_of, rea
         insert into streamfw.message (id, consumer, message_id, body) overriding system value values (9, 1, 'm', '')""")
     assert len(await warnings_of(database.dsn)) == 1
     assert await warnings_of(replace(database, user=role, password="x").dsn) == []
+
+
+@pytest.mark.usefixtures("migrated")
+async def test_it_does_not_wait_for_a_locked_table(database, warnings_of):
+    sql = await database.connect()
+    try:
+        await sql.execute("begin; lock streamfw.message")
+        assert await asyncio.wait_for(warnings_of(database.dsn), PATIENCE) == []
+    finally:
+        await sql.close()
