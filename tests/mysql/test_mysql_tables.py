@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from streamfw import App, Backoff, DeadLetter, Message, subscriber
+from streamfw.administration import Administration
 from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.rows import Claim
 from streamfw.errors import BrokerRefused, Rejected
@@ -249,3 +250,19 @@ async def test_a_time_is_a_duration_too_and_comes_back_from_a_copied_letter(mysq
         await app.publish("t", Row(span))
         await eventually((await app.connection().dead_letters("t.dead")).requeue)
         await eventually(lambda: seen == [span, span])
+
+
+async def test_dead_rows_with_large_json_can_be_requeued(mysql, url):
+    """MySQL 8 refuses to sort a row that is larger than its sort buffer. MariaDB sorts it."""
+    mysql.sql(
+        "create table t (id int primary key, body json, dead datetime(6))",
+        "insert into t values (1, json_array(repeat('x', 400000)), now()), (2, '[]', now())",
+    )
+
+    @subscriber(QueueTable("t", id="id", payload="body", dead="dead"))
+    async def handle(body: list[str]): ...
+
+    app = App(handle, broker=url)
+    async with app.running(subscribe=False):
+        letters = await Administration.of(app.connection()).dead_letters("t.dead")
+        assert await letters.requeue() == 2

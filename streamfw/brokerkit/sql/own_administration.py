@@ -31,7 +31,7 @@ from streamfw.message import Headers, Message
 from .database import SECOND, Database, Session, chunks
 from .own_inserts import OwnInserts, insert_row
 from .own_layout import OwnLayout
-from .own_rows import due_condition, records_to_rows, row_from_json, select_list
+from .own_rows import due_condition, id_select_list, records_to_rows, row_from_json, select_list
 from .queues import StandardTable
 
 _ANY_SIZE = 2**31 - 1  # bytes; as a limit, it lets every body through
@@ -110,16 +110,11 @@ async def read_table_statuses(
 
 
 async def _read_with_errors(
-    session: Session,
-    layout: OwnLayout,
-    name: str,
-    condition: str,
-    values: Sequence[object],
-    max_inline_bytes: int = _ANY_SIZE,
+    session: Session, layout: OwnLayout, name: str, condition: str, values: Sequence[object]
 ) -> list[tuple[TableRow, object]]:
     """Return rows as messages, each with its error. `condition` is all that follows ``where``."""
     sql = f"select {layout.sql_of('error')}, {select_list(layout)} from {layout.sql} where {condition}"
-    records = await session.rows(sql, [max_inline_bytes, *layout.values, *values])
+    records = await session.rows(sql, [_ANY_SIZE, *layout.values, *values])
     # A dummy claim: the rows are only read.
     rows = records_to_rows(layout, [record[1:] for record in records], name, Claim(0, 0.0))
     for row in rows:
@@ -245,9 +240,11 @@ class DeadRows(DeadLetters):
         """
         layout = await self._inserts.read_layout(session, self._reader.table)
         oldest_first = f"{layout.dead} order by {layout.sql_of('dead')}, {layout.id_list}"
-        rows = await _read_with_errors(session, layout, "", oldest_first, [], max_inline_bytes=0)
+        # Only the ids are selected, because MySQL refuses to sort a row whose JSON is larger than its sort buffer.
+        sql = f"select {id_select_list(layout)} from {layout.sql} where {oldest_first}"
+        rows = records_to_rows(layout, await session.rows(sql, layout.values), "", Claim(0, 0.0))  # a dummy claim
         wanted = None if message_ids is None else set(message_ids)
-        return layout, [row.id for row, _ in rows if wanted is None or row.message_id in wanted]
+        return layout, [row.id for row in rows if wanted is None or row.message_id in wanted]
 
     async def requeue(self, message_ids: Sequence[str] | None = None) -> int:
         """Make these dead rows, or all, pending again. If one would still not be claimed, nothing is changed."""
