@@ -127,7 +127,9 @@ def fields_of(cls: type) -> Mapping[str, FieldInfo]:
 
 def config_of(model: type) -> Mapping[str, object]:
     """Return the configuration of a model or dataclass of pydantic."""
-    return getattr(model, "model_config", None) or getattr(model, "__pydantic_config__", {})
+    if dataclasses.is_dataclass(model):  # its `model_config` would be a field
+        return getattr(model, "__pydantic_config__", {})
+    return getattr(model, "model_config", None) or {}
 
 
 def takes_any_input(model: Any) -> bool:

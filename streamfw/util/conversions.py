@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from datetime import timedelta
 from enum import Enum
-from typing import TypeVar, cast
+from typing import TypeGuard, TypeVar, cast
 from uuid import UUID
 
 import msgspec
@@ -35,10 +35,15 @@ def unwrap_enum_fields(options: object, *fields: str) -> None:
         set_field(cast(msgspec.Struct, options), field, enum_value(getattr(options, field)))
 
 
+def _is_real_str(value: object) -> TypeGuard[str]:
+    """Return whether `value` is a `str`. `isinstance` also accepts a proxy, such as Django's `SimpleLazyObject`."""
+    return issubclass(type(value), str)
+
+
 def exact_text(value: T) -> T:
     """Return an enum's member, or a subclass of `str`, as a plain `str`."""
     value = enum_value(value)
-    if isinstance(value, str):
+    if _is_real_str(value):
         return cast(T, str.__str__(value))  # `str(value)` would call the subclass's own `__str__`
     return value
 
@@ -48,7 +53,7 @@ def is_misformatted(value: object) -> bool:
 
     For example, a member of ``class Queues(str, Enum)`` is formatted as ``Queues.ORDERS``.
     """
-    return isinstance(value, str) and f"{value}" != str.__str__(value)
+    return _is_real_str(value) and f"{value}" != str.__str__(value)
 
 
 def name_text(value: T) -> T:
@@ -71,8 +76,9 @@ def path_text(value: T) -> T:
 
 def secret_text(value: T) -> T:
     """Return the content of pydantic's `SecretStr`. Use it only for URLs and passwords, which no message shows."""
-    if callable(reveal := getattr(value, "get_secret_value", None)):
-        return cast(T, reveal())
+    # Ask the class, because a mock of a password's function has every attribute.
+    if callable(reveal := getattr(type(value), "get_secret_value", None)):
+        return cast(T, reveal(value))
     return enum_value(value)
 
 

@@ -7,10 +7,11 @@ import re
 from enum import Enum, StrEnum
 from pathlib import Path
 from typing import Annotated
+from unittest.mock import Mock
 
 import msgspec
 import pytest
-from django.utils.functional import lazystr
+from django.utils.functional import SimpleLazyObject, lazystr
 from pydantic import AnyUrl, PostgresDsn, SecretStr
 
 from streamfw import (
@@ -37,6 +38,7 @@ from streamfw.memory import MemoryBroker
 from streamfw.message import Headers
 from streamfw.outbox import Outbox
 from streamfw.testing import TestApp
+from streamfw.util.conversions import secret_text
 from streamfw_kafka import KafkaBroker, Topic
 from streamfw_kafka.protocol.records import EscapedName
 from streamfw_mysql import MySqlBroker
@@ -333,6 +335,17 @@ def test_the_source_of_a_third_party_stays_as_it_is():
     feed = Feed("orders", Start.LATEST)
     (built,) = App(subscriber(feed)(handler()), name="shop", broker=FeedBroker("memory://")).build().subscribers
     assert built.subscription.source is feed
+
+
+async def test_a_url_may_be_a_lazy_object(tmp_path):
+    async with App(broker=SimpleLazyObject(lambda: f"sqlite:///{tmp_path}/shop.db")).running() as app:
+        await app.publish("orders", 1)
+    assert (tmp_path / "shop.db").exists()
+
+
+def test_a_mock_of_a_password_function_is_no_secret():
+    password = Mock(return_value="hunter2")
+    assert secret_text(password) is password
 
 
 def test_a_header_name_that_encodes_itself_stays():

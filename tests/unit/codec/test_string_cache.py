@@ -154,3 +154,11 @@ def test_values_are_not_cached(annotation):
 def test_a_model_may_choose_its_cache(annotation):
     decode = JsonCodec().decoder(annotation)
     assert decode(b'{"name":"tea"}').name is decode(b'{"name":"tea"}').name
+
+
+def test_a_dataclass_may_have_a_field_named_model_config():
+    @pydantic.dataclasses.dataclass(slots=True)
+    class Training:
+        model_config: str = "small"
+
+    assert JsonCodec().decoder(Training)(b'{"model_config":"large"}') == Training("large")
