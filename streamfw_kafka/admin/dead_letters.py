@@ -67,6 +67,8 @@ from .mirrors import MIRROR_SUFFIX, mirrors_in_use, read_mirrors, read_mirrors_o
 
 DEAD_SINCE: Final = "streamfw-dead-since"
 """Header with the time when a republished dead letter was first published, in milliseconds since 1970."""
+# A search sorts at least so many matches of a partition, because republished dead letters lie behind newer ones.
+_MIN_SORTED: Final = 1000
 _POSITION_HEADERS: Final = (ORIGIN_PARTITION, ORIGIN_OFFSET)
 Origin: TypeAlias = "tuple[str, str]"
 """The topic that a dead letter came from, and the group that failed."""
@@ -100,7 +102,10 @@ class KafkaDeadLetters(DeadLetters):
 
     async def _oldest(self, limit: int, is_wanted: Callable[[Message], bool]) -> Sequence[Message]:
         is_of_group = self._record_filter(None)
-        return await self._first_published(limit, lambda record: is_of_group(record) and is_wanted(message_of(record)))
+        matches = await self._first_published(
+            max(limit, _MIN_SORTED), lambda record: is_of_group(record) and is_wanted(message_of(record))
+        )
+        return matches[:limit]
 
     async def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
         """Yield all dead letters in pages. The partitions are read alternately, so the pages are not sorted."""

@@ -399,6 +399,17 @@ async def test_letters_that_are_written_again_keep_their_time(kafka: Kafka, on: 
     assert all(key != DEAD_SINCE for record in await read(kafka, name) for key, _ in record.headers)
 
 
+async def test_a_search_finds_the_oldest_letters_behind_newer_ones(kafka: Kafka, on: KafkaConnection) -> None:
+    name, group = await dead(kafka, 1), new_name("group")
+    older = await bury(on, name, *numbers(range(3)), group=group)
+    written = max(record.timestamp for record in await read(kafka, f"{name}.dead"))
+    await eventually(lambda: time.time() * 1000 > written + 1)
+    await bury(on, name, *numbers(range(3, 6)), group=group)
+    letters = await on.dead_letters(f"{name}.dead")
+    assert await letters.purge([older[2]]) == 1  # writes the first two again, at the end
+    assert [letter.message_id for letter in await letters._oldest(2, lambda letter: True)] == older[:2]
+
+
 async def test_by_the_retry_topic_only_the_group_that_failed_gets_it(kafka: Kafka, on: KafkaConnection) -> None:
     name, other = await topic(kafka, 2), new_name("other")
     failing, seen, others = True, list[tuple[int, int, dict[str, str]]](), list[int]()
