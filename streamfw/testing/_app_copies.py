@@ -50,10 +50,12 @@ class CopyHost(ABC):
     `name` replaces the name of each copy, so that the host's relays forward what the copies store.
     """
 
+    binds_publishers = True  # whether an app's `Publisher` objects stay bound to its copy while that runs
+
     def __init__(self, loop: asyncio.AbstractEventLoop, name: str | None = None) -> None:
         self.loop = loop
         self._name = name
-        self._copy_runs: dict[App, _CopyRun] = {}
+        self._copy_runs: dict[int, _CopyRun] = {}  # by the app's `id`, because a subclass may be unhashable
 
     @abstractmethod
     def replacement_for(self, app: App, name: str, configured: ConfiguredBroker) -> HostedBroker | None:
@@ -61,27 +63,27 @@ class CopyHost(ABC):
 
     def running_copy(self, app: App) -> App | None:
         """Return the copy of `app`, if it is ready and up to date. Thread-safe."""
-        copy_run = self._copy_runs.get(app)
+        copy_run = self._copy_runs.get(id(app))
         return copy_run.copy if copy_run is not None and copy_run.app_version == app._build_cache.change_count else None
 
     async def copy_of(self, app: App) -> App:
         """Return the running copy of `app`. Raises what its start raises."""
-        copy_run = self._copy_runs.get(app)
+        copy_run = self._copy_runs.get(id(app))
         if copy_run is not None and (copy_run.app_version != app._build_cache.change_count or copy_run.task.done()):
             await self.stop_copy(app)
-        if app not in self._copy_runs:
-            self._copy_runs[app] = _CopyRun(app, self)
-        return await asyncio.shield(self._copy_runs[app].started)
+        if id(app) not in self._copy_runs:
+            self._copy_runs[id(app)] = _CopyRun(app, self)
+        return await asyncio.shield(self._copy_runs[id(app)].started)
 
     async def stop_copy(self, app: App) -> None:
         """Stop the copy of `app`, if there is one."""
-        if (copy_run := self._copy_runs.pop(app, None)) is not None:
+        if (copy_run := self._copy_runs.pop(id(app), None)) is not None:
             await copy_run.end()
 
     async def close(self) -> None:
         """Stop all copies."""
         while self._copy_runs:
-            await self.stop_copy(next(reversed(self._copy_runs)))
+            await self.stop_copy(next(reversed(self._copy_runs.values())).app)
 
     def make_copy(self, app: App) -> App:
         """Return a copy of `app` that has not started."""
@@ -128,6 +130,7 @@ class _CopyRun:
     """The task that runs one copy. `copy` is set while it runs."""
 
     def __init__(self, app: App, host: CopyHost) -> None:
+        self.app = app
         self.app_version = app._build_cache.change_count  # a copy is outdated once the app has changed again
         self.copy: App | None = None
         self.started: asyncio.Future[App] = host.loop.create_future()
@@ -146,6 +149,9 @@ class _CopyRun:
         try:
             app_copy = host.make_copy(app)
             copy_paths = app_copy.build().publish_paths.values()
+            if not host.binds_publishers:
+                for publisher, path in zip(publishers, earlier_paths, strict=True):
+                    publisher._publish_path = path
             async with app_copy.running(on_failure=lambda error: None):
                 self.copy = app_copy
                 self.started.set_result(app_copy)

@@ -221,6 +221,8 @@ class _NamesakeHost(_TestAppHost):
     It serves only the namesakes: the apps that have the same name as the app under test, and only publish.
     """
 
+    binds_publishers = False  # `path_of_publisher` decides at each publish, because the test's loop may be blocked
+
     def __init__(self, app: App) -> None:
         super().__init__(app, "memory")
         self._is_blocked = threading.Event()  # set from a failed check of the event loop until the loop runs again

@@ -175,6 +175,18 @@ async def test_it_keeps_its_broker_with_a_warning_while_the_test_blocks_its_loop
     assert await on_real_broker(tmp_path) == [7, 7]
 
 
+async def test_a_publisher_returns_to_its_broker_while_the_test_blocks_its_loop(worker, tmp_path, monkeypatch):
+    monkeypatch.setattr(LONGEST_BLOCK, 0.01)
+    orders = Publisher("orders")
+    web = App(name="shop", broker=url_in(tmp_path), publishers=[orders])
+    web.build()
+    async with TestApp(worker) as tb:
+        await orders.publish(1)
+        block_the_loop(asyncio.run, publish_with_using(orders.publish, tmp_path))
+        assert await in_test_app(tb) == [1]
+    assert await on_real_broker(tmp_path) == [7]
+
+
 async def test_another_thread_publishes_through_the_tested_app_while_the_test_blocks_its_loop(worker):
     async with TestApp(worker) as tb:
         block_the_loop(asyncio.run, worker.publish("orders", 1))
@@ -194,6 +206,6 @@ async def test_it_may_be_of_an_unhashable_class(worker, tmp_path):
         __hash__ = None
 
     orders = Publisher("orders")
-    async with Web(name="shop", broker=url_in(tmp_path), publishers=[orders]).running():
+    async with TestApp(worker), Web(name="shop", broker=url_in(tmp_path), publishers=[orders]).running():
         await orders.publish(1)
     assert await on_real_broker(tmp_path) == [1]
