@@ -332,6 +332,7 @@ def test_the_source_of_a_third_party_stays_as_it_is():
         def mistakes(self, subscription):
             return []
 
+    Feed.__module__ = "streamfw_feeds"
     feed = Feed("orders", Start.LATEST)
     (built,) = App(subscriber(feed)(handler()), name="shop", broker=FeedBroker("memory://")).build().subscribers
     assert built.subscription.source is feed
@@ -361,14 +362,16 @@ async def test_an_app_whose_name_is_not_text_runs_with_a_warning(name):
     assert any("a default group needs text; write" in text for text in app.build().warnings)
 
 
-def test_a_schedule_keeps_the_name_that_a_member_prints_as():
-    class Task(Enum):
-        NIGHTLY = 1
+class Task(Enum):
+    NIGHTLY = 1
 
-        def __str__(self):
-            return "nightly"
+    def __str__(self):
+        return "nightly"
 
-    @every(hours=1, name=Task.NIGHTLY)
+
+@pytest.mark.parametrize(("name", "stored"), [(Task.NIGHTLY, "nightly"), (0, "job")])
+def test_a_schedule_keeps_its_stored_name(name, stored):
+    @every(hours=1, name=name)
     async def job(): ...
 
-    assert App(job, name="shop").build().schedules[0].name == "schedule.shop.nightly"
+    assert App(job, name="shop").build().schedules[0].name == f"schedule.shop.{stored}"

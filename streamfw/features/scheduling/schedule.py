@@ -44,7 +44,7 @@ def identity_of(name: str | None) -> str | None:
 
     Up to 0.9.0, such a schedule was stored under the printed name.
     """
-    if name is not None and _IDENTITY.fullmatch(f"{name}"):
+    if name and _IDENTITY.fullmatch(f"{name}"):
         return f"{name}"
     return exact_text(name)
 

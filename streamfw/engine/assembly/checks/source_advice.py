@@ -36,6 +36,10 @@ _EQUIVALENTS: Final = {
     "PubSub": "{redis}.Channel",
     "Channel": "{redis}.Channel",
 }
+# Listed by name, because a third party's package may begin with "streamfw" too.
+_OWN_PACKAGES: Final = frozenset(
+    {"streamfw"} | {f"streamfw_{name}" for name in ("kafka", "mysql", "nats", "postgres", "rabbit", "redis", "sqlite")}
+)
 
 
 def wildcard_warnings(declaration: Declaration, broker: Broker) -> Iterator[str]:
@@ -110,7 +114,7 @@ def _wildcard_remedy(broker: Broker) -> str:
 
 def is_streamfw_object(source: object) -> bool:
     """Return whether the class of `source`, or one of its bases, is from a package of streamfw."""
-    return any(base.__module__.startswith("streamfw") for base in type(source).__mro__)
+    return any(base.__module__.partition(".")[0] in _OWN_PACKAGES for base in type(source).__mro__)
 
 
 def with_source_advice(source: object, mistakes: Iterable[str]) -> list[str]:
