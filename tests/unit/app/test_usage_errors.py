@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 import uvicorn
 from fastapi import FastAPI
+from packaging.version import Version
 from starlette.requests import Request
 
 from streamfw import App
@@ -15,9 +16,16 @@ from streamfw.integrations.sync import SyncApp
 from streamfw.testing import SyncTestApp, TestApp
 
 
-def test_uvicorn_ends_before_it_listens():
-    with pytest.raises(RuntimeError, match=r"not a web application.*`streamfw run module:app`.*lifespan\(app\)"):
-        uvicorn.Config(App(), log_config=None, ws="none").load()
+async def test_an_app_under_uvicorn():
+    """From 0.59 on, uvicorn touches the app only in a request. The page on troubleshooting has that error."""
+    config = uvicorn.Config(App(), log_config=None, ws="none", proxy_headers=False)
+    if Version(uvicorn.__version__) < Version("0.59"):
+        with pytest.raises(RuntimeError, match=r"not a web application.*`streamfw run module:app`.*lifespan\(app\)"):
+            config.load()
+    else:
+        config.load()
+        with pytest.raises(TypeError, match="'App' object is not callable"):
+            await config.loaded_app({"type": "http"}, None, None)
 
 
 @pytest.mark.parametrize("given", [lambda app: lifespan, lambda app: app.running, App.running])
