@@ -2,8 +2,8 @@
 
 A `ReusedThread` borrows a thread with one `anyio.to_thread.run_sync`. An asyncio task, its *driver*, awaits that call.
 The thread runs call after call from a queue. When no call has come for `_LINGER_SECONDS`, it *gives up*: it returns,
-and anyio has the thread back. The thread holds a token of anyio's limiter all that time. So it is kept for reuse only
-while the limiter has a free token, which shows that no call waits for one.
+and anyio has the thread back. The thread holds a token of its pool all that time. So it is kept for reuse only while
+the pool has a free token, which shows that no call waits for one.
 
 A call may come just as the thread gives up. Both sides then try to take the thread's `_idle_lock`, and the first one
 decides. If the thread has won, the call gets a new `ReusedThread`, which waits until anyio has the old thread back. So
@@ -13,6 +13,7 @@ one worker needs only one thread, and only one of the connections that libraries
 from __future__ import annotations
 
 import asyncio
+import math
 import sys
 import threading
 from collections.abc import Callable
@@ -32,8 +33,10 @@ _Work: TypeAlias = Callable[[], None]
 class ReusedThreads:
     """The threads of one run of an app, at most `limit` at a time. Create it in the event loop."""
 
-    def __init__(self, limit: float) -> None:
-        self.limiter = CapacityLimiter(limit)
+    def __init__(self, limit: int) -> None:
+        # Not anyio's limiter: older versions also give a released token to a newcomer, and so exceed their limit.
+        self.tokens = asyncio.Semaphore(limit)
+        self.no_limit = CapacityLimiter(math.inf)  # in the place of anyio's default of 40 threads
         self.idle: list[ReusedThread] = []  # the threads that wait for a call, the most recently used last
         self.running: set[ReusedThread] = set()  # all threads that anyio has not got back yet
 
@@ -117,8 +120,9 @@ class ReusedThread:
         """Borrow a thread from anyio, and wait until `_serve` returns there."""
         if predecessor is not None:
             await asyncio.wait((predecessor.driver,))
-        # Without this option, anyio 4.17 ignores a cancellation until the call ends, and so the loop could not end.
-        await run_sync(self._serve, abandon_on_cancel=True, limiter=self._threads.limiter)
+        async with self._threads.tokens:
+            # Without this option, anyio 4.17 ignores a cancellation until the call ends, and so the loop could not end.
+            await run_sync(self._serve, abandon_on_cancel=True, limiter=self._threads.no_limit)
 
     def _serve(self) -> None:
         """Run calls until no further one comes. Runs in the thread."""
@@ -144,7 +148,7 @@ class ReusedThread:
             call_done.set_result(None)
             self._wake_waiter()
         # Without a free token, another call may be waiting for this thread's token.
-        if self._is_abandoned or self.driver.done() or not self._threads.limiter.available_tokens:
+        if self._is_abandoned or self.driver.done() or self._threads.tokens.locked():
             self.dismiss()
         else:
             self._threads.idle.append(self)

@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-import math
+import sys
 import threading
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -62,7 +62,7 @@ class ThreadRunner:
     def open(self) -> None:
         """Create the pools of threads. Call it in the event loop that uses them."""
         self._limited = ReusedThreads(self._limit)
-        self._unlimited = ReusedThreads(math.inf)
+        self._unlimited = ReusedThreads(sys.maxsize)
 
     async def close(self) -> None:
         """Give the idle threads back to anyio. Call it when the workers have ended."""

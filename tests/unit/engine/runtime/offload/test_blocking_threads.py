@@ -425,8 +425,7 @@ async def test_a_drain_calls_off_what_no_thread_has_begun() -> None:
     async with app.running():
         await app.publish("slow", Order(1))
         await eventually(runs.is_set)
-        taken = object()
-        threads._limited.limiter.acquire_on_behalf_of_nowait(taken)
+        await threads._limited.tokens.acquire()
         await app.publish("orders", Order(1))
         await eventually(lambda: pumps_of(app)[0].worker_pool.busy_workers == 1)
         asyncio.get_running_loop().call_later(0.5, go.set)
