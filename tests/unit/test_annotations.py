@@ -7,6 +7,7 @@ import sys
 import types
 from decimal import Decimal
 
+import msgspec
 import pytest
 
 from streamfw.asyncapi import document_of
@@ -173,7 +174,7 @@ def test_a_model_names_the_type_that_it_lacks_until_it_is_defined(load, codec, p
     }
     kind, value = bodies[place]
     decode = codec.decoder(kind)
-    with pytest.raises((TypeError, ValueError), match="name 'Decimal' is not defined"):
+    with pytest.raises((TypeError, ValueError, msgspec.ValidationError), match="name 'Decimal' is not defined"):
         decode(codec.encode(value))
     shop.Decimal = Decimal
     assert "Decimal('1')" in repr(decode(codec.encode(value)))
