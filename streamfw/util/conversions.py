@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from datetime import timedelta
 from enum import Enum
-from typing import TypeGuard, TypeVar, cast
+from typing import TypeVar, cast
 from uuid import UUID
 
 import msgspec
@@ -35,15 +35,11 @@ def unwrap_enum_fields(options: object, *fields: str) -> None:
         set_field(cast(msgspec.Struct, options), field, enum_value(getattr(options, field)))
 
 
-def _is_real_str(value: object) -> TypeGuard[str]:
-    """Return whether `value` is a `str`. `isinstance` also accepts a proxy, such as Django's `SimpleLazyObject`."""
-    return issubclass(type(value), str)
-
-
 def exact_text(value: T) -> T:
     """Return an enum's member, or a subclass of `str`, as a plain `str`."""
     value = enum_value(value)
-    if _is_real_str(value):
+    # Not `isinstance`, which also accepts a proxy of a `str`, such as Django's `SimpleLazyObject`.
+    if issubclass(type(value), str):
         return cast(T, str.__str__(value))  # `str(value)` would call the subclass's own `__str__`
     return value
 
@@ -53,7 +49,7 @@ def is_misformatted(value: object) -> bool:
 
     For example, a member of ``class Queues(str, Enum)`` is formatted as ``Queues.ORDERS``.
     """
-    return _is_real_str(value) and f"{value}" != str.__str__(value)
+    return issubclass(type(value), str) and f"{value}" != exact_text(value)
 
 
 def name_text(value: T) -> T:
