@@ -42,8 +42,8 @@ from streamfw.util.conversions import exact_text, is_misformatted, name_text
 from streamfw.util.functions import location_of
 from streamfw.vocabulary.declaration import DEFAULT_DEAD_LETTER, Declaration
 
-from .checks.source_advice import is_streamfw_object
 from .findings import Findings
+from .own_classes import is_streamfw_object
 
 T = TypeVar("T")
 

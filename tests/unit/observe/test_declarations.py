@@ -252,6 +252,8 @@ SPELLERS = (
     # Advice on what to install, import or write.
     *("config/brokers.py", "cli/commands.py"),
     *("engine/assembly/parameters/driver_types.py", "engine/assembly/checks/source_advice.py"),
+    # The list of our own packages.
+    "engine/assembly/own_classes.py",
     # What earlier releases have offered or stored.
     *("deprecated/", "engine/assembly/enum_names.py"),
 )

@@ -15,6 +15,7 @@ from typing import Final
 
 from streamfw.broker import Broker, Routed
 from streamfw.config.brokers import schemes
+from streamfw.engine.assembly.own_classes import is_streamfw_object
 from streamfw.util.functions import location_of
 from streamfw.util.wildcards import looks_like_pattern
 from streamfw.vocabulary.declaration import Declaration
@@ -36,10 +37,6 @@ _EQUIVALENTS: Final = {
     "PubSub": "{redis}.Channel",
     "Channel": "{redis}.Channel",
 }
-# Listed by name, because a third party's package may begin with "streamfw" too.
-_OWN_PACKAGES: Final = frozenset(
-    {"streamfw"} | {f"streamfw_{name}" for name in ("kafka", "mysql", "nats", "postgres", "rabbit", "redis", "sqlite")}
-)
 
 
 def wildcard_warnings(declaration: Declaration, broker: Broker) -> Iterator[str]:
@@ -110,11 +107,6 @@ def _has_wildcard(declaration: Declaration, broker: Broker) -> bool:
 def _wildcard_remedy(broker: Broker) -> str:
     pattern = f", or subscribe to {broker.pattern_example}" if broker.pattern_example else ""
     return f"put one @subscriber(..) above the handler for each queue{pattern}"
-
-
-def is_streamfw_object(source: object) -> bool:
-    """Return whether the class of `source`, or one of its bases, is from a package of streamfw."""
-    return any(base.__module__.partition(".")[0] in _OWN_PACKAGES for base in type(source).__mro__)
 
 
 def with_source_advice(source: object, mistakes: Iterable[str]) -> list[str]:
