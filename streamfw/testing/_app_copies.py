@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import copy
 from abc import ABC, abstractmethod
-from collections.abc import Coroutine, Mapping
+from collections.abc import Container, Coroutine, Iterable, Mapping
 from contextvars import Context
 from typing import Any, NamedTuple, TypeVar
 
@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from streamfw.app import App
 from streamfw.app.sandbox import Harness
 from streamfw.broker import Broker, Connection
+from streamfw.engine.publishing.path import PublishPath
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.outbox.outbox import Outbox
 
@@ -126,6 +127,15 @@ def _publishing_copy(app: App, name: str | None, replacements: Mapping[str, Host
     return app_copy
 
 
+def _restore_bindings(
+    earlier_bindings: Iterable[tuple[Publisher[Any], PublishPath | None]], copy_paths: Container[PublishPath | None]
+) -> None:
+    """Give each publisher its earlier path back, unless another app has bound it since the copy did."""
+    for publisher, earlier_path in earlier_bindings:
+        if publisher._publish_path in copy_paths:
+            publisher._publish_path = earlier_path
+
+
 class _CopyRun:
     """The task that runs one copy. `copy` is set while it runs."""
 
@@ -142,16 +152,18 @@ class _CopyRun:
         """Run the copy until `end`.
 
         The copy shares the app's `Publisher` objects, and its build binds them to its own brokers. So restore their
-        earlier bindings afterwards.
+        earlier bindings: afterwards, or at once if the host does not want them bound.
         """
-        publishers = [publisher for publisher in app._definition.publishers if isinstance(publisher, Publisher)]
-        earlier_paths = [publisher._publish_path for publisher in publishers]
+        earlier_bindings = [
+            (publisher, publisher._publish_path)
+            for publisher in app._definition.publishers
+            if isinstance(publisher, Publisher)
+        ]
         try:
             app_copy = host.make_copy(app)
             copy_paths = app_copy.build().publish_paths.values()
             if not host.binds_publishers:
-                for publisher, path in zip(publishers, earlier_paths, strict=True):
-                    publisher._publish_path = path
+                _restore_bindings(earlier_bindings, copy_paths)
             async with app_copy.running(on_failure=lambda error: None):
                 self.copy = app_copy
                 self.started.set_result(app_copy)
@@ -164,9 +176,7 @@ class _CopyRun:
         finally:
             self.copy = None
             self.started.cancel()
-        for publisher, path in zip(publishers, earlier_paths, strict=True):
-            if publisher._publish_path in copy_paths:
-                publisher._publish_path = path
+        _restore_bindings(earlier_bindings, copy_paths)
 
     async def end(self) -> None:
         await asyncio.wait([self.started])
