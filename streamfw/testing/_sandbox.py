@@ -15,8 +15,8 @@ The rules, with the class that implements each:
 - `_TestAppHost`: inside a test app, all apps publish to the test app's brokers. A message goes to the broker for the
   same database or server, and otherwise to the broker with the same name. A `TestApp` leaves alone a server that its
   own app does not name.
-- `_NamesakeHost`: outside Django's tests, a `TestApp` takes only the publishes of its namesakes. It takes none with
-  ``live=True``, or while the test blocks its event loop.
+- `_NamesakeHost`: outside Django's tests, a `TestApp` takes only the publishes of its namesakes. If several have that
+  name, the innermost one decides. It takes none with ``live=True``, or while the test blocks its event loop.
 - `_ProcessHost`: under Django's tests but outside a test app, a broker in one of Django's real databases is replaced by
   memory of the process, which nothing reads.
 - `_Sandbox.fake_brokers`: an app that the test runs itself has memory of its own in the place of such a broker.
@@ -33,7 +33,7 @@ import os
 import sys
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Mapping
-from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from functools import cache, partial
 from typing import Any, Final, TypeAlias, cast
 from weakref import WeakKeyDictionary
@@ -223,17 +223,24 @@ class _NamesakeHost(_TestAppHost):
 
     binds_publishers = False  # `path_of_publisher` decides at each publish, because the test's loop may be blocked
 
-    def __init__(self, app: App) -> None:
+    def __init__(self, app: App, is_live: bool) -> None:
         super().__init__(app, "memory")
+        self._is_live = is_live  # then the namesakes reach its real brokers by themselves
         self._is_blocked = threading.Event()  # set from a failed check of the event loop until the loop runs again
 
-    def takes_publishes_of(self, app: App) -> bool:
-        # A namesake has no handlers and does not run.
+    def is_namesake(self, app: App) -> bool:
+        """Return whether `app` has the name of the app under test, has no handlers, and does not run."""
         if app._definition.handlers or app._current_run is not None or app._is_test:
             return False
         settings, _ = app._read_settings()
-        is_namesake = settings.name == self._name and settings.name != Settings().name  # unnamed apps are unrelated
-        return is_namesake and settings.in_tests != "live" and super().takes_publishes_of(app)
+        return settings.name == self._name and settings.name != Settings().name  # unnamed apps are unrelated
+
+    def takes_publishes_of(self, app: App) -> bool:
+        """Return whether this host replaces a broker of the namesake `app`, and can be reached now."""
+        settings, _ = app._read_settings()
+        if self._is_live or settings.in_tests == "live":
+            return False
+        return super().takes_publishes_of(app) and self.is_reachable()
 
     def has_bound(self, publisher: Publisher[object]) -> bool:
         """Return whether the app under test uses this publisher too, so that it publishes here already."""
@@ -423,8 +430,8 @@ class _Sandbox:
 
     def _namesake_host_for(self, app: App) -> CopyHost | None:
         for host in reversed(self.namesake_hosts):
-            if host.takes_publishes_of(app):
-                return host if host.is_reachable() else None
+            if host.is_namesake(app):
+                return host if host.takes_publishes_of(app) else None
         return None
 
     def path_of_publisher(self, publisher: Publisher[object]) -> PublishPath | None:
@@ -537,10 +544,10 @@ async def host_other_apps(app: App, always: bool, is_live: bool) -> AsyncGenerat
     """Within the context, let other apps publish to the brokers of `app`, which runs in a test app.
 
     Under Django's tests, or if `always` is true, this applies to all apps. Otherwise it applies only to the namesakes
-    of `app`, and not even to them if the test app `is_live`, because they reach its real brokers by themselves.
+    of `app`, and not even to them if the test app `is_live`.
     """
     if not always and not under_django_tests():
-        async with nullcontext() if is_live else _hosting_namesakes(app):
+        async with _hosting_namesakes(app, is_live):
             yield
         return
     host = _TestAppHost(app, "memory" if always else "live")
@@ -558,9 +565,9 @@ async def host_other_apps(app: App, always: bool, is_live: bool) -> AsyncGenerat
 
 
 @asynccontextmanager
-async def _hosting_namesakes(app: App) -> AsyncGenerator[None, None]:
+async def _hosting_namesakes(app: App, is_live: bool) -> AsyncGenerator[None, None]:
     """Within the context, let the namesakes of `app` publish to its brokers."""
-    host = _NamesakeHost(app)
+    host = _NamesakeHost(app, is_live)
     hosts = sandbox().namesake_hosts
     hosts.append(host)
     SandboxState.host_count += 1

@@ -201,6 +201,15 @@ async def test_it_keeps_its_broker_under_a_live_test_app(worker, tmp_path, caplo
     assert "event loop is blocked" not in caplog.text
 
 
+async def test_it_keeps_its_broker_under_a_live_test_app_inside_another_test_app(worker, tmp_path):
+    outer = App(name="shop", broker=url_in(tmp_path))
+    with closing(SyncApp(App(name="shop", broker=url_in(tmp_path)))) as web:
+        async with TestApp(outer) as outer_tb, TestApp(worker, live=True) as tb:
+            await asyncio.to_thread(web.publish, "orders", 1)
+            assert outer_tb.published("orders") == []
+            await eventually(lambda: tb.received(ship))
+
+
 async def test_it_may_be_of_an_unhashable_class(worker, tmp_path):
     class Web(App):
         __hash__ = None
