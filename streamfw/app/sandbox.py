@@ -69,7 +69,7 @@ class Sandbox(Protocol):
 class SandboxState:
     """The state of the sandbox, as attributes that a publish can read without the cost of a call.
 
-    - `host_count`: the number of test apps that take the publishes of other apps.
+    - `host_count`: the number of test apps that decide where other apps publish.
     - `under_django_tests`: the last result of `under_django_tests`.
     - `override_count`: how often a test has changed the settings that all apps read.
     - `apps_with_publishers`: the apps that were given a `Publisher`, whose publishes bypass the methods of `App`.
@@ -82,7 +82,7 @@ class SandboxState:
 
 
 def current_sandbox() -> Sandbox | None:
-    """Return the sandbox if Django's tests run, or a test app takes the publishes of other apps."""
+    """Return the sandbox if Django's tests run, or a test app decides where other apps publish."""
     is_under_tests = under_django_tests()
     SandboxState.under_django_tests = is_under_tests
     if not is_under_tests and not SandboxState.host_count:

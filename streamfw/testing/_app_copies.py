@@ -14,8 +14,8 @@ import asyncio
 import copy
 from abc import ABC, abstractmethod
 from collections.abc import Container, Coroutine, Iterable, Mapping
-from contextvars import Context
-from typing import Any, NamedTuple, TypeVar
+from contextvars import Context, ContextVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
@@ -29,6 +29,8 @@ from streamfw.outbox.outbox import Outbox
 from ._databases import ConfiguredBroker, configured_brokers
 
 T = TypeVar("T")
+# Set in the task of a copy, from its build on: its run, and the copy.
+_CALLING_COPY: Final[ContextVar[tuple[_CopyRun, App] | None]] = ContextVar("streamfw_calling_copy", default=None)
 
 
 class HostedBroker(NamedTuple):
@@ -43,6 +45,21 @@ async def await_in_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, An
     if asyncio.get_running_loop() is loop:
         return await work
     return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, loop))
+
+
+def calling_copy_of(app: App) -> App | None:
+    """Return the copy of `app` whose own code is calling, or None.
+
+    A component may publish while its copy starts or stops. It must not ask a host, which would wait for that very
+    start, or start a second copy.
+    """
+    calling = _CALLING_COPY.get()
+    if calling is None:
+        return None
+    copy_run, app_copy = calling
+    if copy_run.app is app and not copy_run.task.done() and copy_run.task.get_loop() is asyncio._get_running_loop():
+        return app_copy
+    return None
 
 
 class CopyHost(ABC):
@@ -162,6 +179,7 @@ class _CopyRun:
         try:
             app_copy = host.make_copy(app)
             copy_paths = app_copy.build().publish_paths.values()
+            _CALLING_COPY.set((self, app_copy))
             if not host.binds_publishers:
                 _restore_bindings(earlier_bindings, copy_paths)
             async with app_copy.running(on_failure=lambda error: None):

@@ -52,7 +52,7 @@ from streamfw.jobs import Jobs
 from streamfw.memory.broker import MemoryBroker
 from streamfw.util.sync_bridge import run_in_loop, start_thread
 
-from ._app_copies import CopyHost, HostedBroker, await_in_loop
+from ._app_copies import CopyHost, HostedBroker, await_in_loop, calling_copy_of
 from ._app_overrides import ORIGINAL_BROKERS, broker_config_of
 from ._databases import ConfiguredBroker, configured_brokers, is_elsewhere
 from ._job_records import JobRecords
@@ -236,7 +236,7 @@ class _NamesakeHost(_TestAppHost):
         return settings.name == self._name and settings.name != Settings().name  # unnamed apps are unrelated
 
     def takes_publishes_of(self, app: App) -> bool:
-        """Return whether this host replaces a broker of the namesake `app`, and can be reached now."""
+        """Return whether this host replaces a broker of the namesake `app`. May wait, as `is_reachable` does."""
         settings, _ = app._read_settings()
         if self._is_live or settings.in_tests == "live":
             return False
@@ -320,6 +320,8 @@ class _Sandbox:
 
         `joins_transaction`: the publish is a part of the caller's transaction.
         """
+        if (app_copy := calling_copy_of(app)) is not None:
+            return app_copy._publish_path(broker, name)
         host = self._host_for(app, publishes_only=False)
         built = app._build_cache.built
         loop: asyncio.AbstractEventLoop | None
@@ -446,7 +448,7 @@ class _Sandbox:
         if any(app._current_run is not None for app in owners):
             return None
         for app in owners:
-            if self._namesake_host_for(app) is not None:
+            if calling_copy_of(app) is not None or self._namesake_host_for(app) is not None:
                 return self.path_for(app, publisher.broker, publisher.name, joins_transaction=False)
         return None
 
@@ -576,8 +578,10 @@ async def _hosting_namesakes(app: App, is_live: bool) -> AsyncGenerator[None, No
     try:
         yield
     finally:
-        SandboxState.host_count -= 1
         hosts.remove(host)
-        if not hosts:
-            Publisher._path_in_tests = None
-        await host.close()
+        try:
+            await host.close()  # the components of its copies may still publish
+        finally:
+            SandboxState.host_count -= 1
+            if not hosts:
+                Publisher._path_in_tests = None

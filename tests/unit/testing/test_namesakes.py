@@ -11,6 +11,7 @@ import pytest
 from fastapi import FastAPI
 
 from streamfw import App, Publisher, subscriber
+from streamfw.component import Component
 from streamfw.errors import NotRunning
 from streamfw.integrations.sync import SyncApp
 from streamfw.testing import TestApp
@@ -208,6 +209,35 @@ async def test_it_keeps_its_broker_under_a_live_test_app_inside_another_test_app
             await asyncio.to_thread(web.publish, "orders", 1)
             assert outer_tb.published("orders") == []
             await eventually(lambda: tb.received(ship))
+
+
+@pytest.mark.parametrize("then_runs", [False, True])
+@pytest.mark.parametrize("through", ["publisher", "app"])
+async def test_its_component_may_publish_when_it_begins_and_closes(worker, tmp_path, through, then_runs):
+    audit = Publisher("audit", allow_unroutable=True)
+
+    async def publish(event):
+        if through == "publisher":
+            await audit.publish(event)
+        else:
+            await web.publish("audit", event, allow_unroutable=True)
+        events.append(event)
+
+    class Audit(Component):
+        async def begin(self, app):
+            await publish("begin")
+
+        async def close(self):
+            await publish("close")
+
+    events = []
+    web = App(name="shop", broker=url_in(tmp_path), publishers=[audit], components=[Audit()])
+    async with asyncio.timeout(PATIENCE), TestApp(worker):
+        await web.publish("orders", 1)
+        if then_runs:
+            async with web.running():
+                pass
+    assert events == ["begin", "close"] * (2 if then_runs else 1)
 
 
 async def test_it_may_be_of_an_unhashable_class(worker, tmp_path):
