@@ -117,7 +117,7 @@ def raise_missing_attribute(app: object, name: str, caller: FrameType) -> object
     `caller` is the frame that reads it.
     """
     # Before 0.59, uvicorn reads `__call__` while it loads its application. It would ignore an AttributeError, and then
-    # listen. Later versions ask nothing, and an `App` must not be callable.
+    # listen. From 0.59 on it reads nothing, so only a callable `App` could warn, and that would break programs.
     if name == "__call__" and caller.f_globals.get("__name__") == "uvicorn.config":
         raise RuntimeError(NOT_A_WEB_APP)
     for names, remedy in _REMEDIES_BY_METHOD.items():

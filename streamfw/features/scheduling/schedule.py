@@ -44,6 +44,7 @@ def identity_of(name: str | None) -> str | None:
 
     Up to 0.9.0, such a schedule was stored under the printed name.
     """
+    # Not `is not None`: a false value, such as 0, means the function's name.
     if name and _IDENTITY.fullmatch(f"{name}"):
         return f"{name}"
     return exact_text(name)
