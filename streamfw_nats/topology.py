@@ -118,10 +118,25 @@ class Topology:
         if not await self._create_consumer(stream, PLACEHOLDER, {}):
             return False
         await jetstream.change(f"STREAM.UPDATE.{stream}", {**config, "subjects": [name]})
-        # A quicker process has already replaced the placeholder by groups, so ours is left over.
-        if await self.group_names(stream, name):
+        if await self._is_placeholder_left_over(stream, name):
             await jetstream.change(f"CONSUMER.DELETE.{stream}.{PLACEHOLDER}")
         return True
+
+    async def _is_placeholder_left_over(self, stream: str, name: str) -> bool:
+        """Return whether the placeholder was created again after a quicker process had replaced it by groups.
+
+        Such a placeholder is younger than a group. An older one must stay: the other first groups may still be missing,
+        and without it they would start behind the stored messages.
+        """
+        groups = await self.group_names(stream, name)
+        placeholder = await self._jetstream.consumer(stream, PLACEHOLDER) if groups else None
+        if placeholder is None or placeholder.created is None:
+            return False
+        for group in groups:
+            info = await self._jetstream.consumer(stream, durable_name_of(name, group))
+            if info is not None and info.created is not None and info.created < placeholder.created:
+                return True
+        return False
 
     async def _create_with_limit(self, config: dict[str, object], replicas: int, max_bytes: int) -> dict[str, object]:
         """Create a stream, of at most `max_bytes` bytes if the account requires a limit.

@@ -66,6 +66,54 @@ async def test_a_publish_is_kept_while_the_first_group_replaces_the_placeholder(
     await has_counted(own_nats, STREAM, GROUP, 2)
 
 
+FIRST_GROUPS = [Subscription("orders", "billing"), Subscription("orders", "shipping")]
+
+
+async def start_first_groups(server):
+    async with broker_of(server).connect() as connection:
+        await connection.expect(FIRST_GROUPS)
+
+
+async def publish_overtaken(server, monkeypatch, overtake):
+    """Publish the first message of a name. `overtake` runs when its stream exists, and its placeholder does not."""
+    create_consumer = Topology._create_consumer
+
+    async def create_late(*arguments):
+        monkeypatch.setattr(Topology, "_create_consumer", create_consumer)
+        await overtake()
+        return await create_consumer(*arguments)
+
+    monkeypatch.setattr(Topology, "_create_consumer", create_late)
+    async with broker_of(server).connect() as connection:
+        assert await connection.publish([outgoing("orders")]) == [None]
+
+
+async def test_an_overtaken_process_removes_the_placeholder_that_it_has_created_again(own_nats, monkeypatch):
+    await publish_overtaken(own_nats, monkeypatch, lambda: start_first_groups(own_nats))
+    assert sorted(own_nats.api(f"CONSUMER.NAMES.{STREAM}")["consumers"]) == ["orders==billing", "orders==shipping"]
+
+
+async def test_an_overtaken_process_leaves_the_placeholder_to_first_groups_that_are_incomplete(own_nats, monkeypatch):
+    create_consumer = Topology._create_consumer
+
+    async def create_one_group(topology, stream, durable, config):
+        if await topology.group_names(stream, "orders"):
+            raise ProcessLookupError
+        return await create_consumer(topology, stream, durable, config)
+
+    async def start_and_die():
+        with monkeypatch.context() as patch, pytest.raises(ProcessLookupError):
+            patch.setattr(Topology, "_create_consumer", create_one_group)
+            await start_first_groups(own_nats)
+
+    await publish_overtaken(own_nats, monkeypatch, start_and_die)
+    await start_first_groups(own_nats)
+    consumers = own_nats.api(f"CONSUMER.LIST.{STREAM}")["consumers"]
+    assert [consumer["config"]["deliver_policy"] for consumer in consumers] == ["all", "all"]
+    await has_counted(own_nats, STREAM, "orders==billing", 1)
+    await has_counted(own_nats, STREAM, "orders==shipping", 1)
+
+
 async def test_a_stream_that_loses_dead_letters_gets_a_warning(own_nats):
     create_shop(own_nats, "orders.*", retention="interest", max_age=3600 * 10**9)
     async with member_of(broker_of(own_nats)), broker_of(own_nats, declare="passive").connect() as connection:
