@@ -76,7 +76,7 @@ def readme(run: Run) -> str:
         f"The handler {_HANDLER}. streamfw gives it single messages, with `workers={AT_ONCE}` and "
         f"`prefetch={PREFETCH}`, on {run.loop}. In *exactly once*, it also inserts a row, with "
         f"`workers={TRANSACTIONS}` and the default prefetch. There, procrastinate may insert twice. "
-        "On Kafka, FastStream acknowledges first, and its batches tie with Quix Streams. "
+        "On Kafka, FastStream acknowledges single messages before it handles them. "
         f"The messages per second are those of one process. {AT_ONCE} workers cannot exceed {AT_ONCE / AWAITED:,.0f}, "
         f"and {TRANSACTIONS} cannot exceed {TRANSACTIONS / AWAITED:,.0f}."
     )
