@@ -3,6 +3,8 @@
 `make mutants` does not change SQL, so this is where a wrong condition shows. A row's body and id name its state.
 """
 
+import asyncio
+
 import pytest
 
 from streamfw.broker import Waiting
@@ -66,6 +68,7 @@ class Queue:
         await self.put("killed")
         if self.rows.form == "lease":  # a lock leaves no trace in its row
             await self.rows.lease_to_another("message_id = 'killed'", self.rows.past)
+        await asyncio.sleep(10 * BRIEFLY)  # a fast machine gets here before the brief delays have ended
 
     async def _end(self, delivery, outcome):
         if not (self.subscription.ordered_by and isinstance(outcome, Retry)):
