@@ -102,9 +102,10 @@ async def test_an_overtaken_process_leaves_the_placeholder_to_first_groups_that_
         return await create_consumer(topology, stream, durable, config)
 
     async def start_and_die():
-        with monkeypatch.context() as patch, pytest.raises(ProcessLookupError):
+        with monkeypatch.context() as patch:
             patch.setattr(Topology, "_create_consumer", create_one_group)
-            await start_first_groups(own_nats)
+            with pytest.raises(ProcessLookupError):
+                await start_first_groups(own_nats)
 
     await publish_overtaken(own_nats, monkeypatch, start_and_die)
     await start_first_groups(own_nats)
