@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final, cast
 
+from streamfw.brokerkit.keepalive import has_hung_up
 from streamfw.brokerkit.store.callers import Drivers, maybe_await
 from streamfw.contracts.store.sql import in_thread
 from streamfw.contracts.store.watch import StatementWatch
@@ -77,6 +78,12 @@ class LentLink:
     def in_transaction(self) -> bool:
         """See `Link.in_transaction`. mysqlclient does not report it, so it counts as being in a transaction."""
         return bool(getattr(self.driver, "server_status", 1) & 1)  # bit 0 is SERVER_STATUS_IN_TRANS
+
+    def has_hung_up(self) -> bool:
+        """Return whether the server has closed the socket, even if the driver has not noticed that."""
+        with suppress(Exception):  # the driver has closed the connection, which `is_broken` reports
+            return has_hung_up(descriptor_of(self.driver))
+        return False
 
     def report_waits(self, watch: StatementWatch) -> None:
         """Let `watch` see each wait for the server, also that of a statement that bypasses the ORM."""

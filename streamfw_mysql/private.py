@@ -69,8 +69,12 @@ def transport_of(driver: Any) -> asyncio.WriteTransport | None:
 
 
 def descriptor_of(driver: Any) -> int:
-    """Return the file descriptor of a blocking connection. mysqlclient has `fileno`, and PyMySQL has a
-    private socket.
-    """
-    descriptor: int = driver.fileno() if hasattr(driver, "fileno") else driver._sock.fileno()
+    """Return the file descriptor of an open connection."""
+    if hasattr(driver, "fileno"):  # mysqlclient
+        owner = driver
+    elif (transport := transport_of(driver)) is not None:
+        owner = transport.get_extra_info("socket")
+    else:  # PyMySQL
+        owner = driver._sock
+    descriptor: int = owner.fileno()
     return descriptor

@@ -422,6 +422,13 @@ class HandlerTransaction(LongTransaction):
         self._revoke_connection()
         await self.run(no_work, ("rollback to savepoint streamfw",))
 
+    def is_disconnected(self) -> bool:
+        """See `OpenTransaction.is_disconnected`."""
+        link = self._link
+        if isinstance(link, LentLink):
+            return link.is_broken or link.has_hung_up()
+        return link is not None and link.is_broken
+
     def was_ended(self) -> bool:
         """See `UnitOfWork.was_ended`."""
         return self._link is None or self._link.is_broken or self._error is not None

@@ -250,6 +250,10 @@ class SqliteTransaction:
         denied = not isinstance(error, BrokerError) and result_code(error.__cause__ or error) == sqlite3.SQLITE_AUTH
         return BrokerRefused(_COMMIT_FORBIDDEN) if denied else None
 
+    def is_disconnected(self) -> bool:
+        """Return False, because a file has no connection that could break."""
+        return False
+
     def was_ended(self) -> bool:
         """Return whether the transaction has ended early, by the handler or by SQLite itself, as on a full disk.
 

@@ -1,4 +1,4 @@
-"""TCP keepalive for every connection to a server.
+"""Finds dead connections: TCP keepalive for every connection to a server, and a check for a closed socket.
 
 A NAT or a load balancer forgets a connection that is idle for some minutes, and may tell neither end. The next command
 then waits for its timeout, and its outcome is unknown. Probes prevent that, and end a connection whose peer has gone.
@@ -7,6 +7,7 @@ then waits for its timeout, and its outcome is unknown. Probes prevent that, and
 from __future__ import annotations
 
 import asyncio
+import select
 import socket
 from contextlib import suppress
 from typing import Final
@@ -35,3 +36,15 @@ def keep_alive(transport: asyncio.BaseTransport) -> None:
         for name, value in _SOCKET_OPTIONS.items():
             if hasattr(socket, name):
                 sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+def has_hung_up(descriptor: int) -> bool:
+    """Return whether the other end has closed a socket. Nothing is read, so another thread may be using it.
+
+    This is for drivers that notice the end only at their next statement. On Windows, the result is always False.
+    """
+    if not hasattr(select, "poll"):
+        return False
+    poll = select.poll()
+    poll.register(descriptor, getattr(select, "POLLRDHUP", select.POLLHUP))  # the latter on macOS
+    return bool(poll.poll(0))

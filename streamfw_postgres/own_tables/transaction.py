@@ -15,6 +15,7 @@ from collections.abc import Sequence
 
 import asyncpg
 
+from streamfw.brokerkit.leases.lock_watch import LockWatch
 from streamfw.brokerkit.own_tables.rows import TableRow
 from streamfw.brokerkit.own_tables.source import RowSource
 from streamfw.errors import LeaseLost
@@ -34,6 +35,20 @@ class RowTransaction(SettlingTransaction[TableRow]):
     def __init__(self, host: SourceHost, source: RowSource, settling: SettleSql, rows: Sequence[TableRow]) -> None:
         super().__init__(source, host.pool, host.transaction_publisher(), rows)
         self._settling = settling
+        self._lock_watch = LockWatch(source, rows, self._is_disconnected)
+
+    def _is_disconnected(self) -> bool:
+        link = self.link
+        return link.is_closed() or (hasattr(link, "has_hung_up") and link.has_hung_up())  # a `PsycopgLink` has that
+
+    def _hand_over(self) -> None:
+        super()._hand_over()
+        if not self.terms.shared:
+            self._lock_watch.start()
+
+    async def _take_back(self) -> None:
+        self._lock_watch.stop()
+        await super()._take_back()
 
     def _lock_statement(self) -> str:
         """Mark the rows as being in this transaction, and return the statement that locks them."""

@@ -17,6 +17,7 @@ import psycopg
 from psycopg.pq import TransactionStatus
 from psycopg.rows import TupleRow, tuple_row
 
+from streamfw.brokerkit.keepalive import has_hung_up
 from streamfw.contracts.store.sql import in_thread
 from streamfw.contracts.store.watch import StatementWatch
 from streamfw_postgres.private import PSYCOPG, force_autocommit
@@ -92,6 +93,12 @@ class PsycopgLink:
     def is_closed(self) -> bool:
         """Return whether the connection has ended."""
         return self._is_terminated or self._driver.closed
+
+    def has_hung_up(self) -> bool:
+        """Return whether the server has closed the socket, which psycopg notices only at its next statement."""
+        with suppress(psycopg.Error):  # psycopg has closed the connection, which `is_closed` reports
+            return has_hung_up(self._driver.fileno())
+        return False
 
     def terminate(self) -> None:
         """Shut the socket down. Closing the connection would free it under a thread that still uses it."""

@@ -91,7 +91,9 @@ class Site:
             await worked_off(lambda: asyncio.to_thread(lambda: len(self.waiting("orders"))))
 
     @asynccontextmanager
-    async def subscriber(self, kind, work, own_engine=True, engine_options=None, **options):
+    async def subscriber(
+        self, kind, work, own_engine=True, engine_options=None, source="orders", driver=None, **options
+    ):
         """Yield a subscriber that calls ``await work(n, access)``, and the components that it needs."""
         alias, loop = alias_of(self.url) if kind == "django" else None, asyncio.get_running_loop()
 
@@ -108,12 +110,14 @@ class Site:
             return _finished(work(n, _Django(connections[alias], sold, loop)))
 
         handler = dict(zip(KINDS, (raw, async_session, session, django), strict=True))[kind]
-        subscriber("orders", **{"transactional": True, "backoff": AT_ONCE, **options})(handler)
+        subscriber(source, **{"transactional": True, "backoff": AT_ONCE, **options})(handler)
         if "session" not in kind or not own_engine:
             yield handler, [Database(alias)] if alias else []
             return
         blocking = kind == "session"
         url = self.engine_url(blocking)
+        if driver:
+            url = url.set(drivername=f"{self.name}+{driver}")
         engine = (create_engine if blocking else create_async_engine)(url, **engine_options or {})
         try:
             yield handler, [Sessions((sessionmaker if blocking else async_sessionmaker)(engine))]
@@ -130,6 +134,8 @@ def _finished(work):
 
 
 class _Raw:
+    is_blocking = False
+
     def __init__(self, db, sold, name=None):
         self.db, self.sold, self._name, self._savepoints = db, sold, name, 0
 
@@ -187,6 +193,8 @@ class _AsyncSession(_Raw):
 
 
 class _Blocking(_Raw):
+    is_blocking = True
+
     def __init__(self, db, sold, loop):
         self.db, self.sold, self._loop = db, sold, loop
 

@@ -500,6 +500,12 @@ class TableSource(Source, Generic[Row]):
         self._renewer.warn_if_late(self.subscription)
         self._renewer.lose_expired(self.pump)
 
+    def fall_back_on_leases(self, rows: Sequence[Row]) -> None:
+        """Treat rows as leased again, because the transaction that had locked them has lost its connection."""
+        self._table.log.warning("%r: the transaction of a running handler has lost its connection", self.subscription)
+        self.in_flight.locked_ids.difference_update([row.id for row in rows])
+        self._check_leases()
+
     def lose_all_rows(self) -> None:
         """Treat all rows in flight as lost, because whatever kept other processes from them has ended."""
         self.drop_lost(self.in_flight.lose_all())

@@ -81,6 +81,9 @@ class OpenTransaction(Protocol):
     def was_ended(self) -> bool:
         """See `UnitOfWork.was_ended`."""
 
+    def is_disconnected(self) -> bool:
+        """Return whether its connection is known to be lost, without a round trip."""
+
     def holds_write_lock(self, file: str) -> bool:
         """Return whether it holds the only write lock of the database in this file."""
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple, Self, TypeVar
 
+from streamfw.brokerkit.leases.lock_watch import LockWatch
 from streamfw.brokerkit.leases.source import SourceOwner
 from streamfw.brokerkit.own_tables.rows import TableRow
 from streamfw.brokerkit.own_tables.source import RowSource
@@ -146,6 +147,14 @@ class LeasedTransaction(SqlUnit):
         self._rows = deliveries
         self._unrenewed_rows: list[TableRow] = []  # their leases are not renewed while this transaction is open
         self._lost_rows: list[TableRow] = []  # they could not be locked, because their lease was lost
+        self._lock_watch: LockWatch[TableRow] | None = None
+
+    async def __aenter__(self) -> Self:
+        await super().__aenter__()
+        if self._unrenewed_rows:
+            self._lock_watch = LockWatch(self._source, self._unrenewed_rows, self.open.is_disconnected)
+            self._lock_watch.start()
+        return self
 
     def _suspend_renewals(self) -> None:
         """Stop renewing the leases of the rows until `_close`, because this transaction locks them."""
@@ -179,6 +188,8 @@ class LeasedTransaction(SqlUnit):
 
     async def _close(self) -> None:
         """Close the transaction, let the renewals go on, and report lost rows to the source."""
+        if self._lock_watch is not None:
+            self._lock_watch.stop()
         try:
             await super()._close()
         finally:
