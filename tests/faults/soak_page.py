@@ -61,12 +61,6 @@ process which handled the message was killed, was suspended or lost a lease at a
   It handled all messages, but its stop did not release all leases in time, and left them to expire.
 - A stop does not handle a log's message that is already waiting for its `limit=`. If the group stores only one
   position, as on a RabbitMQ stream or with `Wal`, the next process repeats the later messages that had finished.
-- On MySQL, a transactional handler keeps running after its connection has broken, until it next uses that connection.
-  Its lease is not renewed meanwhile, so another process can start the same message. Only one of them can commit.
-- A transaction that publishes to a new Postgres queue may still be open while an app creates the first groups. Then
-  only one of these groups gets the message. Run `streamfw create-groups` before the first publish.
-- On a NATS stream that you have created, processes that start together can make one of a subject's first groups skip
-  the stored messages. Run `streamfw create-groups` before the first start.
 
 {failures}
 """
