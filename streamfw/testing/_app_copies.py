@@ -31,6 +31,9 @@ from ._databases import ConfiguredBroker, configured_brokers
 T = TypeVar("T")
 # Set in the task of a copy, from its build on: its run, and the copy.
 _CALLING_COPY: Final[ContextVar[tuple[_CopyRun, App] | None]] = ContextVar("streamfw_calling_copy", default=None)
+# The copies of namesakes that start or stop just now, by the `id` of their app.
+_STARTING_COPIES: Final[dict[int, App]] = {}
+_STOPPING_COPIES: Final[dict[int, App]] = {}
 
 
 class HostedBroker(NamedTuple):
@@ -60,6 +63,21 @@ def calling_copy_of(app: App) -> App | None:
     if copy_run.app is app and not copy_run.task.done() and copy_run.task.get_loop() is asyncio._get_running_loop():
         return app_copy
     return None
+
+
+def starting_copy_of(app: App) -> App | None:
+    """Return the copy of the namesake `app` while it starts, or None.
+
+    A component may be waiting for a thread that publishes. `calling_copy_of` cannot tell, because a thread need not
+    have the component's context.
+    """
+    app_copy = _STARTING_COPIES.get(id(app))
+    return None if app_copy is None or app_copy._current_run is None else app_copy
+
+
+def stopping_copy_of(app: App) -> App | None:
+    """Return the copy of the namesake `app` while it stops, or None."""
+    return _STOPPING_COPIES.get(id(app))
 
 
 class CopyHost(ABC):
@@ -182,16 +200,22 @@ class _CopyRun:
             _CALLING_COPY.set((self, app_copy))
             if not host.binds_publishers:
                 _restore_bindings(earlier_bindings, copy_paths)
+                _STARTING_COPIES[id(app)] = app_copy
             async with app_copy.running(on_failure=lambda error: None):
                 self.copy = app_copy
+                _STARTING_COPIES.pop(id(app), None)
                 self.started.set_result(app_copy)
                 await self._stop.wait()
+                if not host.binds_publishers:
+                    _STOPPING_COPIES[id(app)] = app_copy
         except Exception as error:
             if self.started.done():
                 raise
             self.started.set_exception(error)
             return
         finally:
+            _STARTING_COPIES.pop(id(app), None)
+            _STOPPING_COPIES.pop(id(app), None)
             self.copy = None
             self.started.cancel()
         _restore_bindings(earlier_bindings, copy_paths)

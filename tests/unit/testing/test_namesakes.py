@@ -10,7 +10,7 @@ import httpx
 import pytest
 from fastapi import FastAPI
 
-from streamfw import App, Publisher, subscriber
+from streamfw import App, Publisher, SyncPublisher, subscriber
 from streamfw.component import Component
 from streamfw.errors import NotRunning
 from streamfw.integrations.sync import SyncApp
@@ -238,6 +238,38 @@ async def test_its_component_may_publish_when_it_begins_and_closes(worker, tmp_p
             async with web.running():
                 pass
     assert events == ["begin", "close"] * (2 if then_runs else 1)
+
+
+@pytest.mark.parametrize("moment", ["begin", "close"])
+@pytest.mark.parametrize("through", ["publisher", "app"])
+async def test_a_thread_of_its_component_may_publish_in_a_transaction(worker, tmp_path, through, moment):
+    orders = Publisher("orders")
+
+    def publish():
+        blocking = SyncPublisher(orders).publish if through == "publisher" else partial(SyncApp(web).publish, "orders")
+        with closing(sqlite3.connect(tmp_path / "shop.db")) as connection:
+            connection.execute("begin")
+            blocking(7, using=connection)
+            connection.commit()
+
+    async def publish_at(now):
+        if now == moment:
+            # Unlike `to_thread`, this passes no context to the thread.
+            await asyncio.wait_for(asyncio.get_running_loop().run_in_executor(None, publish), PATIENCE)
+
+    class Audit(Component):
+        async def begin(self, app):
+            await publish_at("begin")
+
+        async def close(self):
+            await publish_at("close")
+
+    web = App(name="shop", broker=url_in(tmp_path), publishers=[orders], components=[Audit()])
+    async with TestApp(worker) as tb:
+        await web.publish("orders", 1)
+        received = await in_test_app(tb)
+    assert sorted(received) == ([1, 7] if moment == "begin" else [1])
+    assert len(tb.published("orders")) + len(await on_real_broker(tmp_path)) == 2
 
 
 async def test_it_may_be_of_an_unhashable_class(worker, tmp_path):
