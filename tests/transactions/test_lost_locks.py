@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from streamfw import App, QueueTable, subscriber
+from streamfw.brokerkit.leases import renewal
 from streamfw.brokerkit.leases.term import term_of
 from tests.generated.guarantees.forms import TABLES
 from tests.helpers import PATIENCE, eventually
@@ -111,4 +112,35 @@ async def test_an_ordered_handler_is_cancelled_if_its_process_is_cut_off(site, t
         await eventually(lambda: "cancelled" in order.events)
         async with rival.running():
             await eventually(lambda: "taken over" in order.events)
+    assert site.sales() == []
+
+
+@cases(["mysql, standard, async session", "postgres, own, raw"], ["mysql, own, raw", "postgres, standard, raw"])
+async def test_a_handler_that_has_outlasted_its_lease_keeps_a_message_that_nobody_has_taken(
+    site, table, kind, monkeypatch
+):
+    """If it were cancelled, that would count as a crash, and a dead letter would not name the broken connection."""
+    monkeypatch.setattr(renewal, "_REPRIEVE_SECONDS", PATIENCE)
+    async with held_order(site, table, kind, lease=3) as (order, _):
+        await asyncio.sleep(term_of(3) + 0.5)
+        order.proxy.cut()
+        await asyncio.sleep(1)
+        assert order.events == ["begun"]
+        order.may_end.set()
+        await eventually(lambda: site.sales() == [1])
+    assert order.events == ["begun", "begun"]
+
+
+@cases(["mysql, standard, async session"], ["postgres, own, raw"])
+async def test_a_handler_that_has_outlasted_its_lease_is_cancelled_if_another_process_has_its_message(
+    site, table, kind, monkeypatch
+):
+    monkeypatch.setattr(renewal, "_REPRIEVE_SECONDS", 2 * PATIENCE)
+    async with held_order(site, table, kind, lease=3) as (order, rival), rival.running():
+        await asyncio.sleep(term_of(3) + 0.5)
+        await order.proxy.refuse()
+        order.proxy.cut()
+        await eventually(lambda: "taken over" in order.events)
+        await order.proxy.listen()
+        await eventually(lambda: "cancelled" in order.events)
     assert site.sales() == []

@@ -24,7 +24,7 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Sequence
-from typing import Generic
+from typing import Final, Generic
 
 from streamfw.broker import PumpControl
 from streamfw.brokerkit.trouble import Trouble
@@ -32,8 +32,11 @@ from streamfw.contracts.supervisor import StepResult, Supervisor
 from streamfw.errors import BrokerError
 
 from .heartbeat import keep_renewing
-from .rows import Claim, LeaseStatements, OpenRows, Row
+from .rows import Claim, LeaseStatements, OpenRows, Row, RowId
 from .term import RENEW_AFTER, VALID_FOR, grace_of, longest_silence, renewal_retry_delay
+
+_REPRIEVE_SECONDS: Final = 1.0  # see `Renewer.renew_unlocked`
+_RENEW_AGAIN_SECONDS: Final = 0.1  # between two renewals during a reprieve
 
 
 class OutageTracker:
@@ -110,6 +113,8 @@ class Renewer(Generic[Row]):
         self._valid_until = math.inf  # monotonic time until which the pump may start handlers without another check
         self._checked_at = time.monotonic()  # monotonic time of the last check of the leases
         self._renewal_sent_at = math.inf  # infinite while no renewal is under way
+        self._reprieved_ids: set[RowId] = set()  # see `renew_unlocked`
+        self._renew_now = asyncio.Event()
         self._tasks = Supervisor()  # replaced by `start`
 
     def start(self, owner: Supervisor) -> None:
@@ -117,12 +122,37 @@ class Renewer(Generic[Row]):
         self._check_leases()
         tasks = owner.child()
         self._tasks = tasks
-        keep_renewing(tasks, "leases", self._renew_and_schedule, self._lease, self.trouble)
+        keep_renewing(tasks, "leases", self._renew_and_schedule, self._lease, self.trouble, wake=self._renew_now)
         tasks.repeat("watching leases", self._watch_expiry, retry=renewal_retry_delay(self._lease))
 
     async def close(self) -> None:
         """Stop renewing."""
         await self._tasks.close()
+
+    def renew_unlocked(self, rows: Sequence[Row]) -> None:
+        """Renew at once the leases of rows whose transaction has lost its locks.
+
+        A lease may have ended while its row was locked. Such a row gets a short *reprieve*, in which it is not lost by
+        our clock, because the renewal succeeds unless another process has taken it. Otherwise every broken transaction
+        of a slow handler would count as a crash.
+        """
+        ids = {row.id for row in rows}
+        self._in_flight.locked_ids -= ids
+        self._renew_now.set()
+        overdue = self._in_flight.overdue(time.monotonic() + self._safety_margin)
+        if overdue_ids := ids & {row.id for row in overdue}:
+            self._reprieved_ids |= overdue_ids
+            self._tasks.spawn("renewing ended leases", self._run_reprieve(overdue_ids))
+        self._check_leases()
+
+    async def _run_reprieve(self, ids: set[RowId]) -> None:
+        """Keep renewing until the reprieve of these rows is over, because the server may be slow to unlock them."""
+        ends_at = time.monotonic() + _REPRIEVE_SECONDS
+        while time.monotonic() < ends_at:
+            await asyncio.sleep(_RENEW_AGAIN_SECONDS)
+            self._renew_now.set()
+        self._reprieved_ids -= ids
+        self._check_leases()
 
     def check_if_overdue(self) -> None:
         """Check the leases before a claim if no timer has, because the source was idle or the event loop blocked."""
@@ -160,7 +190,7 @@ class Renewer(Generic[Row]):
 
         During an outage, started rows without a lane stay in flight.
         """
-        overdue = self._in_flight.overdue(deadline)
+        overdue = [row for row in self._in_flight.overdue(deadline) if row.id not in self._reprieved_ids]
         self.expired_in_flight = []
         if overdue and (self.trouble.text or self._is_slow):  # renewals fail or hang: an outage
             unstarted = set(map(id, pump.not_yet_begun()))

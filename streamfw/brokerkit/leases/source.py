@@ -503,8 +503,7 @@ class TableSource(Source, Generic[Row]):
     def fall_back_on_leases(self, rows: Sequence[Row]) -> None:
         """Treat rows as leased again, because the transaction that had locked them has lost its connection."""
         self._table.log.warning("%r: the transaction of a running handler has lost its connection", self.subscription)
-        self.in_flight.locked_ids.difference_update([row.id for row in rows])
-        self._check_leases()
+        self._renewer.renew_unlocked(rows)
 
     def lose_all_rows(self) -> None:
         """Treat all rows in flight as lost, because whatever kept other processes from them has ended."""
