@@ -31,9 +31,8 @@ from ._databases import ConfiguredBroker, configured_brokers
 T = TypeVar("T")
 # Set in the task of a copy, from its build on: its run, and the copy.
 _CALLING_COPY: Final[ContextVar[tuple[_CopyRun, App] | None]] = ContextVar("streamfw_calling_copy", default=None)
-# The copies of namesakes that start or stop just now, by the `id` of their app.
-_STARTING_COPIES: Final[dict[int, App]] = {}
-_STOPPING_COPIES: Final[dict[int, App]] = {}
+# The copies of namesakes that start or stop just now, and their loops, by the `id` of their app.
+_BUSY_COPIES: Final[dict[int, tuple[App, asyncio.AbstractEventLoop]]] = {}
 
 
 class HostedBroker(NamedTuple):
@@ -65,19 +64,19 @@ def calling_copy_of(app: App) -> App | None:
     return None
 
 
-def starting_copy_of(app: App) -> App | None:
-    """Return the copy of the namesake `app` while it starts, or None.
+def busy_copy_of(app: App) -> App | None:
+    """Return the copy of the namesake `app` if it starts or stops in another thread than the caller's, or None.
 
-    A component may be waiting for a thread that publishes. `calling_copy_of` cannot tell, because a thread need not
-    have the component's context.
+    A component may be waiting for the caller. `calling_copy_of` cannot tell, because a thread need not have the
+    component's context.
     """
-    app_copy = _STARTING_COPIES.get(id(app))
-    return None if app_copy is None or app_copy._current_run is None else app_copy
-
-
-def stopping_copy_of(app: App) -> App | None:
-    """Return the copy of the namesake `app` while it stops, or None."""
-    return _STOPPING_COPIES.get(id(app))
+    busy = _BUSY_COPIES.get(id(app))
+    if busy is None:
+        return None
+    app_copy, loop = busy
+    if app_copy._current_run is None or loop is asyncio._get_running_loop():
+        return None
+    return app_copy
 
 
 class CopyHost(ABC):
@@ -200,22 +199,21 @@ class _CopyRun:
             _CALLING_COPY.set((self, app_copy))
             if not host.binds_publishers:
                 _restore_bindings(earlier_bindings, copy_paths)
-                _STARTING_COPIES[id(app)] = app_copy
+                _BUSY_COPIES[id(app)] = (app_copy, host.loop)
             async with app_copy.running(on_failure=lambda error: None):
                 self.copy = app_copy
-                _STARTING_COPIES.pop(id(app), None)
+                _BUSY_COPIES.pop(id(app), None)
                 self.started.set_result(app_copy)
                 await self._stop.wait()
                 if not host.binds_publishers:
-                    _STOPPING_COPIES[id(app)] = app_copy
+                    _BUSY_COPIES[id(app)] = (app_copy, host.loop)
         except Exception as error:
             if self.started.done():
                 raise
             self.started.set_exception(error)
             return
         finally:
-            _STARTING_COPIES.pop(id(app), None)
-            _STOPPING_COPIES.pop(id(app), None)
+            _BUSY_COPIES.pop(id(app), None)
             self.copy = None
             self.started.cancel()
         _restore_bindings(earlier_bindings, copy_paths)

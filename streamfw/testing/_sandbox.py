@@ -52,7 +52,7 @@ from streamfw.jobs import Jobs
 from streamfw.memory.broker import MemoryBroker
 from streamfw.util.sync_bridge import run_in_loop, start_thread
 
-from ._app_copies import CopyHost, HostedBroker, await_in_loop, calling_copy_of, starting_copy_of, stopping_copy_of
+from ._app_copies import CopyHost, HostedBroker, await_in_loop, busy_copy_of, calling_copy_of
 from ._app_overrides import ORIGINAL_BROKERS, broker_config_of
 from ._databases import ConfiguredBroker, configured_brokers, is_elsewhere
 from ._job_records import JobRecords
@@ -320,9 +320,9 @@ class _Sandbox:
 
         `joins_transaction`: the publish is a part of the caller's transaction.
         """
-        app_copy = calling_copy_of(app) or stopping_copy_of(app)
-        if app_copy is None and joins_transaction:  # it needs no finished start, which may be waiting for it
-            app_copy = starting_copy_of(app)
+        app_copy = calling_copy_of(app)
+        if app_copy is None and joins_transaction:  # such a publish needs neither the copy's loop nor a finished start
+            app_copy = busy_copy_of(app)
         if app_copy is not None:
             return app_copy._publish_path(broker, name)
         host = self._host_for(app, publishes_only=False)
@@ -353,11 +353,13 @@ class _Sandbox:
         """Return the running copy of `app` on which a blocking call is made, or None to make the call on
         `app` itself.
         """
+        if (app_copy := busy_copy_of(app)) is not None:
+            return app_copy
         host = self._host_for(app, publishes_only)
         if host is None:
             self._guard_caller_transactions(app)
             return None
-        return host.running_copy(app) or starting_copy_of(app) or run_in_loop(host.loop, host.copy_of(app))
+        return host.running_copy(app) or run_in_loop(host.loop, host.copy_of(app))
 
     def broker_for(self, app: App, name: str, named: ConfiguredBroker) -> Broker:
         """Return the connected broker that now takes the messages for the replaced broker `name` of `app`.
@@ -451,11 +453,7 @@ class _Sandbox:
         if any(app._current_run is not None for app in owners):
             return None
         for app in owners:
-            if (app_copy := calling_copy_of(app) or stopping_copy_of(app)) is not None:
-                return app_copy._publish_path(publisher.broker, publisher.name)
-            # A task in the test's own loop can wait for the start. A thread may be what the start waits for.
-            is_in_thread = all(host.loop is not asyncio._get_running_loop() for host in self.namesake_hosts)
-            if is_in_thread and (app_copy := starting_copy_of(app)) is not None:
+            if (app_copy := calling_copy_of(app) or busy_copy_of(app)) is not None:
                 return app_copy._publish_path(publisher.broker, publisher.name)
             if self._namesake_host_for(app) is not None:
                 return self.path_for(app, publisher.broker, publisher.name, joins_transaction=False)

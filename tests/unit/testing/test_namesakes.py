@@ -244,6 +244,7 @@ async def test_its_component_may_publish_when_it_begins_and_closes(worker, tmp_p
 @pytest.mark.parametrize("through", ["publisher", "app"])
 async def test_a_thread_of_its_component_may_publish_in_a_transaction(worker, tmp_path, through, moment):
     orders = Publisher("orders")
+    events = []
 
     def publish():
         blocking = SyncPublisher(orders).publish if through == "publisher" else partial(SyncApp(web).publish, "orders")
@@ -253,6 +254,7 @@ async def test_a_thread_of_its_component_may_publish_in_a_transaction(worker, tm
             connection.commit()
 
     async def publish_at(now):
+        events.append(now)
         if now == moment:
             # Unlike `to_thread`, this passes no context to the thread.
             await asyncio.wait_for(asyncio.get_running_loop().run_in_executor(None, publish), PATIENCE)
@@ -267,9 +269,12 @@ async def test_a_thread_of_its_component_may_publish_in_a_transaction(worker, tm
     web = App(name="shop", broker=url_in(tmp_path), publishers=[orders], components=[Audit()])
     async with TestApp(worker) as tb:
         await web.publish("orders", 1)
-        received = await in_test_app(tb)
-    assert sorted(received) == ([1, 7] if moment == "begin" else [1])
-    assert len(tb.published("orders")) + len(await on_real_broker(tmp_path)) == 2
+        async with web.running():  # stops the copy first
+            pass
+    assert events == ["begin", "close", "begin", "close"]
+    # One message is the test's, one the copy's, and one that of the app itself.
+    assert len(tb.published("orders")) == 2
+    assert await on_real_broker(tmp_path) == [7]
 
 
 async def test_it_may_be_of_an_unhashable_class(worker, tmp_path):
