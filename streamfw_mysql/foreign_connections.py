@@ -81,6 +81,9 @@ class LentLink:
 
     def has_hung_up(self) -> bool:
         """Return whether the server has closed the socket, even if the driver has not noticed that."""
+        transport = transport_of(self.driver)
+        if transport is not None and transport.is_closing():  # after a reset, the event loop has closed the socket
+            return True
         with suppress(Exception):  # the driver has closed the connection, which `is_broken` reports
             return has_hung_up(descriptor_of(self.driver))
         return False

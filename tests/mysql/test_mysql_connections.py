@@ -4,6 +4,7 @@ import asyncio
 import socket
 import ssl
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,6 +14,7 @@ from streamfw.brokerkit import ended
 from streamfw.errors import BrokerRefused, BrokerUnavailable, TooLarge, Unavailable
 from streamfw.message import Outgoing
 from streamfw_mysql import MySqlBroker, Queue, QueueTable, migrate
+from streamfw_mysql.foreign_connections import LentLink
 from streamfw_mysql.login import Login
 from streamfw_mysql.settings import parse_settings
 from tests.helpers import eventually
@@ -128,6 +130,19 @@ async def test_keepalive_reaches_the_socket(url):
     enabled = own.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
     link.abort()
     assert enabled
+
+
+async def test_a_lent_connection_has_hung_up_after_a_reset(mysql):
+    """asyncio closes the socket after a reset, but aiomysql still calls its connection open."""
+    async with Proxy.to_tcp("127.0.0.1", mysql.port) as proxy:
+        reader, writer = await asyncio.open_connection(proxy.host, proxy.port)
+        await reader.read(1)
+        link = LentLink(SimpleNamespace(_writer=writer, closed=False), timeout=1)
+        assert not link.has_hung_up()
+        proxy.cut()
+        with pytest.raises(ConnectionResetError):
+            await writer.wait_closed()
+        assert link.has_hung_up()
 
 
 async def test_a_silent_server_ends_a_statement(mysql):
