@@ -53,6 +53,8 @@ process which handled the message was killed, was suspended or lost a lease at a
 - A [cluster](../../brokers/nats.md#clusters) of NATS 2.9.10 can stall after a node is killed, or stop
   counting messages that a group has not handled. It has also repeated messages outside the time that the suite allows
   for a killed node. The causes are unknown. Use NATS 2.15.
+- On Postgres, a publish under repeatable read can [register its queue twice](../../brokers/postgres.md#publishing). No
+  suite has this case.
 - A start that reads the write-ahead log hung once after it was cancelled, on the lowest allowed versions of our
   dependencies. The cause is unknown.
 - On an overloaded machine, a random service can lose a lease of 3 s and repeat its messages, which fails its round.
