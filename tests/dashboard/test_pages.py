@@ -20,7 +20,7 @@ from streamfw.errors import CommandError, ConfigError
 from streamfw.memory import MemoryBroker
 from streamfw.observe.depths import Depth
 from streamfw.observe.diagnosis import STATES, Diagnosis
-from streamfw.observe.findings import WORDS
+from streamfw.observe.findings import WORDS, no_group_finding
 from streamfw.observe.health import AppHealth
 from streamfw.observe.http.activity import Activity, SubscriberActivity
 from streamfw.observe.http.reports import Report
@@ -65,6 +65,13 @@ def watcher_of(*readings):
 def test_a_problem_has_its_reason(readings, title, reason):
     (found,) = problems_after(*readings)
     assert title in found and reason in found
+
+
+def test_no_purge_is_advised_for_a_name_that_has_a_group():
+    """`purge` would discard the messages of that group, and not those that no group reads."""
+    queue = Depth(broker="memory://", name="orders", group="", dead_letters=False, waiting=1)
+    finding = no_group_finding(queue, ["orders"], can_discard=True)
+    assert "purge" not in finding.reason and "meant" not in finding.reason
 
 
 @pytest.mark.parametrize("state", STATES)
