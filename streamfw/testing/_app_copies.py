@@ -64,17 +64,20 @@ def calling_copy_of(app: App) -> App | None:
     return None
 
 
-def busy_copy_of(app: App) -> App | None:
-    """Return the copy of the namesake `app` if it starts or stops in another thread than the caller's, or None.
+def busy_copy_of(app: App, needs_its_loop: bool = False) -> App | None:
+    """Return the copy of the namesake `app` while its components begin or it stops, or None.
 
-    A component may be waiting for the caller. `calling_copy_of` cannot tell, because a thread need not have the
-    component's context.
+    A component may be waiting for the caller. `calling_copy_of` cannot tell, because a thread, or a task that a thread
+    has started, need not have the component's context. With `needs_its_loop`, a caller in another loop gets None.
     """
     busy = _BUSY_COPIES.get(id(app))
     if busy is None:
         return None
     app_copy, loop = busy
-    if app_copy._current_run is None or loop is asyncio._get_running_loop():
+    run = app_copy._current_run
+    if run is None or not run.components.has_begun:
+        return None
+    if needs_its_loop and loop is not asyncio._get_running_loop():
         return None
     return app_copy
 

@@ -320,9 +320,8 @@ class _Sandbox:
 
         `joins_transaction`: the publish is a part of the caller's transaction.
         """
-        app_copy = calling_copy_of(app)
-        if app_copy is None and joins_transaction:  # such a publish needs neither the copy's loop nor a finished start
-            app_copy = busy_copy_of(app)
+        # A publish in the caller's transaction may run in any loop, because it uses the caller's connection.
+        app_copy = calling_copy_of(app) or busy_copy_of(app, needs_its_loop=not joins_transaction)
         if app_copy is not None:
             return app_copy._publish_path(broker, name)
         host = self._host_for(app, publishes_only=False)

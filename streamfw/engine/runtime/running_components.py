@@ -23,6 +23,7 @@ class RunningComponents:
     def __init__(self, components: Sequence[Component], on_failure: Callable[[BaseException], None]) -> None:
         self._components = components
         self._on_failure = on_failure
+        self.has_begun = False  # whether `begin` of any component was called
         self._opened: list[Component] = []
         self._tasks: dict[asyncio.Task[None], Component] = {}  # the tasks of `Component.run`
         # Runs those tasks. It is not a component's own supervisor, because a component may also run in another app.
@@ -30,6 +31,7 @@ class RunningComponents:
 
     async def open(self, component: Component, app: RunningApp) -> None:
         """Call `Component.begin`. If that fails, close what the component has opened so far, and raise the error."""
+        self.has_begun = True
         component.stopping = False
         try:
             await component.begin(app)

@@ -277,6 +277,51 @@ async def test_a_thread_of_its_component_may_publish_in_a_transaction(worker, tm
     assert await on_real_broker(tmp_path) == [7]
 
 
+@pytest.mark.parametrize("moment", ["begin", "close"])
+@pytest.mark.parametrize("through", ["publisher", "app"])
+async def test_a_thread_of_its_component_may_hand_a_publish_to_the_loop(worker, tmp_path, through, moment):
+    orders = Publisher("orders")
+
+    def publish(loop):
+        publishing = orders.publish(7) if through == "publisher" else web.publish("orders", 7)
+        asyncio.run_coroutine_threadsafe(publishing, loop).result(PATIENCE)
+
+    async def publish_at(now):
+        if now == moment:
+            loop = asyncio.get_running_loop()
+            await loop.run_in_executor(None, publish, loop)
+
+    class Audit(Component):
+        async def begin(self, app):
+            await publish_at("begin")
+
+        async def close(self):
+            await publish_at("close")
+
+    web = App(name="shop", broker=url_in(tmp_path), publishers=[orders], components=[Audit()])
+    async with TestApp(worker) as tb:
+        await web.publish("orders", 1)
+    assert len(tb.published("orders")) == 2
+
+
+async def test_publishes_that_begin_together_wait_for_its_components(worker, tmp_path):
+    events = []
+
+    class Slow(Component):
+        async def begin(self, app):
+            await asyncio.sleep(0.01)
+            events.append("begun")
+
+    async def publish():
+        await web.publish("orders", 1)
+        events.append("published")
+
+    web = App(name="shop", broker=url_in(tmp_path), components=[Slow()])
+    async with TestApp(worker):
+        await asyncio.gather(publish(), publish())
+    assert events == ["begun", "published", "published"]
+
+
 async def test_it_may_be_of_an_unhashable_class(worker, tmp_path):
     class Web(App):
         __hash__ = None
