@@ -221,7 +221,10 @@ class DedicatedConnection:
 
 
 class PinnedConnection(DedicatedConnection):
-    """Uses one session that belongs to the caller, and never another one."""
+    """Uses one session that belongs to the caller, and never another one.
+
+    A pool takes a lost session back by itself. Any method of that session then raises asyncpg's `InterfaceError`.
+    """
 
     __slots__ = ()
 
@@ -235,8 +238,23 @@ class PinnedConnection(DedicatedConnection):
     async def _call(self, work: Callable[[asyncpg.Connection], Awaitable[T]], timeout: float | None) -> T:
         try:
             return await super()._call(work, timeout)
-        except asyncpg.InterfaceError as error:  # a pool has reclaimed its lost connection
-            raise Cut(f"Postgres: {self._name}: the connection was lost") from error
+        except asyncpg.InterfaceError as error:
+            raise self._lost() from error
+
+    async def connect(self) -> None:
+        """Raise `BrokerError` if the session is lost."""
+        try:
+            await super().connect()
+        except asyncpg.InterfaceError as error:
+            raise self._lost() from error
+
+    def terminate(self) -> None:
+        """End the session, unless it is lost already."""
+        with suppress(asyncpg.InterfaceError):
+            super().terminate()
+
+    def _lost(self) -> Cut:
+        return Cut(f"Postgres: {self._name}: the connection was lost")
 
     async def close(self, seconds: float = 2.0) -> None:
         """Stop using the session. It is ended only if a statement is running."""
