@@ -150,6 +150,9 @@ class _Causes:
         until = later.at if later is not None else owner.at
         found = [fate for fate in self._fates[owner.process] if owner.at < fate.at < until]
         found += [fate for fate in self._of_server if fate.at < until and owner.at < fate.until + self._session]
+        # It may have been taken for dead, and killed only later, before the partition had a new owner.
+        fenced_at = self._log.fenced.get(owner.name, until)
+        found = [fate for fate in found if fate.at < fenced_at] or found
         return found[-1] if found else None
 
     def cause(self, owner: Owner, offset: int) -> Cause:

@@ -153,6 +153,12 @@ def test_the_oracle_bounds_what_a_kill_repeats(tmp_path: Path) -> None:
     assert [(cost.repeated, cost.most) for cost in found.kills] == [(3, 0)]
 
 
+def test_a_kill_does_not_explain_the_repeats_of_a_partition_that_was_lost_before(tmp_path: Path) -> None:
+    fates = [Fate(60, "stop", "one"), Fate(80, "kill", "one")]
+    found = judged(tmp_path, [*FIRST, LATE, COMMIT[0], "E 70 one.1 fenced"], SECOND_OWNER, *fates)
+    assert found.duplicates == {"stop": 1}
+
+
 def test_the_oracle_sees_a_key_out_of_order(tmp_path: Path) -> None:
     lines = ["P 0 1 0 0 one.1", "H 10 30 0 0 0 one.1 0", "H 20 40 2 0 2 one.1 0", "H 50 60 1 0 1 one.1 0"]
     (tmp_path / "one.log").write_text("\n".join(lines) + "\n")
