@@ -77,6 +77,24 @@ def settles_in_its_transaction(case):
     return case.transaction == "own" and case.in_sql and case.source != "wal" and case.queue != "shared"
 
 
+def gives_way_to_a_duplicate(case, ledger, item, other):
+    """unique-messages.md: a lost advisory lock leaves no trace, so `other` seems to wait although it was handled.
+
+    The unique `item` then gives way to it, and the inbox skips it.
+    """
+    if case.source != "advisory" or case.inbox == "none" or settles_in_its_transaction(case):
+        return False
+    begun = ledger.by_item("begin").get(other)
+    handled = ledger.by_item("handled").get(other)
+    if not begun or not handled or other.number > item.number:
+        return False
+    published = ledger.by_item("committing")[item][0]
+    return any(
+        moment.hits(begun[-1]) and moment.since < handled[-1].place and published.place < moment.until
+        for moment in moments(case, ledger)
+    )
+
+
 def was_rolled_back(ledger, item, run):
     """databases/transactions.md: this success was undone before the item's next one."""
     undone = ledger.by_item("rolled back", run.group).get(item)

@@ -12,6 +12,7 @@ from .cases import HALF_BROKEN
 from .excuses import (
     ends_late,
     ends_of_calls,
+    gives_way_to_a_duplicate,
     may_be_interrupted,
     moments,
     original_may_be_lost,
@@ -62,7 +63,8 @@ def missing(case, ledger, group, kind="handled"):
         if other.key != item.key or group == OTHER_GROUP:
             return False
         if case.publisher == "unique":
-            return other in begun and begun[other][-1].place > committing[item][0].place
+            began_later = other in begun and begun[other][-1].place > committing[item][0].place
+            return began_later or (group == MAIN_GROUP and gives_way_to_a_duplicate(case, ledger, item, other))
         return case.publisher == "replace" and other.number > item.number
 
     def is_owed(item):

@@ -33,6 +33,7 @@ def together(*items):
 
 SETTLED, KILL = fact("settling") + fact("settled"), fact("killed", replica="victim")
 KILLED = sent(A) + ran(A, replica="victim") + KILL + ran(A, call="again")
+UNIQUE_AFTER_KILL = sent(A) + ran(A, replica="victim") + KILL + sent(B)
 LAPSED = fact("log", text="the lease of 1 messages in work has ended", count=30, replica="one")
 STALLED = fact("stalled", count=2000)
 OUTAGE, BLIP = (fact("away", text=how) + fact("health", count=503) + fact("back") for how in ("outage", "blip"))
@@ -83,6 +84,9 @@ LEDGERS = [  # the rule that breaks (0: none; or the end of an app), the case, t
     (1, "neighbours=group", sent(A, B) + ran(A, B) + ran(A, group=LATE)),
     (1, "transaction=store", sent(A) + ran(A)),
     (1, "publisher=unique", sent(A) + ran(A) + sent(B)),
+    (0, "publisher=unique source=advisory inbox=done event=kill", UNIQUE_AFTER_KILL),
+    (1, "publisher=unique source=advisory event=kill", UNIQUE_AFTER_KILL),
+    (1, "publisher=unique source=lease inbox=done event=kill", UNIQUE_AFTER_KILL),
     (1, "publisher=replace", sent(A, B) + ran(A)),
     (2, "", fact("undone", A) + ran(A)),
     (2, "neighbours=app", sent(FOREIGN) + ran(FOREIGN) + ran(FOREIGN, group=OTHER_GROUP)),
