@@ -89,6 +89,9 @@ def gives_way_to_a_duplicate(case, ledger, item, other):
     if not begun or not handled or other.number > item.number:
         return False
     published = ledger.by_item("committing")[item][0]
+    for newer, calls in ledger.by_item("begin").items():
+        if newer.key == other.key and newer.number > other.number and calls[0].place < published.place:
+            return False  # `other` has left the queue
     return any(
         moment.hits(begun[-1]) and moment.since < handled[-1].place and published.place < moment.until
         for moment in moments(case, ledger)

@@ -85,6 +85,7 @@ LEDGERS = [  # the rule that breaks (0: none; or the end of an app), the case, t
     (1, "transaction=store", sent(A) + ran(A)),
     (1, "publisher=unique", sent(A) + ran(A) + sent(B)),
     (0, "publisher=unique source=advisory inbox=done event=kill", UNIQUE_AFTER_KILL),
+    (1, "publisher=unique source=advisory inbox=done event=kill", UNIQUE_AFTER_KILL + ran(B) + sent(Item("a", 3))),
     (1, "publisher=unique source=advisory event=kill", UNIQUE_AFTER_KILL),
     (1, "publisher=unique source=lease inbox=done event=kill", UNIQUE_AFTER_KILL),
     (1, "publisher=replace", sent(A, B) + ran(A)),
