@@ -108,9 +108,10 @@ def no_group_finding(
             f"wildcards. Subscribe to {queue.name} itself."
         )
         return Finding("no group", f"No group reads {queue.name}", reason)
-    reason = f"{_describe_backlog(queue)} Its subscriber has never run, or the name is misspelt."
     if queue.name in read_names:  # `purge` would discard the messages of its groups
+        reason = f"{_describe_backlog(queue)} This name has groups, but they do not get these messages."
         return Finding("no group", f"No group reads {queue.name}", reason)
+    reason = f"{_describe_backlog(queue)} Its subscriber has never run, or the name is misspelt."
     if similar_names := difflib.get_close_matches(queue.name, read_names, n=1):
         reason += f" Is {similar_names[0]} meant?"
     if can_discard:
