@@ -89,13 +89,22 @@ def gives_way_to_a_duplicate(case, ledger, item, other):
     if not begun or not handled or other.number > item.number:
         return False
     published = ledger.by_item("committing")[item][0]
-    for newer, calls in ledger.by_item("begin").items():
-        if newer.key == other.key and newer.number > other.number and calls[0].place < published.place:
-            return False  # `other` has left the queue
-    return any(
-        moment.hits(begun[-1]) and moment.since < handled[-1].place and published.place < moment.until
-        for moment in moments(case, ledger)
-    )
+    for moment in moments(case, ledger):
+        is_back_in_queue = moment.hits(begun[-1]) and moment.since < handled[-1].place
+        if is_back_in_queue and published.place < moment.until and not _key_moved_on(ledger, item, moment):
+            return True
+    return False
+
+
+def _key_moved_on(ledger, item, moment):
+    """Return whether a message of the item's key was published after `moment`, and began before the item's publish."""
+    committing = ledger.by_item("committing")
+    for earlier, calls in ledger.by_item("begin", MAIN_GROUP).items():
+        if earlier.key != item.key or earlier not in committing:
+            continue
+        if moment.at < committing[earlier][0].place and calls[0].place < committing[item][0].place:
+            return True
+    return False
 
 
 def was_rolled_back(ledger, item, run):

@@ -33,7 +33,9 @@ def together(*items):
 
 SETTLED, KILL = fact("settling") + fact("settled"), fact("killed", replica="victim")
 KILLED = sent(A) + ran(A, replica="victim") + KILL + ran(A, call="again")
-UNIQUE_AFTER_KILL = sent(A) + ran(A, replica="victim") + KILL + sent(B)
+ADVISORY = "publisher=unique source=advisory inbox=done event=kill"
+ON_VICTIM, THIRD, TWIN = sent(A) + ran(A, replica="victim"), Item("a", 3), Item("a", 2, OTHER_GROUP)
+UNIQUE_AFTER_KILL = ON_VICTIM + KILL + sent(B)
 LAPSED = fact("log", text="the lease of 1 messages in work has ended", count=30, replica="one")
 STALLED = fact("stalled", count=2000)
 OUTAGE, BLIP = (fact("away", text=how) + fact("health", count=503) + fact("back") for how in ("outage", "blip"))
@@ -84,8 +86,12 @@ LEDGERS = [  # the rule that breaks (0: none; or the end of an app), the case, t
     (1, "neighbours=group", sent(A, B) + ran(A, B) + ran(A, group=LATE)),
     (1, "transaction=store", sent(A) + ran(A)),
     (1, "publisher=unique", sent(A) + ran(A) + sent(B)),
-    (0, "publisher=unique source=advisory inbox=done event=kill", UNIQUE_AFTER_KILL),
-    (1, "publisher=unique source=advisory inbox=done event=kill", UNIQUE_AFTER_KILL + ran(B) + sent(Item("a", 3))),
+    (0, ADVISORY, UNIQUE_AFTER_KILL),
+    (1, ADVISORY, UNIQUE_AFTER_KILL + ran(B) + sent(THIRD)),
+    (0, ADVISORY, UNIQUE_AFTER_KILL + sent(THIRD) + ran(THIRD)),
+    (0, ADVISORY, ON_VICTIM + KILL + sent(C) + ran(C) + sent(B)),
+    (0, ADVISORY, ON_VICTIM + sent(B) + ran(B) + KILL + sent(THIRD)),
+    (0, f"{ADVISORY} neighbours=app", UNIQUE_AFTER_KILL + sent(TWIN) + ran(TWIN, group=OTHER_GROUP) + sent(THIRD)),
     (1, "publisher=unique source=advisory event=kill", UNIQUE_AFTER_KILL),
     (1, "publisher=unique source=lease inbox=done event=kill", UNIQUE_AFTER_KILL),
     (1, "publisher=replace", sent(A, B) + ran(A)),
