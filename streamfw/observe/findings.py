@@ -109,7 +109,10 @@ def no_group_finding(
         )
         return Finding("no group", f"No group reads {queue.name}", reason)
     if queue.name in read_names:  # `purge` would discard the messages of its groups
-        reason = f"{_describe_backlog(queue)} This name has groups, but they do not get these messages."
+        reason = (
+            f"{_describe_backlog(queue)} Its groups are on another broker, or were created while a publisher's "
+            "transaction was open."
+        )
         return Finding("no group", f"No group reads {queue.name}", reason)
     reason = f"{_describe_backlog(queue)} Its subscriber has never run, or the name is misspelt."
     if similar_names := difflib.get_close_matches(queue.name, read_names, n=1):
