@@ -84,25 +84,27 @@ def gives_way_to_a_duplicate(case, ledger, item, other):
     """
     if case.source != "advisory" or case.inbox == "none" or settles_in_its_transaction(case):
         return False
-    begun = ledger.by_item("begin").get(other)
-    handled = ledger.by_item("handled").get(other)
+    begun = ledger.by_item("begin", MAIN_GROUP).get(other)
+    handled = ledger.by_item("handled", MAIN_GROUP).get(other)
     if not begun or not handled or other.number > item.number:
         return False
     published = ledger.by_item("committing")[item][0]
     for moment in moments(case, ledger):
         is_back_in_queue = moment.hits(begun[-1]) and moment.since < handled[-1].place
-        if is_back_in_queue and published.place < moment.until and not _key_moved_on(ledger, item, moment):
+        if is_back_in_queue and published.place < moment.until and not _key_moved_on(case, ledger, item, moment):
             return True
     return False
 
 
-def _key_moved_on(ledger, item, moment):
-    """Return whether a message of the item's key was published after `moment`, and began before the item's publish."""
+def _key_moved_on(case, ledger, item, moment):
+    """Return whether a message of the item's key, behind the duplicate of `moment`, began before the item's publish."""
     committing = ledger.by_item("committing")
     for earlier, calls in ledger.by_item("begin", MAIN_GROUP).items():
         if earlier.key != item.key or earlier not in committing:
             continue
-        if moment.at < committing[earlier][0].place and calls[0].place < committing[item][0].place:
+        if case.order == "none" and committing[earlier][0].place < moment.at:
+            continue  # it may have waited ahead of the duplicate
+        if moment.at < calls[0].place < committing[item][0].place:
             return True
     return False
 
