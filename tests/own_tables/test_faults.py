@@ -264,6 +264,28 @@ async def test_a_silent_claim_does_not_stop_the_renewal_of_a_leased_row(db, form
 
 
 @only("rowlock")
+@pytest.mark.parametrize("is_another_server", [False, True])
+async def test_a_locked_row_outlasts_the_loss_of_another_connection_to_its_server(db, form, is_another_server):
+    await db.fill(2)
+    async with db.opened(jobs(form)) as source:
+        (locked,) = await fetch(source, 1)
+        source.reconnected(is_another_server)
+        await fetch(source, 1)
+        assert locked.lost == is_another_server
+
+
+@only("rowlock")
+async def test_a_row_is_ours_while_its_claim_commits_its_lease(db, form, monkeypatch):
+    """A renewal cannot see that lease yet."""
+    monkeypatch.setattr("streamfw.brokerkit.own_tables.row_locks.MAX_CLAIM_SECONDS", 3600.0)
+    await db.fill(1)
+    async with db.opened(jobs(form, leased_until="locked_until")) as source:
+        (row,) = await fetch(source)
+        source._direct.set_fences([row], row.claim, [10**15], 0.0)
+        assert set(await source._table.find_owned([row])) == {row.id}
+
+
+@only("rowlock")
 async def test_a_stale_delivery_that_was_blocked_does_not_block_the_next_claim_of_its_row(db, form):
     await db.fill(3)
     async with db.opened(jobs(form)) as source:

@@ -105,7 +105,7 @@ class Reconnection(Generic[Row]):
     async def _lose_unknown_rows(self, server_changed: bool) -> None:
         """Mark the leased rows in flight as lost if the table no longer has our token in them.
 
-        A row that is held by a lock needs no check, because the lock has ended with its connection.
+        A lock needs no query, because its source notices the end of the lock's own connection.
         """
         source = self._source
         rows = [row for row in source.in_flight.rows.values() if row.claim.leased]

@@ -76,6 +76,7 @@ class LockedClaim:
         self.started_at = time.monotonic()
         self.token = 0  # 0 until the claim has rows
         self.is_open = True  # outcomes can still be recorded
+        self.is_on_former_server = False  # the server was replaced, so the locks keep no other process away
         self.is_written = False  # `end_without_commit` has nothing more to write
         self.finished = asyncio.Event()  # set when the transaction has ended
         self.timer: asyncio.TimerHandle | None = None  # ends the claim after `MAX_CLAIM_SECONDS`
@@ -155,6 +156,18 @@ class RowLockSource(RowSource):
     def claim_of(self, row: TableRow) -> LockedClaim | None:
         """Return the claim of a row, unless its transaction has ended."""
         return self._claims.get(row.claim.token)
+
+    def holds(self, row: TableRow) -> bool:
+        """Return whether a claim's transaction still keeps other processes from a row."""
+        locked = self.claim_of(row)
+        return locked is not None and not locked.is_on_former_server
+
+    def reconnected(self, is_another_server: bool) -> None:
+        """Record a replaced connection. On the same server, the claims on other connections keep their locks."""
+        if is_another_server:
+            for locked in self._claims.values():
+                locked.is_on_former_server = True
+        super().reconnected(is_another_server)
 
     async def record_updates(self, updates: Sequence[RowUpdate[TableRow]]) -> list[RowUpdate[TableRow]]:
         """Record outcomes in their claims.
@@ -367,7 +380,13 @@ class _RowLockStatements:
         return locked_ids.union(await self._direct.renew(leased) if leased or not rows else ())
 
     async def find_owned(self, rows: Sequence[TableRow]) -> Collection[RowId]:
-        return await self._direct.find_owned([row for row in rows if row.fences])
+        """Return the ids of the rows that a lock or a lease holds.
+
+        The claims are asked first, because no query sees the leases of a claim before it has committed.
+        """
+        locked_ids = {row.id for row in rows if self._source.holds(row)}
+        leased = [row for row in rows if row.fences and row.id not in locked_ids]
+        return locked_ids.union(await self._direct.find_owned(leased))
 
     async def next_due(self, since: float) -> float | None:
         return await self._direct.next_due(since)
