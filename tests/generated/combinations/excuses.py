@@ -91,16 +91,18 @@ def gives_way_to_a_duplicate(case, ledger, item, other):
     published = ledger.by_item("committing")[item][0]
     for moment in moments(case, ledger):
         is_back_in_queue = moment.hits(begun[-1]) and moment.since < handled[-1].place
-        if is_back_in_queue and published.place < moment.until and not _key_moved_on(case, ledger, item, moment):
+        if not is_back_in_queue or published.place >= moment.until:
+            continue
+        if not _key_moved_on(case, ledger, item, other, moment):
             return True
     return False
 
 
-def _key_moved_on(case, ledger, item, moment):
-    """Return whether a message of the item's key, behind the duplicate of `moment`, began before the item's publish."""
+def _key_moved_on(case, ledger, item, duplicate, moment):
+    """Return whether a message of the item's key, behind the `duplicate`, began before the item's publish."""
     committing = ledger.by_item("committing")
     for earlier, calls in ledger.by_item("begin", MAIN_GROUP).items():
-        if earlier.key != item.key or earlier not in committing:
+        if earlier == duplicate or earlier.key != item.key or earlier not in committing:
             continue
         if case.order == "none" and committing[earlier][0].place < moment.at:
             continue  # it may have waited ahead of the duplicate

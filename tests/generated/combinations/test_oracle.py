@@ -91,6 +91,7 @@ LEDGERS = [  # the rule that breaks (0: none; or the end of an app), the case, t
     (1, f"{ADVISORY} order=key", ON_VICTIM + sent(B) + KILL + ran(B) + sent(THIRD)),
     (0, ADVISORY, ON_VICTIM + sent(B) + KILL + ran(B) + sent(THIRD)),
     (1, ADVISORY, sent(A) + ran(A, replica="survivor") + KILL + sent(B)),
+    (0, f"{ADVISORY.replace('kill', 'blip')} order=key", sent(A) + during("blip", ran(A), sent(B))),
     (0, f"{ADVISORY} neighbours=group", UNIQUE_AFTER_KILL + ran(A, group=LATE, replica="late")),
     (0, ADVISORY, ON_VICTIM + KILL + sent(C) + ran(C) + sent(B)),
     (0, ADVISORY, ON_VICTIM + sent(B) + ran(B) + KILL + sent(THIRD)),
