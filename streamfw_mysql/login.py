@@ -40,6 +40,9 @@ _SET_ISOLATION: Final = "set session transaction isolation level read committed"
 # chosen.
 _CHARSET_VARIABLES: Final = """character_set_client = utf8mb4, character_set_results = utf8mb4,
   collation_connection = if(@@character_set_connection = 'utf8mb4', @@collation_connection, 'utf8mb4_general_ci')"""
+# Returns the server's uptime between two readings of its clock, all in whole seconds. No statement that every server
+# allows returns its start time.
+_READ_UPTIME: Final = "select unix_timestamp(); show global status like 'Uptime'; select unix_timestamp()"
 # The first script of each connection. `Login._open` appends the pool's own variables to the unfinished ``set session``
 # at its end. Only MariaDB executes ``/*M! .. */``: without that setting, it would turn a long list of ids into a join,
 # which may scan the table.
@@ -79,6 +82,7 @@ class Login:
         # Keeps track of refused logins.
         self.admission = Admission(logging.getLogger("streamfw.mysql"), self._try_login)
         self.watch = ServerWatch()  # notices that the server was restarted or replaced
+        self._started_by = 0  # the latest time at which the server can have started, by its own clock
         self.version = ""  # the server's, set by the first login
         self.in_utc = False  # whether new sessions have that time zone, set by the first login
         self.has_tokens = True  # whether the server allows the named locks that identify sessions; see `reaper`
@@ -124,11 +128,22 @@ class Login:
             if has_snapshot_isolation(version):
                 await link.run("set innodb_snapshot_isolation = off", doing, settings.connect_timeout)
             await self._take_token(link, doing)
+            await self._read_start_time(link, doing)
         except BaseException:
             link.abort()
             raise
-        self.watch.record_connection(link, str(server_id))
+        self.watch.record_connection(link, f"{server_id} {self._started_by}")
         return link
+
+    async def _read_start_time(self, link: Link, doing: str) -> None:
+        """Record the server's start time, if it is certainly later than the recorded one.
+
+        It is part of the server's identity, because a crash or a restore can lose rows and keep the ``server_id``.
+        """
+        before, status, after = await link.run(_READ_UPTIME, doing, self._settings.connect_timeout)
+        uptime = int(status.rows[0][1])
+        if before.rows[0][0] - uptime > self._started_by:
+            self._started_by = after.rows[0][0] - uptime
 
     async def _take_token(self, link: Link, doing: str) -> None:
         """Take the named lock by which `reaper` finds this session, and record whether the server allows that."""

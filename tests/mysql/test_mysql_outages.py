@@ -7,6 +7,7 @@ import pytest
 
 from streamfw import App, subscriber
 from streamfw.jobs import JobFailed, Jobs
+from streamfw_mysql import QueueTable
 from tests.helpers import PATIENCE, eventually
 from tests.services.mysql import own
 from tests.transactions.sites import Site
@@ -99,6 +100,28 @@ async def test_an_orderly_restart_uses_no_attempt(server, site):
         await asyncio.to_thread(server.stop)
         await asyncio.to_thread(server.start)
         assert await eventually(site.sales) == [1]
+
+
+async def test_a_row_from_before_a_restart_does_not_end_a_new_one_with_its_id(server, site):
+    """The update stands for a crash that loses the last insert, so that the next one gets the same id."""
+    site.sql("create table task (id int primary key, n int)")
+    site.sql("insert into task values (1, 1)")
+    calls, gate = [], asyncio.Event()
+
+    @subscriber(QueueTable("task", id="id", form="rowlock"))
+    async def handle(row: dict) -> None:
+        calls.append(row["n"])
+        await gate.wait()
+
+    await eventually(lambda: int(site.sql("show global status like 'Uptime'")[0][1]) >= 3)  # it counts whole seconds
+    async with App(handle, broker=site.with_options(lease=600)).running():
+        await eventually(lambda: calls)
+        server.stop()  # blocks the app, so that it does not claim the row again meanwhile
+        server.start()
+        site.sql("update task set n = 2")
+        gate.set()
+        await eventually(lambda: not site.sql("select 1 from task"))
+    assert calls == [1, 2]
 
 
 @pytest.mark.parametrize("transactional", [False, True])
