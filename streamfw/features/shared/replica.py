@@ -56,6 +56,15 @@ def _describes_log(request: Request) -> bool:
     return isinstance(request, Scan | Refill) or (isinstance(request, Seek) and bool(request.epoch))
 
 
+def _without_log_facts(requests: list[Request]) -> list[Request]:
+    """Return the requests, with an empty `Refill` in place of each that describes the log.
+
+    A store that has lost rows may also have lost the records that were scanned. An empty `Refill` does nothing, and
+    keeps the positions of the results.
+    """
+    return [Refill(0, 0, {}) if _describes_log(request) else request for request in requests]
+
+
 class _PendingCall(msgspec.Struct):
     """Requests for the next row. Posted ones have no `reply`, because no caller waits for them."""
 
@@ -320,9 +329,7 @@ class Replica:
         for _ in range(5):  # Each further round follows a reload.
             if not self._is_loaded:
                 await self._reload()
-                # A store that has lost rows may also have lost the records that were scanned. So replace such requests
-                # with an empty `Refill`, which does nothing and keeps the positions of the results.
-                requests = [Refill(0, 0, {}) if _describes_log(request) else request for request in requests]
+                requests = _without_log_facts(requests)
             row = (
                 encode_row(JournalRow(self.writer, self.last_row, self.machine.digest, requests)) if requests else None
             )
@@ -360,6 +367,8 @@ class Replica:
             and any(row_number <= written[0] for row_number, _, _ in await self.journal.snapshots())
         )
         await self.load()
+        for call in self._pending_calls:
+            call.requests = _without_log_facts(call.requests)
         self._notify_reset()
         if has_lost_rows:
             self._last_written = None

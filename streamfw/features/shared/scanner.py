@@ -37,6 +37,7 @@ from .backlog import Backlog
 from .handover import offsets_by_partition, progress_of
 from .replica import Replica
 from .requests import Refill, Request, Seek, Trim
+from .state_machine import StateMachine
 
 log = logging.getLogger("streamfw.shared")
 
@@ -231,7 +232,7 @@ class Scanner:
         if survey.due is not None:
             self._poll_due_at = min(self._poll_due_at, self._loop.time() + survey.due)
         if survey.reused:  # The log has lost scanned records, and has new ones at their addresses.
-            await self._rewind(survey.reused, seeks)
+            await self._rewind(survey.reused, machine, seeks)
             return await self._poll()
         if survey.restart is not None:  # The group is new, or the log has a new epoch: (epoch, addresses).
             if not machine.epoch:
@@ -268,12 +269,15 @@ class Scanner:
         scanned = dict(machine.backlog.scanned)
         younger = await self._log.stored_after(machine.now / 1e6) if scanned else []
         reused = [address for address in younger if address < scanned.get(address >> OFFSET_BITS, 0)]
-        if not reused or await self._rewind(reused, seeks):
-            self._is_verified = True
+        self._is_verified = not reused or await self._rewind(reused, machine, seeks)
 
-    async def _rewind(self, reused: list[int], seeks: int) -> bool:
-        """Continue at reused addresses, or at unfinished ones before them. Return False if another seek came first."""
-        machine = self._replica.machine
+    async def _rewind(self, reused: list[int], machine: StateMachine, seeks: int) -> bool:
+        """Continue at the addresses that `machine` takes for reused, or at unfinished ones before them.
+
+        Return False if a reload or another seek came first.
+        """
+        if self._replica.machine is not machine:
+            return False
         progress = progress_of(machine, 0)
         positions = [min(address, progress.get(address >> OFFSET_BITS, Progress(address)).first) for address in reused]
         if not (await self._replica.submit([Seek(positions, machine.epoch, seeks)]))[0]:

@@ -406,6 +406,41 @@ async def test_a_restore_under_a_running_reader_is_reported(site, caplog):
     assert caplog.text.count("the store has lost rows") == 1
 
 
+@pytest.mark.parametrize("reload", ["has ended", "is running"])
+async def test_a_poll_from_before_a_restore_does_not_rewind_the_restored_journal(site, caplog, monkeypatch, reload):
+    reader = await site.reader()
+    copied = reader.replica.last_row
+    await site.send("a1", "a2")
+    assert len(await take(reader)) == 2
+    stored_after, read_snapshots = reader.log.stored_after, reader.replica.journal.snapshots
+    reloads, is_loading, has_answered = [], asyncio.Event(), asyncio.Event()
+
+    async def late_snapshots():
+        is_loading.set()
+        if reload == "is running":
+            await has_answered.wait()
+        return await read_snapshots()
+
+    async def late_stored_after(moment):
+        if not reloads:
+            await site.send("b1")
+            assert await take(await site.reader(), wait=LONG) == ["b1"]
+            reloads.append(asyncio.create_task(reader.replica.submit([])))
+            await (is_loading.wait() if reload == "is running" else reloads[0])
+        addresses = await stored_after(moment)
+        has_answered.set()
+        return addresses
+
+    monkeypatch.setattr(reader.replica.journal, "snapshots", late_snapshots)
+    monkeypatch.setattr(reader.log, "stored_after", late_stored_after)
+    await site.sql.execute(f"delete from streamfw.journal_row where number > {copied}; delete from streamfw.log_record")
+    await reader.scanner.poll_now()
+    await reloads[0]
+    await site.send("b2")
+    assert await take(reader, wait=LONG) == ["b2"]
+    assert "has lost records that its journal knows" not in caplog.text
+
+
 async def test_a_forgotten_group_obeys_a_later_start(site):
     await (await site.reader()).close()
     await site.connection.withdraw("jobs", "g")
