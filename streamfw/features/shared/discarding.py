@@ -26,7 +26,7 @@ from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.rows import Claim, new_token
 from streamfw.contracts.administration import PORTION, Portion, Removal
 from streamfw.contracts.logs import OFFSET_BITS, ReadableLog, SharedDelivery, is_for, only_for
-from streamfw.errors import PublishError, Unsupported
+from streamfw.errors import BrokerUnavailable, PublishError, Unsupported
 from streamfw.message import Outgoing
 
 from .inspection import classify_leased, waiting_messages
@@ -74,6 +74,8 @@ class SharedRemoval:
         # Step 2: drop the waiting messages and the retries, and wake the other processes.
         requests: list[Request] = [*map(Trim, ends), Finish(new_token(), leased.retrying)]
         await replica.write(requests)
+        if replica.machine.backlog is not backlog:  # A reload has voided the trims.
+            raise BrokerUnavailable(f"{replica.what}: its journal was replaced during the purge, so run it again")
         replica.journal.notify()
         # Step 3: report the listed messages, and then the unlisted ones.
         remaining = replica.machine.unfinished_addresses()  # a worker may have claimed some meanwhile

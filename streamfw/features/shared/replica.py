@@ -38,7 +38,20 @@ from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnav
 from streamfw.util.cancellation import ended
 
 from . import snapshots
-from .requests import Claim, Extend, JournalRow, Refill, Request, Return, Seek, decode_row, encode_row, validate
+from .requests import (
+    Claim,
+    Extend,
+    Finish,
+    JournalRow,
+    Refill,
+    Request,
+    Return,
+    Seek,
+    Trim,
+    decode_row,
+    encode_row,
+    validate,
+)
 from .state_machine import ClaimResult, RequestResult, StateMachine
 
 log = logging.getLogger("streamfw.shared")
@@ -52,17 +65,20 @@ _UNHEALTHY_SECONDS: Final = 60.0  # health fails this long after replicas have d
 
 
 def _describes_log(request: Request) -> bool:
-    """Return whether a request states facts about the log's records, which a reload may have made stale."""
-    return isinstance(request, Scan | Refill) or (isinstance(request, Seek) and bool(request.epoch))
+    """Return whether a request states facts about the log's records."""
+    return isinstance(request, Scan | Refill | Trim) or (isinstance(request, Seek) and bool(request.epoch))
 
 
-def _without_log_facts(requests: list[Request]) -> list[Request]:
-    """Return the requests, with an empty `Refill` in place of each that describes the log.
+def _safe_after_reload(request: Request) -> Request:
+    """Return what may still be written of a request that was made before a reload.
 
-    A store that has lost rows may also have lost the records that were scanned. An empty `Refill` does nothing, and
-    keeps the positions of the results.
+    A store that has lost rows may also have lost records, and new ones may have their addresses.
     """
-    return [Refill(0, 0, {}) if _describes_log(request) else request for request in requests]
+    if _describes_log(request):
+        return Refill(0, 0, {})  # It does nothing, and keeps the positions of the results.
+    if isinstance(request, Finish):
+        return Finish(request.claim, request.addresses, late=False)
+    return request
 
 
 class _PendingCall(msgspec.Struct):
@@ -329,7 +345,7 @@ class Replica:
         for _ in range(5):  # Each further round follows a reload.
             if not self._is_loaded:
                 await self._reload()
-                requests = _without_log_facts(requests)
+                requests = [_safe_after_reload(request) for request in requests]
             row = (
                 encode_row(JournalRow(self.writer, self.last_row, self.machine.digest, requests)) if requests else None
             )
@@ -368,7 +384,7 @@ class Replica:
         )
         await self.load()
         for call in self._pending_calls:
-            call.requests = _without_log_facts(call.requests)
+            call.requests = [_safe_after_reload(request) for request in call.requests]
         self._notify_reset()
         if has_lost_rows:
             self._last_written = None

@@ -25,7 +25,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from typing import Final
+from typing import Final, NamedTuple
 
 from streamfw.brokerkit.signal import Signal
 from streamfw.contracts.logs import OFFSET_BITS, Progress, ReadableLog, Survey, Unreadable
@@ -67,6 +67,15 @@ def _needed_trims(backlog: Backlog, survey: Survey) -> list[Request]:
     return trims
 
 
+class _IndexedRange(NamedTuple):
+    """How far a state had indexed each partition at `moment`, the time of its last row in seconds."""
+
+    machine: StateMachine
+    seeks: int
+    moment: float
+    scanned: dict[int, int]
+
+
 class Scanner:
     """The task that polls one log and writes its scans, trims and refills to the journal."""
 
@@ -86,13 +95,15 @@ class Scanner:
         self._polled_at = self._loop.time()  # the loop's time at the end of the last poll
         self._retry_partition_at: dict[int, float] = {}  # by unreadable partition
         self._had_receiver = False  # since the last poll
-        self._is_verified = False  # the log has been checked for reused addresses
+        self._unchecked: _IndexedRange | None = None  # the next poll checks it for reused addresses
         self._task: asyncio.Task[None] | None = None  # runs `_step`
 
     def start(self, tasks: Supervisor) -> None:
         """Start following the log."""
         self._log.watch(self.schedule_poll)
         self._replica.on_change.append(self._wake_if_due_earlier)
+        self._replica.on_reset.append(self._plan_check)
+        self._plan_check()
         self._task = tasks.repeat(f"scanning for {self._description}", self._step)
 
     def schedule_poll(self) -> None:
@@ -243,8 +254,10 @@ class Scanner:
                 )
             await replica.submit([Seek(survey.restart[1], survey.restart[0], seeks)])
             return await self._poll()
-        if not self._is_verified or _is_index_beyond_log(backlog, survey):
-            await self._check_reused_addresses()
+        if self._unchecked is None and _is_index_beyond_log(backlog, survey):
+            self._plan_check()
+        if self._unchecked is not None:
+            await self._check_reused_addresses(self._unchecked)
 
         requests = _needed_trims(backlog, survey)
         requests += await self._refill_emptiest_key()
@@ -258,33 +271,37 @@ class Scanner:
             self.record_dropped(sum(result for result in await replica.submit(requests) if isinstance(result, int)))
         return None
 
-    async def _check_reused_addresses(self) -> None:
+    def _plan_check(self) -> None:
+        """Have the next poll check the index as it is now, because a later row would hide reused addresses."""
+        machine = self._replica.machine
+        self._unchecked = _IndexedRange(machine, machine.seeks, machine.now / 1e6, dict(machine.backlog.scanned))
+
+    async def _check_reused_addresses(self, index: _IndexedRange) -> None:
         """Go back if the log has reused addresses for new records, as after it has lost records.
 
         A record that was stored after the journal's last row cannot have been scanned. If its address counts as
         scanned, that address was reused.
         """
-        machine = self._replica.machine
-        seeks = machine.seeks
-        scanned = dict(machine.backlog.scanned)
-        younger = await self._log.stored_after(machine.now / 1e6) if scanned else []
-        reused = [address for address in younger if address < scanned.get(address >> OFFSET_BITS, 0)]
-        self._is_verified = not reused or await self._rewind(reused, machine, seeks)
+        younger = await self._log.stored_after(index.moment) if index.scanned else []
+        reused = [address for address in younger if address < index.scanned.get(address >> OFFSET_BITS, 0)]
+        if reused:
+            await self._rewind(reused, index.machine, index.seeks)
+        if self._unchecked is index:  # Otherwise a seek or a reload has planned another check.
+            self._unchecked = None
 
-    async def _rewind(self, reused: list[int], machine: StateMachine, seeks: int) -> bool:
+    async def _rewind(self, reused: list[int], machine: StateMachine, seeks: int) -> None:
         """Continue at the addresses that `machine` takes for reused, or at unfinished ones before them.
 
-        Return False if a reload or another seek came first.
+        Do nothing if a reload or another seek came first.
         """
         if self._replica.machine is not machine:
-            return False
+            return
         progress = progress_of(machine, 0)
         positions = [min(address, progress.get(address >> OFFSET_BITS, Progress(address)).first) for address in reused]
         if not (await self._replica.submit([Seek(positions, machine.epoch, seeks)]))[0]:
-            return False
+            return
         text = "%s: the log has lost records that its journal knows, so it is read again from the offsets %s"
         log.warning(text, self._description, offsets_by_partition(positions))
-        return True
 
     async def _refill_emptiest_key(self) -> list[Refill]:
         """Return the refill for the emptiest parked key, if one needs it.

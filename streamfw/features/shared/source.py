@@ -30,6 +30,7 @@ from typing import Final, cast
 
 from streamfw.broker import Connection, Delivery, Health, Position, PumpControl, Settlement, Source, Subscription
 from streamfw.brokerkit.leases.isolation import RowIsolation, count_deliverable
+from streamfw.brokerkit.leases.rows import Claim
 from streamfw.brokerkit.leases.source import delay_without_worker
 from streamfw.brokerkit.leases.term import term_of
 from streamfw.brokerkit.signal import Signal
@@ -46,7 +47,7 @@ from .leases import VOID_CLAIM, SourceLeases
 from .options import Shared
 from .presence import PresenceReporter
 from .reader import SharedReader, to_micros
-from .requests import Finish, Request, Return, SetAttempts
+from .requests import Request, Return, SetAttempts
 
 log = logging.getLogger("streamfw.shared")
 
@@ -290,7 +291,7 @@ class SharedSource(Source):
             self.reader.replica.post([Return(delivery.claim.token, [delivery.id], to_micros(self._lease_seconds))])
             return
         self._dead_letter_trouble.worked()
-        self.reader.replica.post([Finish(delivery.claim.token, [delivery.id])])
+        self.reader.replica.post([self._leases.finish_request(delivery.claim, [delivery.id])])
         self.pump.ended(Drop() if target is None else outcome, 1)
         result = "discarded, because dead_letter=None" if target is None else f"moved to {target!r}"
         log.error("%r: message %s is %s: %s", self.subscription, format_ids([delivery.message_id]), result, reason)
@@ -303,6 +304,7 @@ class SharedSource(Source):
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:
         # Group the addresses for the requests. The finished ones are grouped by claim.
         finished: dict[int, list[int]] = {}
+        claims: dict[int, Claim] = {}  # of the finished ones, by token
         # The released ones are grouped by claim, delay in microseconds, and whether the attempt counts.
         released: dict[tuple[int, int, bool], list[int]] = {}
         deliveries = cast("list[SharedDelivery]", [settlement.delivery for settlement in settlements])
@@ -314,6 +316,7 @@ class SharedSource(Source):
                     finished[claim].append(delivery.id)
                 else:
                     finished[claim] = [delivery.id]
+                    claims[claim] = delivery.claim
             elif isinstance(outcome, Retry):
                 released.setdefault((claim, to_micros(outcome.after or 0.0), outcome.counted), []).append(delivery.id)
             elif isinstance(outcome, Release):
@@ -325,7 +328,7 @@ class SharedSource(Source):
         requests: list[Request] = [
             Return(claim, addresses, delay, counted) for (claim, delay, counted), addresses in released.items()
         ]
-        requests += [Finish(claim, addresses) for claim, addresses in finished.items()]
+        requests += [self._leases.finish_request(claims[claim], addresses) for claim, addresses in finished.items()]
         is_repeat = self._settle_is_unconfirmed
         self._settle_is_unconfirmed = True
         results = cast("list[list[int]]", await self.reader.replica.submit(requests))

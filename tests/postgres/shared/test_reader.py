@@ -6,13 +6,15 @@ from datetime import timedelta
 import pytest
 
 from streamfw import App, Shared, subscriber
-from streamfw.broker import Subscription
+from streamfw.broker import Settlement, Subscription
 from streamfw.contracts.logs import ONLY_FOR, Removed, only_for
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw.features.shared import replica, snapshots
 from streamfw.features.shared.reader import SharedReader
+from streamfw.features.shared.requests import Renew, Trim
 from streamfw.features.sqs.contracts import Definition
 from streamfw.message import Headers
+from streamfw.outcome import ACK
 from streamfw.testing.conformance._kit import outgoing
 from streamfw_postgres import Log
 from tests.helpers import eventually
@@ -37,6 +39,24 @@ async def take(reader, limit=100, **options):
 async def counts(reader):
     status = await reader.status()
     return status.waiting, status.in_work, status.delayed
+
+
+async def restore(site, last_row):
+    """Go back to an empty log, and to the journal up to this row."""
+    lost_rows = f"delete from streamfw.journal_row where number > {last_row}"
+    await site.sql.execute(f"{lost_rows}; delete from streamfw.log_record")
+
+
+def cut_off(reader, monkeypatch):
+    """Let a reader's exchanges with the journal wait until the returned event is set."""
+    exchange, is_reachable = reader.replica.journal.exchange, asyncio.Event()
+
+    async def late_exchange(*arguments):
+        await is_reachable.wait()
+        return await exchange(*arguments)
+
+    monkeypatch.setattr(reader.replica.journal, "exchange", late_exchange)
+    return is_reachable
 
 
 async def test_a_receipt_works_in_any_process(site):
@@ -400,7 +420,7 @@ async def test_a_restore_under_a_running_reader_is_reported(site, caplog):
     copied = reader.replica.last_row
     await site.send("a1", "a2")
     assert len(await take(reader)) == 2
-    await site.sql.execute(f"delete from streamfw.journal_row where number > {copied}; delete from streamfw.log_record")
+    await restore(site, copied)
     await site.send("b1")
     assert await take(reader, wait=LONG) == ["b1"]
     assert caplog.text.count("the store has lost rows") == 1
@@ -408,7 +428,7 @@ async def test_a_restore_under_a_running_reader_is_reported(site, caplog):
 
 @pytest.mark.parametrize("reload", ["has ended", "is running"])
 async def test_a_poll_from_before_a_restore_does_not_rewind_the_restored_journal(site, caplog, monkeypatch, reload):
-    reader = await site.reader()
+    reader = await site.reader(poll=60)
     copied = reader.replica.last_row
     await site.send("a1", "a2")
     assert len(await take(reader)) == 2
@@ -433,12 +453,65 @@ async def test_a_poll_from_before_a_restore_does_not_rewind_the_restored_journal
 
     monkeypatch.setattr(reader.replica.journal, "snapshots", late_snapshots)
     monkeypatch.setattr(reader.log, "stored_after", late_stored_after)
-    await site.sql.execute(f"delete from streamfw.journal_row where number > {copied}; delete from streamfw.log_record")
+    await eventually(lambda: not reader.scanner.busy)
+    await restore(site, copied)
     await reader.scanner.poll_now()
     await reloads[0]
     await site.send("b2")
     assert await take(reader, wait=LONG) == ["b2"]
     assert "has lost records that its journal knows" not in caplog.text
+
+
+async def test_a_reloaded_state_is_checked_for_reused_addresses(site):
+    """The log has lost more than the journal. A row after the reload must not hide that."""
+    reader = await site.reader(poll=60)
+    await site.send("a1", "a2")
+    assert len(await take(reader)) == 2
+    await eventually(lambda: not reader.scanner.busy)
+    await restore(site, reader.replica.last_row - 1)
+    await site.send("b1", "b2", "b3")
+    await reader.replica.submit([Renew(5, 1)])
+    await reader.scanner.poll_now()
+    assert await take(reader, wait=LONG) == ["b1", "b2", "b3"]
+
+
+async def test_a_trim_from_before_a_restore_drops_no_new_message(site, monkeypatch):
+    reader = await site.reader(poll=60)
+    copied = reader.replica.last_row
+    await site.send("a1", "a2")
+    assert len(await take(reader)) == 2
+    await eventually(lambda: not reader.scanner.busy)
+    is_reachable = cut_off(reader, monkeypatch)
+    reader.replica.post([Trim(2)])
+    await restore(site, copied)
+    await site.send("b1", "b2", "b3")
+    other = await site.reader()
+    is_reachable.set()
+    await reader.replica.submit([])
+    assert await take(other, wait=LONG) == ["b1", "b2", "b3"]
+
+
+@pytest.mark.parametrize("acknowledged", ["before the reload", "after the reload"])
+async def test_a_success_from_before_a_restore_does_not_finish_a_new_message(site, monkeypatch, acknowledged):
+    first = await site.reader()
+    copied = first.replica.last_row
+    await first.close()
+    await site.send("a1")
+    source = await site.connection.open(Subscription("jobs", "g", source=Shared(Log("jobs"), lease=LONG)))
+    (old,) = await source.fetch(1, 1 << 20)
+    is_reachable = cut_off(source.reader, monkeypatch)
+    await restore(site, copied)
+    await site.send("b1")
+    other = await site.reader()
+    (new,) = await other.receive(1, LONG, wait=LONG)
+    await other.extend([(new.receipt, 0)])  # it has failed, and waits for its retry
+    if acknowledged == "after the reload":
+        is_reachable.set()
+        await source.reader.replica.submit([])
+    asyncio.get_running_loop().call_soon(is_reachable.set)
+    await source.settle([Settlement(old, ACK)])
+    await source.close()
+    assert await take(other) == ["b1"]
 
 
 async def test_a_forgotten_group_obeys_a_later_start(site):
