@@ -14,7 +14,6 @@ key if the messages of that key must run in order, and otherwise None.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import math
 import time
@@ -54,7 +53,6 @@ class SourceLeases:
         self.in_flight = OpenRows[SharedDelivery]()
         self.renewer = Renewer(self, self.in_flight, lease_seconds, self._handle_expired, self._lose_expired)
         self.losses = 0  # counts the calls of `mark_lost`, so that a caller can detect a loss during an await
-        self._reset_at = -math.inf  # the loop's time of the replica's last seek or reload
         self._replica.on_reset.append(self._verify_after_reset)
         self._replica.journal.serve(lease_seconds)  # The journal must not hang for as long as a lease lasts.
 
@@ -79,7 +77,6 @@ class SourceLeases:
 
     def _verify_after_reset(self) -> None:
         """Give up the deliveries that their claims no longer own, after a seek or a reload of the replica."""
-        self._reset_at = asyncio.get_running_loop().time()
         claim_status = self._replica.machine.claim_status
         lost = self.in_flight.lose(
             [delivery for delivery in self.in_flight.rows.values() if claim_status(*delivery.receipt) != "held"]
@@ -92,11 +89,11 @@ class SourceLeases:
     def finish_request(self, claim: Claim, addresses: list[int]) -> Finish:
         """Return the request that finishes messages of a claim.
 
-        A claim that was not confirmed since a seek or a reload finishes only what it still holds. Its other addresses
-        may belong to new records.
+        A claim that was not confirmed since the store has lost rows finishes only what it still holds. Its other
+        addresses may belong to new records.
         """
         confirmed_at = claim.until - self._lease_seconds
-        return Finish(claim.token, addresses, late=confirmed_at >= self._reset_at)
+        return Finish(claim.token, addresses, late=confirmed_at >= self._replica.lost_rows_at)
 
     def _handle_expired(self, deliveries: Sequence[SharedDelivery]) -> None:
         if deliveries:

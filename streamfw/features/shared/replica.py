@@ -69,14 +69,15 @@ def _describes_log(request: Request) -> bool:
     return isinstance(request, Scan | Refill | Trim) or (isinstance(request, Seek) and bool(request.epoch))
 
 
-def _safe_after_reload(request: Request) -> Request:
+def _safe_after_reload(request: Request, has_lost_rows: bool) -> Request:
     """Return what may still be written of a request that was made before a reload.
 
     A store that has lost rows may also have lost records, and new ones may have their addresses.
+    `has_lost_rows`: rows of this replica are among the lost ones, so its claims may be too.
     """
     if _describes_log(request):
         return Refill(0, 0, {})  # It does nothing, and keeps the positions of the results.
-    if isinstance(request, Finish):
+    if has_lost_rows and isinstance(request, Finish):
         return Finish(request.claim, request.addresses, late=False)
     return request
 
@@ -126,6 +127,7 @@ class Replica:
         self.on_reset: list[Callable[[], None]] = []  # called after a seek or a reload
         # Called with the former state if the store has lost rows. It may call `write`, before any claim is written.
         self.on_loss: Callable[[StateMachine], Awaitable[None]] | None = None
+        self.lost_rows_at = -math.inf  # the loop's time when that was last noticed
         self._last_written: tuple[int, int] | None = None  # the last row that is known to be durable, and its time
         self._loop = asyncio.get_running_loop()
         self._pending_calls: list[_PendingCall] = []  # the requests for the next row
@@ -344,8 +346,8 @@ class Replica:
         """
         for _ in range(5):  # Each further round follows a reload.
             if not self._is_loaded:
-                await self._reload()
-                requests = [_safe_after_reload(request) for request in requests]
+                has_lost_rows = await self._reload()
+                requests = [_safe_after_reload(request, has_lost_rows) for request in requests]
             row = (
                 encode_row(JournalRow(self.writer, self.last_row, self.machine.digest, requests)) if requests else None
             )
@@ -369,8 +371,8 @@ class Replica:
             return results if requests else []
         raise BrokerUnavailable(f"{self.what}: this process cannot keep up with the journal")
 
-    async def _reload(self) -> None:
-        """Load the state again, and detect whether the store has lost rows, as after a restore.
+    async def _reload(self) -> bool:
+        """Load the state again, and return whether the store has lost rows, as after a restore.
 
         The store deletes only rows before its oldest snapshot. So rows were lost if the last row that this replica
         wrote is gone, although a snapshot is not newer than that row.
@@ -384,13 +386,15 @@ class Replica:
         )
         await self.load()
         for call in self._pending_calls:
-            call.requests = [_safe_after_reload(request) for request in call.requests]
+            call.requests = [_safe_after_reload(request, has_lost_rows) for request in call.requests]
         self._notify_reset()
         if has_lost_rows:
             self._last_written = None
+            self.lost_rows_at = self._loop.time()
             log.warning("%s: the store has lost rows, as after a restore: finished messages may come again", self.what)
             if self.on_loss is not None:
                 await self.on_loss(former_state)
+        return has_lost_rows
 
     def _notify_reset(self) -> None:
         for callback in self.on_reset:

@@ -102,7 +102,7 @@ class Scanner:
         """Start following the log."""
         self._log.watch(self.schedule_poll)
         self._replica.on_change.append(self._wake_if_due_earlier)
-        self._replica.on_reset.append(self._plan_check)
+        self._replica.on_reset.append(self._move_check_to_reloaded_state)
         self._plan_check()
         self._task = tasks.repeat(f"scanning for {self._description}", self._step)
 
@@ -254,6 +254,8 @@ class Scanner:
                 )
             await replica.submit([Seek(survey.restart[1], survey.restart[0], seeks)])
             return await self._poll()
+        if self._unchecked is not None and self._unchecked.seeks != replica.machine.seeks:  # A seek has outdated it.
+            self._plan_check()
         if self._unchecked is None and _is_index_beyond_log(backlog, survey):
             self._plan_check()
         if self._unchecked is not None:
@@ -276,6 +278,14 @@ class Scanner:
         machine = self._replica.machine
         self._unchecked = _IndexedRange(machine, machine.seeks, machine.now / 1e6, dict(machine.backlog.scanned))
 
+    def _move_check_to_reloaded_state(self) -> None:
+        """If a reload has come before the end of a check, check the new state instead.
+
+        No other check is added, because a journal whose clock is behind the log's makes addresses seem reused.
+        """
+        if self._unchecked is not None and self._unchecked.machine is not self._replica.machine:
+            self._plan_check()
+
     async def _check_reused_addresses(self, index: _IndexedRange) -> None:
         """Go back if the log has reused addresses for new records, as after it has lost records.
 
@@ -286,7 +296,7 @@ class Scanner:
         reused = [address for address in younger if address < index.scanned.get(address >> OFFSET_BITS, 0)]
         if reused:
             await self._rewind(reused, index.machine, index.seeks)
-        if self._unchecked is index:  # Otherwise a seek or a reload has planned another check.
+        if self._unchecked is index:  # Otherwise a reload has planned another check.
             self._unchecked = None
 
     async def _rewind(self, reused: list[int], machine: StateMachine, seeks: int) -> None:

@@ -462,17 +462,45 @@ async def test_a_poll_from_before_a_restore_does_not_rewind_the_restored_journal
     assert "has lost records that its journal knows" not in caplog.text
 
 
-async def test_a_reloaded_state_is_checked_for_reused_addresses(site):
+async def test_a_reload_does_not_end_the_check_for_reused_addresses(site, monkeypatch):
     """The log has lost more than the journal. A row after the reload must not hide that."""
     reader = await site.reader(poll=60)
     await site.send("a1", "a2")
     assert len(await take(reader)) == 2
     await eventually(lambda: not reader.scanner.busy)
+    stored_after = reader.log.stored_after
+
+    async def late_stored_after(moment):
+        monkeypatch.setattr(reader.log, "stored_after", stored_after)
+        await site.send("b1", "b2", "b3")
+        await reader.replica.submit([Renew(5, 1)])
+        return await stored_after(moment)
+
+    monkeypatch.setattr(reader.log, "stored_after", late_stored_after)
     await restore(site, reader.replica.last_row - 1)
-    await site.send("b1", "b2", "b3")
-    await reader.replica.submit([Renew(5, 1)])
     await reader.scanner.poll_now()
     assert await take(reader, wait=LONG) == ["b1", "b2", "b3"]
+
+
+async def test_a_seek_holds_if_the_clock_of_the_journal_is_behind(site, monkeypatch):
+    reader = await site.reader(poll=60)
+    stored_after = reader.log.stored_after
+    monkeypatch.setattr(reader.log, "stored_after", lambda moment: stored_after(moment - LONG))
+    await site.send("a1")
+    await reader.seek("latest")
+    await site.send("a2")
+    await reader.scanner.poll_now()
+    assert await take(reader, wait=LONG) == ["a2"]
+
+
+async def test_a_late_success_counts_after_a_reload_that_has_lost_nothing(site):
+    reader = await site.reader()
+    await site.send("a1")
+    (delivery,) = await reader.receive(1, LONG)
+    await reader.extend([(delivery.receipt, 0)])
+    reader.replica._is_loaded = False
+    await reader.finish([delivery.receipt])
+    assert await take(reader) == []
 
 
 async def test_a_trim_from_before_a_restore_drops_no_new_message(site, monkeypatch):
