@@ -198,12 +198,10 @@ def moments(case, ledger):
             )
     if case.pace == "slow":
         for start, end in zip(ledger.of("blocked"), ledger.of("unblocked"), strict=False):
-            add(
-                "its process was blocked past its lease",
-                start,
-                _place_at(ledger, end.time + SHORT),
-                replica=start.replica,
-            )
+            # Places in time come from the checks of health, and there are none during a silent outage.
+            next_check = next((one.place for one in ledger.of("health") if one.place > end.place), end.place)
+            until = max(_place_at(ledger, end.time + SHORT), next_check)
+            add("its process was blocked past its lease", start, until, replica=start.replica)
     if case.has("timeout"):
         found += _timeouts(ledger)
     if case.crashes or case.pace == "slow":  # a scaled timer also expires on a busy machine, and the app warns of that
