@@ -374,6 +374,8 @@ class Replica:
     async def _reload(self) -> bool:
         """Load the state again, and return whether the store has lost rows, as after a restore.
 
+        The requests that wait are made safe for the new state.
+
         The store deletes only rows before its oldest snapshot. So rows were lost if the last row that this replica
         wrote is gone, although a snapshot is not newer than that row.
         """

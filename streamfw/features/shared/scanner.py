@@ -254,12 +254,8 @@ class Scanner:
                 )
             await replica.submit([Seek(survey.restart[1], survey.restart[0], seeks)])
             return await self._poll()
-        if self._unchecked is not None and self._unchecked.seeks != replica.machine.seeks:  # A seek has outdated it.
-            self._plan_check()
-        if self._unchecked is None and _is_index_beyond_log(backlog, survey):
-            self._plan_check()
-        if self._unchecked is not None:
-            await self._check_reused_addresses(self._unchecked)
+        if (index := self._index_to_check(backlog, survey)) is not None:
+            await self._check_reused_addresses(index)
 
         requests = _needed_trims(backlog, survey)
         requests += await self._refill_emptiest_key()
@@ -273,8 +269,17 @@ class Scanner:
             self.record_dropped(sum(result for result in await replica.submit(requests) if isinstance(result, int)))
         return None
 
+    def _index_to_check(self, backlog: Backlog, survey: Survey) -> _IndexedRange | None:
+        """Return what this poll must check for reused addresses, if anything."""
+        if self._unchecked is None:
+            if _is_index_beyond_log(backlog, survey):
+                self._plan_check()
+        elif self._unchecked.seeks != self._replica.machine.seeks:  # A seek has outdated it.
+            self._plan_check()
+        return self._unchecked
+
     def _plan_check(self) -> None:
-        """Have the next poll check the index as it is now, because a later row would hide reused addresses."""
+        """Remember the index as it is now for a check, because a later row would hide reused addresses."""
         machine = self._replica.machine
         self._unchecked = _IndexedRange(machine, machine.seeks, machine.now / 1e6, dict(machine.backlog.scanned))
 
@@ -294,24 +299,24 @@ class Scanner:
         """
         younger = await self._log.stored_after(index.moment) if index.scanned else []
         reused = [address for address in younger if address < index.scanned.get(address >> OFFSET_BITS, 0)]
-        if reused:
-            await self._rewind(reused, index.machine, index.seeks)
-        if self._unchecked is index:  # Otherwise a reload has planned another check.
+        is_finished = not reused or await self._rewind(reused, index.machine, index.seeks)
+        if is_finished and self._unchecked is index:  # Otherwise a reload has planned another check.
             self._unchecked = None
 
-    async def _rewind(self, reused: list[int], machine: StateMachine, seeks: int) -> None:
+    async def _rewind(self, reused: list[int], machine: StateMachine, seeks: int) -> bool:
         """Continue at the addresses that `machine` takes for reused, or at unfinished ones before them.
 
-        Do nothing if a reload or another seek came first.
+        Return False if a reload or another seek came first.
         """
         if self._replica.machine is not machine:
-            return
+            return False
         progress = progress_of(machine, 0)
         positions = [min(address, progress.get(address >> OFFSET_BITS, Progress(address)).first) for address in reused]
         if not (await self._replica.submit([Seek(positions, machine.epoch, seeks)]))[0]:
-            return
+            return False
         text = "%s: the log has lost records that its journal knows, so it is read again from the offsets %s"
         log.warning(text, self._description, offsets_by_partition(positions))
+        return True
 
     async def _refill_emptiest_key(self) -> list[Refill]:
         """Return the refill for the emptiest parked key, if one needs it.

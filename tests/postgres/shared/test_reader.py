@@ -462,19 +462,25 @@ async def test_a_poll_from_before_a_restore_does_not_rewind_the_restored_journal
     assert "has lost records that its journal knows" not in caplog.text
 
 
-async def test_a_reload_does_not_end_the_check_for_reused_addresses(site, monkeypatch):
+@pytest.mark.parametrize("reload", ["has ended", "is applying rows"])
+async def test_a_reload_does_not_end_the_check_for_reused_addresses(site, monkeypatch, reload):
     """The log has lost more than the journal. A row after the reload must not hide that."""
     reader = await site.reader(poll=60)
     await site.send("a1", "a2")
     assert len(await take(reader)) == 2
     await eventually(lambda: not reader.scanner.busy)
-    stored_after = reader.log.stored_after
+    stored_after, machine = reader.log.stored_after, reader.replica.machine
 
     async def late_stored_after(moment):
         monkeypatch.setattr(reader.log, "stored_after", stored_after)
         await site.send("b1", "b2", "b3")
-        await reader.replica.submit([Renew(5, 1)])
-        return await stored_after(moment)
+        addresses = await stored_after(moment)
+        reader.replica.post([Renew(5, 1)])
+        while reader.replica.machine is machine:  # noqa: ASYNC110
+            await asyncio.sleep(0)
+        if reload == "has ended":
+            await reader.replica.submit([])
+        return addresses
 
     monkeypatch.setattr(reader.log, "stored_after", late_stored_after)
     await restore(site, reader.replica.last_row - 1)
