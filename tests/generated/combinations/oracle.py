@@ -274,11 +274,14 @@ def _waits(case, ledger, group):
     """Yield each item that the group has to begin, with the places between which it waited for that."""
     begun, dead = ledger.by_item("begin", group), ledger.by_item("dead", group)
     never = set(missing(case, ledger, group))
+    subscribed = ledger.of("subscribed") if group == LATE else []
+    exists_from = subscribed[0].place if subscribed else 0
     for item, (committed, *_) in ledger.by_item("committed").items():
+        start = max(committed.place, exists_from)
         if item in begun:
-            yield item, committed.place, begun[item][0].place
+            yield item, start, begun[item][0].place
         elif item in never and item not in dead:
-            yield item, committed.place, math.inf
+            yield item, start, math.inf
 
 
 def _overdue(case, ledger, group):

@@ -197,6 +197,8 @@ LEDGERS = [  # the rule that breaks (0: none; or the end of an app), the case, t
     (12, "children=replaced", sent(A) + fact("begin", A) * JOBS_PER_PROCESS + ran(A)),
     (15, "", sent(A) + waited() + ran(A)),
     (15, "", sent(A) + waited(group=OTHER_GROUP, text="paused") + ran(A)),
+    (0, "change=group", sent(A) + ran(A) + waited() + fact("subscribed") + ran(A, group=LATE, call="late")),
+    (15, "change=group", fact("subscribed") + sent(A) + ran(A) + waited() + ran(A, group=LATE, call="late")),
     (0, "", sent(A) + waited(count=503) + ran(A)),
     (0, "", sent(A) + waited(text="paused") + ran(A)),
     (0, "", sent(A) + waited("status", text="1 waiting") + ran(A)),
