@@ -200,7 +200,8 @@ def moments(case, ledger):
         for start, end in zip(ledger.of("blocked"), ledger.of("unblocked"), strict=False):
             # Places in time come from the checks of health, and there are none during a silent outage.
             next_check = next((one.place for one in ledger.of("health") if one.place > end.place), end.place)
-            until = max(_place_at(ledger, end.time + SHORT), next_check)
+            late_calls = [call.place for call in ledger.of("begin") if call.time >= end.time + SHORT]
+            until = max(_place_at(ledger, end.time + SHORT), min([next_check, *late_calls]))
             add("its process was blocked past its lease", start, until, replica=start.replica)
     if case.has("timeout"):
         found += _timeouts(ledger)

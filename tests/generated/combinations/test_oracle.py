@@ -44,6 +44,7 @@ FIRST, AGAIN = ran(A, replica="one"), ran(A, replica="two", call="again")
 BEGUN, ENDED = FIRST[:1], FIRST[1:]
 BLOCKED = fact("blocked", replica="one"), fact("unblocked", replica="one") + fact("health", count=200)
 UNBLOCKED_BESIDE = sent(A) + BLOCKED[0] + AGAIN[:1] + BLOCKED[1][:1] + BEGUN + ENDED[-1:] + AGAIN[1:]
+LONG_AFTER_THE_BLOCK = UNBLOCKED_BESIDE[:-4] + ran(A, steps=["begin", "end"], replica="one", time=8.0) + AGAIN[1:]
 SET, MERGED = sent(A, B) + fact("set", A, B), fact("merged", A, B)
 REFUND = fact("refunding", STALE) + fact("refunded", STALE)
 REPLACING = "jobs=records publisher=replace outbox=table"
@@ -139,6 +140,7 @@ LEDGERS = [  # the rule that breaks (0: none; or the end of an app), the case, t
     (0, "order=key event=outage handler=def", sent(A) + BEGUN + OUTAGE + AGAIN + ENDED),
     (0, "order=key pace=slow", sent(A) + BEGUN + BLOCKED[0] + AGAIN + BLOCKED[1] + ENDED),
     (0, "order=key pace=slow", UNBLOCKED_BESIDE + fact("health", count=200, time=9.0)),
+    (13, "order=key pace=slow", LONG_AFTER_THE_BLOCK + fact("health", count=200, time=9.0)),
     (4, "pace=slow inbox=done", sent(A) + BLOCKED[0] + AGAIN + BLOCKED[1] + FIRST),
     (4, "pace=slow", sent(A) + BLOCKED[0] + AGAIN + BLOCKED[1] + FIRST),
     (4, "pace=slow inbox=done", BLOCKED[0] + sent(A) + AGAIN + BLOCKED[1] + FIRST),
