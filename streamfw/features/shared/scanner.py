@@ -68,7 +68,7 @@ def _needed_trims(backlog: Backlog, survey: Survey) -> list[Request]:
 
 
 class _IndexedRange(NamedTuple):
-    """How far a state had indexed each partition at `moment`, the time of its last row in seconds."""
+    """A copy of a state's scan positions. `moment` is the time of that state's last row, in seconds."""
 
     machine: StateMachine
     seeks: int
@@ -300,7 +300,7 @@ class Scanner:
         younger = await self._log.stored_after(index.moment) if index.scanned else []
         reused = [address for address in younger if address < index.scanned.get(address >> OFFSET_BITS, 0)]
         is_finished = not reused or await self._rewind(reused, index.machine, index.seeks)
-        if is_finished and self._unchecked is index:  # Otherwise a reload has planned another check.
+        if is_finished and self._unchecked is index:  # A reload may have planned another check meanwhile.
             self._unchecked = None
 
     async def _rewind(self, reused: list[int], machine: StateMachine, seeks: int) -> bool:

@@ -476,6 +476,7 @@ async def test_a_reload_does_not_end_the_check_for_reused_addresses(site, monkey
         await site.send("b1", "b2", "b3")
         addresses = await stored_after(moment)
         reader.replica.post([Renew(5, 1)])
+        # No event marks the middle of a load, and `eventually` would sleep past it.
         while reader.replica.machine is machine:  # noqa: ASYNC110
             await asyncio.sleep(0)
         if reload == "has ended":
