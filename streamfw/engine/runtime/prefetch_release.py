@@ -69,10 +69,15 @@ class PrefetchRelease:
     def release_unstarted(self) -> None:
         """Release the ready messages if no worker is idle, unless the subscriber sets ``prefetch=``.
 
-        Implements `PumpControl.give_back_unbegun`.
+        A worker that was just woken for them keeps its share. Otherwise busy processes could pass the same messages to
+        each other without ever starting one. Implements `PumpControl.give_back_unbegun`.
         """
-        if self._plan.prefetch is None and not self._queue.has_idle_worker:
-            self._release_last(len(self._queue.ready))
+        if self._plan.prefetch is not None or self._queue.has_idle_worker:
+            return
+        about_to_start = 0
+        if self._queue.is_spare_waking:
+            about_to_start = self._plan.batch.size if self._plan.batch else 1
+        self._release_last(max(0, len(self._queue.ready) - about_to_start))
 
     def release_paused(self) -> None:
         """Release the messages of a paused pump, except those behind a key that runs or waits for a retry."""

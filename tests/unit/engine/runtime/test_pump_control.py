@@ -107,6 +107,27 @@ async def test_whole_keys_are_given_back_and_a_fetch_under_way_does_not_overtake
         await rig.all_ended(7)
 
 
+class GivingBack(FakeSource):
+    """Asks for the waiting messages as soon as no worker is idle, as if another process were free."""
+
+    async def fetch(self, limit, max_bytes):
+        if self.pump.defer_if_busy(known=True):
+            self.pump.give_back_unbegun()
+        return await super().fetch(limit, max_bytes)
+
+
+@pytest.mark.parametrize(("batch", "surplus"), [(None, {1, 2}), (Batch(2, 0.0), {2}), (Batch(5, 0.0), set())])
+async def test_a_worker_that_is_waking_keeps_its_messages_when_the_others_are_given_back(batch, surplus):
+    source = GivingBack([])
+    async with pumping(recorder([], batch), source, batch=batch, start=False) as rig:
+        source.pump = rig.pump.control
+        rig.pump.start()
+        await eventually(lambda: rig.pump.queue.has_idle_worker)
+        source.add(*prepared(3))
+        await eventually(lambda: len(source.settlements) >= 3)
+    assert {one.delivery.position for one in source.settlements if one.outcome is RELEASE} == surplus
+
+
 async def test_a_pump_stands_aside_for_another_whatever_its_source_does():
     solo, handled, source = Solo(), [], FakeSource([])
     async with pumping(recorder(handled, None), source, start=False) as rig:
