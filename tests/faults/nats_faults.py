@@ -1,6 +1,7 @@
 """Processes of three groups on a NATS stream, and its servers, are killed and cut off; see `nats_member`."""
 
 import asyncio
+import math
 import random
 import re
 import time
@@ -33,6 +34,13 @@ class Servers:
         self._server, self._nodes = server, server.nodes if self._cluster else [server]
         self.proxies = [Proxy.to_tcp("127.0.0.1", node.port) for node in self._nodes]
         self.outages = []
+        self._is_old = self._nodes[0].is_old()
+
+    def follow_the_advice_for_old_servers(self):
+        """See "Servers before 2.10.25" in nats.md. On a newer server, the members create the stream."""
+        if self._is_old:
+            config = {"name": "kept", "subjects": [NAME], "retention": "limits", "num_replicas": len(self._nodes)}
+            assert "error" not in self._server.api("STREAM.CREATE.kept", config)
 
     def url(self, direct=False):
         ports = [one.port for one in (self._nodes if direct else self.proxies)]
@@ -50,11 +58,6 @@ class Servers:
         streams = self._server.api("STREAM.NAMES", {"subject": NAME})["streams"]
         return streams and self.consumers() == sorted(durable_name_of(NAME, group) for group in GROUPS)
 
-    def all_groups_have_caught_up(self):
-        """Until that has happened, a restart of NATS before 2.9.16 can lose messages; see nats.md."""
-        states = [self._server.api(f"CONSUMER.INFO.{self.stream()}.{name}") for name in self.consumers()]
-        return all(state["ack_floor"]["stream_seq"] and not state["num_ack_pending"] for state in states)
-
     def kill_a_node(self, chance):
         """Kill the leader of the stream or of a group, and start it again. In half of the cases, the others elect a
         leader first."""
@@ -64,6 +67,8 @@ class Servers:
             consumer = chance.choice(consumers)
             node = self._cluster.leader(stream, consumer)
         began = time.monotonic()
+        if self._is_old:  # it may never have stored an acknowledgement of any age, see nats.md
+            began = -math.inf
         node.kill()
         if self._cluster and chance.random() < 0.5:
             self._cluster.leader(stream, consumer)
@@ -78,6 +83,7 @@ async def nats_run(server, directory, seed, faults, waves):
     chance, pace, servers = random.Random(seed), Pace(waves, faults), Servers(server)
     plan, harmed, unknown = fault_plan(WEIGHTS, faults, chance), {}, set()
     members = Processes(directory, "nats_member", lambda log: [servers.url(), str(log)], "member")
+    await asyncio.to_thread(servers.follow_the_advice_for_old_servers)
     async with AsyncExitStack() as stack:
         for proxy in servers.proxies:
             await stack.enter_async_context(proxy)
@@ -87,7 +93,6 @@ async def nats_run(server, directory, seed, faults, waves):
                 await members.until_begun(name)
             await eventually(lambda: asyncio.to_thread(servers.has_all_groups))
             tasks.create_task(publish(app, waves, pace, unknown))
-            await eventually(lambda: asyncio.to_thread(servers.all_groups_have_caught_up))
             for fault in plan:
                 name = chance.choice(members.names)
                 await members.until_begun(name)
