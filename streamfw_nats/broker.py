@@ -21,7 +21,7 @@ from .settings import MAX_BODY, Settings, normalize_url, parse_settings
 
 
 class NatsBroker(Broker):
-    """NATS 2.9.16 or later, with JetStream. A plain queue is a subject, and a `NatsConsumer` is an existing consumer.
+    """NATS 2.10.25 or later, with JetStream. A plain queue is a subject, and a `NatsConsumer` is an existing consumer.
 
     `url` is ``nats://user:password@host:port,host:port?option=value``, or ``nats+tls://`` or ``tls://`` for TLS. A
     token is a password without a user. Options can also be given in the URL's query. If an option is given both ways,

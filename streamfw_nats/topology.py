@@ -344,10 +344,7 @@ class Topology:
         stream = await self._jetstream.stream(group.stream)
         texts = list(_stream_warnings(stream)) if stream else []
         if stream is not None and await self._restart_can_lose(stream):
-            texts.append(
-                f"the stream {group.stream!r} has several groups, and at a restart NATS before 2.9.16 can delete their "
-                "waiting messages if one group has not finished its first ones: upgrade the server"
-            )
+            texts.append("NATS before 2.10.25 can lose messages or stall a group when it restarts: upgrade the server")
         if stream is not None and group.bucket:
             texts += await self._bucket_warnings(stream)
         config = info.config
@@ -385,16 +382,17 @@ class Topology:
         ]
 
     async def _restart_can_lose(self, stream: StreamInfo) -> bool:
-        """Return whether a restart of the server can lose messages of an interest stream with several consumers.
+        """Return whether a crash or a restart of the server can lose messages of a stream, or stall its groups.
 
-        At its start, a server before 2.9.16 purges such a stream up to the lowest ack floor of the consumers. It
-        ignores a floor of 0, so a consumer that has acknowledged nothing loses messages. See ``checkForOrphanMsgs`` in
-        the source of nats-server 2.9.15.
+        The server stores a consumer's state late, so after a crash it may wait for messages that it has deleted. Before
+        2.10.25, it cannot skip those (``getNextMsg`` in the source of nats-server). Earlier versions also drop
+        unfinished messages then (``checkPending``), and before 2.9.16 even at an orderly restart
+        (``checkForOrphanMsgs``).
         """
-        if stream.config.retention != "interest" or stream.state.consumer_count < 2:
+        if stream.config.retention == "limits":  # an acknowledgement deletes nothing
             return False
         wire = await self._jetstream.client.wire()
-        return wire.version < (2, 9, 16)
+        return wire.version < (2, 10, 25)
 
     async def _dead_letter_warnings(self, name: str) -> list[str]:
         """Return warnings if the dead letters at `name` would not be kept."""

@@ -14,7 +14,7 @@ from streamfw_nats.jetstream import JetStream
 from streamfw_nats.topology import Topology
 from tests.helpers import eventually
 
-from .kit import GROUP, STREAM, app_of, bodies, broker_of, has_counted, member_of, outgoing
+from .kit import GROUP, STREAM, app_of, bodies, broker_of, has_counted, member_of, outgoing, warnings_of
 
 
 def create_shop(server, *subjects, **config):
@@ -118,9 +118,18 @@ async def test_an_overtaken_process_leaves_the_placeholder_to_first_groups_that_
 async def test_a_stream_that_loses_dead_letters_gets_a_warning(own_nats):
     create_shop(own_nats, "orders.*", retention="interest", max_age=3600 * 10**9)
     async with member_of(broker_of(own_nats)), broker_of(own_nats, declare="passive").connect() as connection:
-        age, interest = await connection.expect([Subscription("orders", "default", dead_letter="orders.dead")])
+        age, interest = await warnings_of(connection, Subscription("orders", "default", dead_letter="orders.dead"))
     assert "'SHOP' has max_age" in age
     assert "no consumer keeps the dead letters" in interest
+
+
+@pytest.mark.parametrize(("retention", "deletes"), [("interest", True), ("workqueue", True), ("limits", False)])
+async def test_an_old_server_gets_one_warning_if_its_streams_delete_finished_messages(own_nats, retention, deletes):
+    for name in ("orders", "mails"):
+        own_nats.api(f"STREAM.CREATE.{name}", {"name": name, "subjects": [name], "retention": retention})
+    async with broker_of(own_nats).connect() as connection:
+        warnings = await connection.expect([Subscription("orders", "shop"), Subscription("mails", "shop")])
+    assert sum("upgrade the server" in text for text in warnings) == (deletes and own_nats.is_old())
 
 
 async def test_a_stream_for_all_subjects_is_refused(own_nats):
