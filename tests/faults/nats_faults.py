@@ -46,6 +46,11 @@ class Servers:
         ports = [one.port for one in (self._nodes if direct else self.proxies)]
         return f"{self._server.url_at(*ports)}?replicas={len(ports)}"
 
+    def times_in_doubt(self):
+        """When the server itself may have caused a repeat. An old one can at any time: a crash loses acknowledgements
+        of any age, and a closed connection can repeat the last message (see `streamfw_nats.consume.pulls`)."""
+        return [(-math.inf, math.inf)] if self._is_old else self.outages
+
     def stream(self):
         (name,) = self._server.api("STREAM.NAMES", {"subject": NAME})["streams"]
         return name
@@ -67,8 +72,6 @@ class Servers:
             consumer = chance.choice(consumers)
             node = self._cluster.leader(stream, consumer)
         began = time.monotonic()
-        if self._is_old:  # it may never have stored an acknowledgement of any age, see nats.md
-            began = -math.inf
         node.kill()
         if self._cluster and chance.random() < 0.5:
             self._cluster.leader(stream, consumer)
@@ -115,7 +118,7 @@ async def nats_run(server, directory, seed, faults, waves):
             harmed.setdefault(log.stem, "lease ended")
     happened = Counter(plan)
     counts = {"kills": happened.pop(KILLED), "faults": dict(happened), "outcome_unknown": len(unknown)}
-    return counts | judged_with_outages(lines_of(directory), waves * KEYS, harmed, unknown, servers.outages)
+    return counts | judged_with_outages(lines_of(directory), waves * KEYS, harmed, unknown, servers.times_in_doubt())
 
 
 def judged_with_outages(lines, published, harmed, unknown, outages):

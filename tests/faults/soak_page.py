@@ -49,7 +49,7 @@ process which handled the message was killed, was suspended or lost a lease at a
   process meanwhile.
 - On a busy machine, recovery on RabbitMQ can take 18 s, where `rabbit-cuts` allows 5 s. So that suite runs alone.
 - A crash of NATS before 2.10.25 can [lose messages or stall a group](../../brokers/nats.md#servers-before-21025). On
-  such a server, the suite uses a stream with the retention `limits`, and allows any earlier message to be repeated.
+  such a server, the suite uses a stream with the retention `limits`, and asks for no cause of a duplicate.
 - A [cluster](../../brokers/nats.md#clusters) of NATS 2.9.10 can stall after a node is killed, or stop
   counting messages that a group has not handled. It has also repeated messages outside the time that the suite allows
   for a killed node. The causes are unknown. Use NATS 2.15.
