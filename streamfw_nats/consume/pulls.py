@@ -28,6 +28,7 @@ from streamfw_nats.wire import Listener, Request, Wire, publish_command, status_
 from .delivery import NatsDelivery, parse_delivery
 
 _SILENCE_SECONDS: Final = 5.0  # a request counts as lost if it is silent for this long after its expiry
+_SKIP_DELETED_SECONDS: Final = 1.0  # see `Puller.pull_available`
 _LINGER_SECONDS: Final = 0.02  # how long the first message waits for the others of its request
 
 
@@ -56,6 +57,7 @@ class Puller:
         self._outstanding = 0  # messages of the last request that have not arrived
         self._largest_body = 1024 * 1024  # bytes, in the last batch; at first, the server's usual limit
         self._timers: list[asyncio.TimerHandle] = []  # of the open request
+        self._has_been_silent = False  # the server has left a request without an answer
 
     def request(self, wire: Wire, config: ConsumerConfig, count: int, max_bytes: int, seconds: float) -> None:
         """Request up to `count` messages that are there, or let the server wait `seconds` for the first.
@@ -91,8 +93,21 @@ class Puller:
             self._fail(wire.broken)
 
     async def pull_available(self, wire: Wire, config: ConsumerConfig, count: int) -> None:
-        """Request the messages that are there, and wait for all of them. Raises `BrokerError`."""
-        self.request(wire, config, count, 32 * 1024 * 1024, 0.0)  # about 32 MiB, and no wait
+        """Request the messages that are there, and wait for all of them. Raises `BrokerError`.
+
+        Only a request without an expiry proves that no message is due. But NATS 2.10.27 never answers it if all due
+        messages were deleted, as after a crash. So once a request has been silent, one with an expiry goes first, and
+        lets the server skip those.
+        """
+        if self._has_been_silent:
+            await self._pull(wire, config, count, _SKIP_DELETED_SECONDS)
+            if not self.is_empty:
+                return
+        await self._pull(wire, config, count, 0.0)
+
+    async def _pull(self, wire: Wire, config: ConsumerConfig, count: int, seconds: float) -> None:
+        """Send a `request`, and wait for its end."""
+        self.request(wire, config, count, 32 * 1024 * 1024, seconds)  # about 32 MiB
         while self.is_open:
             await self.changed.wait()
         self.raise_failure()
@@ -163,6 +178,7 @@ class Puller:
                 asyncio.get_running_loop().call_later(_SILENCE_SECONDS, self._check_progress, self._outstanding)
             )
         else:
+            self._has_been_silent = True
             self._fail(
                 Unanswered(f"{self._group} has not answered a pull request at {self._group.jetstream.client.server}")
             )

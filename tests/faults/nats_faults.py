@@ -34,7 +34,7 @@ class Servers:
         self._server, self._nodes = server, server.nodes if self._cluster else [server]
         self.proxies = [Proxy.to_tcp("127.0.0.1", node.port) for node in self._nodes]
         self.outages = []
-        self._is_old = self._nodes[0].is_old()
+        self._is_old = self._nodes[0].is_before(2, 10, 25)
 
     def follow_the_advice_for_old_servers(self):
         """See "Servers before 2.10.25" in nats.md. On a newer server, the members create the stream."""

@@ -129,7 +129,7 @@ async def test_an_old_server_gets_one_warning_if_its_streams_delete_finished_mes
         own_nats.api(f"STREAM.CREATE.{name}", {"name": name, "subjects": [name], "retention": retention})
     async with broker_of(own_nats).connect() as connection:
         warnings = await connection.expect([Subscription("orders", "shop"), Subscription("mails", "shop")])
-    assert sum("upgrade the server" in text for text in warnings) == (deletes and own_nats.is_old())
+    assert sum("upgrade the server" in text for text in warnings) == (deletes and own_nats.is_before(2, 10, 25))
 
 
 async def test_a_stream_for_all_subjects_is_refused(own_nats):

@@ -1,6 +1,7 @@
 """The traps of JetStream, each as it was reported to another project."""
 
 import asyncio
+import shutil
 from collections import Counter
 
 import pytest
@@ -343,7 +344,29 @@ async def test_a_restart_keeps_the_backlog_of_an_idle_group_or_the_app_warns(own
         own_nats.stop()
         own_nats.start()
     is_lost = own_nats.api(f"STREAM.INFO.{STREAM}")["state"]["messages"] < 5
+    assert is_lost == own_nats.is_before(2, 9, 16)
     assert not is_lost or any("upgrade the server" in text for text in warnings)
+
+
+async def test_an_ordered_group_goes_on_although_the_server_waits_for_deleted_messages(own_nats, monkeypatch):
+    """A crash can lose acknowledgements, although the stream has deleted their messages."""
+    if own_nats.is_before(2, 10, 25):
+        pytest.skip("the server cannot skip such messages")
+    monkeypatch.setattr(pulls, "_SILENCE_SECONDS", 0.5)
+    consumers = own_nats.home / "data" / "jetstream" / "$G" / "streams" / STREAM / "obs"
+    async with member_of(broker_of(own_nats), ordered_by="key") as member:
+        await member.send("orders", b"unfinished", b"finished", b"finished")
+        _, *finished = await member.take(3)
+        own_nats.stop()
+        shutil.copytree(consumers, own_nats.home / "synced")
+        own_nats.start()
+        await member.acknowledge(finished)
+    own_nats.stop()
+    shutil.copytree(own_nats.home / "synced", consumers, dirs_exist_ok=True)
+    own_nats.start()
+    for _ in range(2):  # the second member finds only deleted messages in its sweep
+        async with member_of(broker_of(own_nats), ordered_by="key") as member:
+            assert bodies(await member.take(1)) == [b"unfinished"]
 
 
 async def test_a_member_that_closed_during_an_outage_frees_the_lock_after_it(own_nats):

@@ -73,9 +73,8 @@ class Nats(Service):
         with socket.create_connection(("127.0.0.1", self.port), _PATIENCE) as link, link.makefile("rb") as lines:
             return f"NATS {json.loads(lines.readline().removeprefix(b'INFO'))['version']}"
 
-    def is_old(self) -> bool:
-        """Whether it has the defects of "Servers before 2.10.25" in nats.md."""
-        return tuple(map(int, re.findall(r"\d+", self.version()))) < (2, 10, 25)
+    def is_before(self, *version: int) -> bool:
+        return tuple(map(int, re.findall(r"\d+", self.version()))) < version
 
     def api(self, subject: str, body: object = None, *, timeout: float = _PATIENCE) -> dict[str, Any]:
         """Ask ``$JS.API.<subject>`` without any client library, and not over TLS. A refusal has the key "error".
