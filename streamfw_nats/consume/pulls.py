@@ -95,9 +95,9 @@ class Puller:
     async def pull_available(self, wire: Wire, config: ConsumerConfig, count: int) -> None:
         """Request the messages that are there, and wait for all of them. Raises `BrokerError`.
 
-        Only a request without an expiry proves that no message is due. But NATS 2.10.27 never answers it if all due
-        messages were deleted, as after a crash. So once a request has been silent, one with an expiry goes first, and
-        lets the server skip those.
+        Only a request without an expiry proves that no message is due. But NATS 2.10 never answers it if all due
+        messages were deleted, as after a crash. So after a silence, a request with an expiry goes first, which lets a
+        server from 2.10.25 on skip those. It does so from then on, because each sweep makes them due again.
         """
         if self._has_been_silent:
             await self._pull(wire, config, count, _SKIP_DELETED_SECONDS)

@@ -36,7 +36,7 @@ class Servers:
         self.outages = []
         self._is_old = self._nodes[0].is_before(2, 10, 25)
 
-    def follow_the_advice_for_old_servers(self):
+    def create_a_safe_stream_if_old(self):
         """See "Servers before 2.10.25" in nats.md. On a newer server, the members create the stream."""
         if self._is_old:
             config = {"name": "kept", "subjects": [NAME], "retention": "limits", "num_replicas": len(self._nodes)}
@@ -86,7 +86,7 @@ async def nats_run(server, directory, seed, faults, waves):
     chance, pace, servers = random.Random(seed), Pace(waves, faults), Servers(server)
     plan, harmed, unknown = fault_plan(WEIGHTS, faults, chance), {}, set()
     members = Processes(directory, "nats_member", lambda log: [servers.url(), str(log)], "member")
-    await asyncio.to_thread(servers.follow_the_advice_for_old_servers)
+    await asyncio.to_thread(servers.create_a_safe_stream_if_old)
     async with AsyncExitStack() as stack:
         for proxy in servers.proxies:
             await stack.enter_async_context(proxy)

@@ -349,7 +349,7 @@ async def test_a_restart_keeps_the_backlog_of_an_idle_group_or_the_app_warns(own
 
 
 async def test_an_ordered_group_goes_on_although_the_server_waits_for_deleted_messages(own_nats, monkeypatch):
-    """A crash can lose acknowledgements, although the stream has deleted their messages."""
+    """A crash can lose acknowledgements, although the stream has deleted their messages. 2.10.27 needs our help."""
     if own_nats.is_before(2, 10, 25):
         pytest.skip("the server cannot skip such messages")
     monkeypatch.setattr(pulls, "_SILENCE_SECONDS", 0.5)
