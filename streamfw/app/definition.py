@@ -46,6 +46,7 @@ class AppDefinition:
     outbox: Outbox | None
     codec: Codec
     observation: Observation
+    is_inspected: bool = False  # see `App._ignore_refusals`
 
     def read_settings(self) -> tuple[Settings, list[ConfigError]]:
         """Read the file and the environment, without a cache. Return the settings and their errors."""

@@ -94,7 +94,7 @@ class AppBuilder:
 
         self._tables_in_doubt = services.tables.in_doubt
         # Nothing below runs for an app with mistakes.
-        findings.raise_errors()
+        findings.raise_errors(ignore_refusals=self._app.is_inspected)
         findings.warn(*unread_message_warnings(services.declared, subscribers, publishers, services.tables))
         not_running = [
             declaration
@@ -114,6 +114,7 @@ class AppBuilder:
             tables=services.tables,
             origins=self._app.origins,
             warnings=findings.warnings,
+            refusals=findings.refusals,
             store=services.store.name,
             schedules=[
                 subscriber_builder.schedule_of(declaration, declaration.source)

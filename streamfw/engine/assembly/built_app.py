@@ -27,6 +27,7 @@ from streamfw.engine.publishing.replies import ReplyInbox
 from streamfw.engine.publishing.sync_publisher import SyncPublisher
 from streamfw.engine.runtime.offload.dispatch import Offload
 from streamfw.engine.runtime.pump_plan import PumpCounters, PumpPlan
+from streamfw.errors import StreamError
 from streamfw.features.scheduling.scheduler import ScheduleEntry
 from streamfw.observe.metrics import Histogram
 from streamfw.observe.tracing import Observation
@@ -52,6 +53,7 @@ class AppDeclaration(msgspec.Struct, kw_only=True):
     - `tables_in_store`: see `TableLocations`.
     - `given_name`: the argument ``name`` before it became text. An inbox stores the ids of handled messages under its
       `repr`.
+    - `is_inspected`: a command builds the app only to inspect it or to move its data, so the build ignores refusals.
     """
 
     settings: Settings
@@ -69,6 +71,7 @@ class AppDeclaration(msgspec.Struct, kw_only=True):
     forward: Forward
     tables_in_store: frozenset[str] = frozenset()
     given_name: str | None = None
+    is_inspected: bool = False
 
 
 class BuiltSubscriber(msgspec.Struct, kw_only=True):
@@ -179,6 +182,7 @@ class Built(msgspec.Struct, kw_only=True):
 
     - `origins`: where the URL of each broker comes from, if anything names it.
     - `warnings`: likely mistakes that do not keep the app from running.
+    - `refusals`: those that a command has ignored; see `Findings`. Otherwise they are raised.
     - `store`: the name of its store.
     - `schedules`: all schedules, also those that run in other processes.
     - `left_out`: the subscribers that do not run in this process.
@@ -196,6 +200,7 @@ class Built(msgspec.Struct, kw_only=True):
     tables: TableLocations
     origins: Mapping[str, str] = {}
     warnings: list[str] = []
+    refusals: list[StreamError] = []
     store: str | None = None
     schedules: list[ScheduleEntry] = []
     left_out: list[OmittedSubscriber] = []

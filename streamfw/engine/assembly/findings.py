@@ -2,6 +2,9 @@
 
 A mistake is an error in the app's code or configuration. Each step of the build reports its mistakes to one `Findings`,
 and goes on. `raise_errors` raises them together at the end.
+
+A *refusal* is a mistake with which the app could be built, but would do harm when it runs. Commands that inspect or
+move data ignore refusals, because an operator needs those commands to follow a refusal's advice.
 """
 
 from __future__ import annotations
@@ -16,10 +19,11 @@ from streamfw.vocabulary.declaration import Declaration
 
 
 class Findings:
-    """The mistakes and warnings of one build, in order. `errors` keep the app from running, and `warnings` do not."""
+    """The findings of one build, in order. Only the `warnings` let the app run."""
 
     def __init__(self, errors: Iterable[StreamError]) -> None:
         self.errors = list(errors)
+        self.refusals: list[StreamError] = []
         self.warnings: list[str] = []
 
     def add_mistake(self, where: str, message: str, location: str = "") -> None:
@@ -34,6 +38,15 @@ class Findings:
     def add_for_setting(self, path: str, message: str) -> None:
         """Record a mistake in the configuration. `path` is the key, such as ``subscribers.ship.workers``."""
         self.errors.append(ConfigError(path, message))
+
+    def refuse(self, where: str, message: str, location: str = "") -> None:
+        """Record a refusal. The arguments are those of `add_mistake`."""
+        self.refusals.append(BuildError(where, message, location))
+
+    def refuse_subscriber(self, declaration: Declaration, *messages: str) -> None:
+        """Record refusals of one subscriber, each with the file and line of its handler."""
+        for message in messages:
+            self.refuse(declaration.where, message, location_of(declaration.handler))
 
     def add_unknown_broker(self, where: str, name: str, known_names: Iterable[str]) -> None:
         """Record that no broker has this name, unless an earlier error explains why that broker is missing."""
@@ -50,8 +63,9 @@ class Findings:
         """Record likely mistakes that do not keep the app from running."""
         self.warnings.extend(texts)
 
-    def raise_errors(self) -> None:
-        """Raise the errors in one `ExceptionGroup`, if there are any."""
-        if self.errors:
-            lines = "".join(f"\n  {number}. {text_with_location(error)}" for number, error in enumerate(self.errors, 1))
-            raise ExceptionGroup(f"the app cannot be built:{lines}\n", self.errors)
+    def raise_errors(self, *, ignore_refusals: bool) -> None:
+        """Raise the errors and refusals in one `ExceptionGroup`, if there are any."""
+        errors = self.errors if ignore_refusals else [*self.errors, *self.refusals]
+        if errors:
+            lines = "".join(f"\n  {number}. {text_with_location(error)}" for number, error in enumerate(errors, 1))
+            raise ExceptionGroup(f"the app cannot be built:{lines}\n", errors)
