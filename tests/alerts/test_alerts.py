@@ -24,7 +24,7 @@ from streamfw_postgres import Log, SlotWatch, Wal
 from tests.helpers import eventually
 from tests.postgres.wal import conftest as wal
 from tests.postgres.wal.kit import app_of
-from tests.releases.conftest import archive_of, cases_since
+from tests.releases.conftest import SUPPORTED, archive_of, cases_since
 
 from .promtool import promtool
 
@@ -159,7 +159,7 @@ def test_opentelemetry_exports_every_metric_of_the_rules():
 
 
 @pytest.mark.tools
-@pytest.mark.parametrize("rules", ["today", *cases_since("2c68d70f")])
+@pytest.mark.parametrize("rules", ["today", *cases_since(SUPPORTED[0])])
 async def test_todays_and_saved_rules_on_the_whole_output_of_an_app(rules, tmp_path):
     file = FILE
     if rules != "today":

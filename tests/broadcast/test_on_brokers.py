@@ -22,6 +22,7 @@ from streamfw_postgres.consume import group
 from tests.generated.guarantees.forms import FORMS
 from tests.generated.guarantees.links import way_to
 from tests.helpers import PATIENCE, eventually
+from tests.releases.conftest import RELEASES
 
 DATABASES = ["sqlite_lease", "postgres_lease", "mysql_lease"]
 SERVERS = ["kafka_plain", "rabbit_quorum", "redis", "nats"]
@@ -289,21 +290,20 @@ async def test_a_publisher_removes_the_group_of_a_killed_process(new_app, name, 
 
 OLD_RELAY = """
 import sys, streamfw
-assert streamfw.__version__.startswith("0.6")
+assert streamfw.__version__ == sys.argv[4]
 streamfw.App(name=sys.argv[1], brokers={"default": sys.argv[2], "db": sys.argv[3]}, outbox="db").run()
 """
 
 
 @pytest.mark.slow
 @on(*DATABASES, *SERVERS)
-async def test_a_relay_of_an_earlier_release_passes_broadcasts_on(new_app, name, site, tmp_path, unpack):
-    release = unpack("d2b1d6aa")
+async def test_a_relay_of_an_earlier_release_passes_broadcasts_on(new_app, name, site, tmp_path, release):
     store = f"sqlite:///{tmp_path}/outbox.db"
     app = new_app(more={"db": store}, outbox=Outbox("db", relay=False, always=True))
     async with app.running(), app.listen(name, int) as listener:
         await app.publish(f"{name}-unheard", 1, key="one")
         await app.publish(name, 2, key="one")
-        command = sys.executable, "-c", OLD_RELAY, site.name, site.url, store
+        command = sys.executable, "-c", OLD_RELAY, site.name, site.url, store, f"{RELEASES[release.name]}.0"
         relay = await asyncio.create_subprocess_exec(*command, cwd=tmp_path, env=os.environ | release.variables)
         try:
             assert await take(listener) == [2]

@@ -1,6 +1,8 @@
 """The releases, unpacked. Each archive has the packages, examples and pages of its commit:
 
 git archive COMMIT streamfw* examples README.md ':(glob)docs/**/*.md' ':!examples/webhooks/data' | xz -9
+
+Today's code opens the data of every release. Only a supported release lends its programs, and runs beside today's code.
 """
 
 import lzma
@@ -24,9 +26,11 @@ RELEASES = {
     "e040d05c": "0.7",
     "1a03d5db": "0.8",
     "3bc780cc": "0.9",
+    "372bb896": "0.10",
 }
 OLDEST = next(iter(RELEASES))
 NEWEST = next(reversed(RELEASES))
+SUPPORTED = list(RELEASES)[list(RELEASES).index("372bb896") :]
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
@@ -41,6 +45,7 @@ def archive_of(commit):
 class Release:
     def __init__(self, name, folder):
         self.name, self.folder, self.packages = name, folder, folder / "packages"
+        self.is_supported = name in SUPPORTED
         # Without stored bytecode, each process would compile the release again.
         self.variables = {"PYTHONPATH": str(self.packages), "PYTHONDONTWRITEBYTECODE": ""}
         subprocess.run(["tar", "-x"], cwd=folder, input=lzma.decompress(archive_of(name).read_bytes()), check=True)
@@ -66,15 +71,19 @@ def repetition(*values):
     return pytest.param(*values, marks=pytest.mark.repetition)
 
 
-def cases_since(first, *values, default=NEWEST):
-    """Return a case with `values` for this release and each later one. All but `default` are repetitions."""
+def cases_since(first, *values, special=None):
+    """Return a case with `values` for this release and each later one.
+
+    They are repetitions, except for the newest and a `special` release, whose data differs from that of the newest.
+    """
     names = list(RELEASES)
     later = names[names.index(first) :]
-    return [pytest.param(name, *values) if name == default else repetition(name, *values) for name in later]
+    return [pytest.param(name, *values) if name in (special, NEWEST) else repetition(name, *values) for name in later]
 
 
-@pytest.fixture(scope="session", params=cases_since(OLDEST))
+@pytest.fixture(scope="session", params=cases_since(SUPPORTED[0]))
 def release(request, unpack):
+    """Each supported release, unless the test names others with `only` or `since`."""
     return unpack(request.param)
 
 
@@ -88,6 +97,6 @@ def only(*names):
     return pytest.mark.parametrize("release", names, indirect=True)
 
 
-def since(first, *, default=NEWEST):
+def since(first, *, special=None):
     """Run a test on this release and all later ones."""
-    return only(*cases_since(first, default=default))
+    return only(*cases_since(first, special=special))

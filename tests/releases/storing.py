@@ -101,6 +101,20 @@ async def retries(store, url, name, form):
                 await app.publish(plain, text, delay=0.5)
 
 
+async def offsets(store, url, name):
+    """1 waits for a retry, and the messages around it are done. 4 comes after the upgrade."""
+
+    @subscriber(name)
+    async def handle(number: int):
+        got.append(number)
+        return Retry(after=1) if store and number == 1 else None
+
+    async with App(handle, name=name, brokers={"default": url}).running() as app:
+        for number in range(4) if store else [4]:
+            await app.publish(name, number, key="k")
+        await until(lambda: set(got) >= ({0, 1, 2, 3} if store else {1, 4}))
+
+
 async def features(store, url, dsn, name):
     """An inbox mark, an outbox row, a tracked and a unique message, and a change behind a slot."""
     from streamfw.change import Change
@@ -225,7 +239,7 @@ async def epochs(store, url, store_url, name):
 
 if __name__ == "__main__":
     program, phase, *arguments = sys.argv[1:]
-    programs = {one.__name__: one for one in (queues, switches, retries, features, slots, epochs)}
+    programs = {one.__name__: one for one in (queues, switches, retries, offsets, features, slots, epochs)}
     asyncio.run(programs[program](phase == "store", *arguments))
     print(json.dumps(got))
     gc.freeze()  # freeing all modules at the exit would take a fifth of the time

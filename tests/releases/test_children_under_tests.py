@@ -1,4 +1,4 @@
-"""Under Django's tests, 2c68d70f ran ``run_in="process"`` in a child, and d5b3f259 in a thread. Both tests pass."""
+"""Django's tests of handlers with ``run_in="process"`` pass on the supported releases, and on today's code."""
 
 import pytest
 
@@ -85,7 +85,7 @@ def project(tmp_path):
 
 @pytest.mark.cases("repetition", in_file=[True])  # the other kind of test database
 @pytest.mark.parametrize("in_file", [False, True])
-def test_both_pass_today_and_leave_the_real_database_alone(project, in_file):
+def test_they_pass_today_and_leave_the_real_database_alone(project, in_file):
     if in_file:
         project.settings('DATABASES["default"]["TEST"] = {"NAME": "test.sqlite3"}')
     project.manage("test", "tests")
@@ -93,6 +93,5 @@ def test_both_pass_today_and_leave_the_real_database_alone(project, in_file):
 
 
 @pytest.mark.repetition  # releases do not change
-@pytest.mark.parametrize(("name", "case"), [("2c68d70f", "Killed"), ("d5b3f259", "InThread")])
-def test_each_passed_on_its_release(project, unpack, name, case):
-    unpack(name).then("manage.py", "test", f"tests.{case}", cwd=project.path, DJANGO_SETTINGS_MODULE="settings")
+def test_they_passed_on_the_release(project, release):
+    release.then("manage.py", "test", "tests", cwd=project.path, DJANGO_SETTINGS_MODULE="settings")

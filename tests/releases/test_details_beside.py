@@ -1,4 +1,4 @@
-"""The columns `input` and `history`, on the tables of 2c68d70f, which lack them, and beside its processes."""
+"""The columns `input` and `history`, on the tables of 2c68d70f, which lack them, and beside a supported release."""
 
 import asyncio
 import sqlite3
@@ -31,15 +31,17 @@ def database_of(kind, request):
     return f"{dsn}{'&' if '?' in dsn else '?'}auto_migrate=true", dsn, lambda: psycopg.connect(dsn)
 
 
+async def run_a_job_in(release, url, *waiting):
+    """Return the id of a job that the release has published and handled, after the `waiting` ones."""
+    return (await asyncio.to_thread(release.then, HERE / "details_beside.py", url, *waiting)).strip()
+
+
 @pytest.mark.cases("repetition", kind="mysql")  # another database
 @only("2c68d70f")
 @pytest.mark.parametrize("kind", ["sqlite", "mysql", "postgres"])
-async def test_the_migration_is_needed_only_for_details_and_stops_nobody(release, kind, request):
-    async def released(*ids):
-        return (await asyncio.to_thread(release.then, HERE / "details_beside.py", url, *ids)).strip()
-
+async def test_the_migration_is_needed_only_for_details(release, kind, request):
     url, unmigrated, connect = database_of(kind, request)
-    old, plain, jobs = await released(), Jobs("work"), Detailed("work")
+    old, plain, jobs = await run_a_job_in(release, url), Jobs("work"), Detailed("work")
     web = App(broker=unmigrated or url, components=[jobs])
     web.build()
     with closing(connect()) as using, pytest.raises(BrokerRefused, match=r"`history` and `input`.*manage.py migrate"):
@@ -54,12 +56,18 @@ async def test_the_migration_is_needed_only_for_details_and_stops_nobody(release
             async with web.running():
                 pass
 
+    async with App(broker=url, components=[jobs]).running():
+        found = await jobs.details(old)
+    assert (found.input, found.result, found.history) == (None, b"2", [])
+
+
+@pytest.mark.cases("repetition", kind="mysql")  # another database
+@pytest.mark.parametrize("kind", ["sqlite", "mysql", "postgres"])
+async def test_a_release_without_details_ends_a_job_and_keeps_its_input(release, kind, request):
+    url = database_of(kind, request)[0]
+    jobs = Detailed("work")
     async with App(broker=url, components=[jobs]).running() as app:
         new = await app.publish("work", 4)
-        later = await released(new)
-        found = [await jobs.details(id) for id in (old, new, later)]
-    assert [(one.input, one.result, one.history) for one in found] == [
-        (None, b"2", []),
-        (b"4", b"5", []),
-        (None, b"2", []),
-    ]
+        old = await run_a_job_in(release, url, new)
+        found = [await jobs.details(id) for id in (new, old)]
+    assert [(one.input, one.result, one.history) for one in found] == [(b"4", b"5", []), (None, b"2", [])]

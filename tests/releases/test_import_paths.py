@@ -13,7 +13,7 @@ import pytest
 
 from streamfw.deprecated.imports import _IN_MANUALS, _MODULES, _MOVED, homes_of
 
-from .conftest import ROOT, only, since
+from .conftest import ROOT, only
 
 # In one worker, each release is unpacked and compiled once.
 pytestmark = [
@@ -150,7 +150,7 @@ asyncio.run(main())
 """
 
 
-@since("2c68d70f", default="2c68d70f")  # only that release has other module names
+@only("2c68d70f", "372bb896")  # only the first has other module names
 def test_a_running_release_can_start_children_after_an_upgrade(release):
     """The parent has the release's modules. Its children find today's, because the release has left its path."""
     handler = "import streamfw\ndef double(number: int) -> int:\n    assert streamfw.__version__\n    return 2 * number"

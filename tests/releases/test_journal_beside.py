@@ -1,4 +1,4 @@
-"""The journal of attempts beside a release whose tokens are random."""
+"""The journal of attempts beside a release. The tokens of 3bc780cc are random."""
 
 import asyncio
 
@@ -7,13 +7,16 @@ import pytest
 from tests.helpers import eventually
 from tests.postgres.postgres_kit import kit
 
-from .conftest import HERE, only
+from .conftest import HERE, SUPPORTED, cases_since
 
 pytestmark = [pytest.mark.slow, pytest.mark.postgres, pytest.mark.timeout(300), pytest.mark.xdist_group("releases")]
 
 
-@only("3bc780cc")
-@pytest.mark.parametrize(("first", "second"), [("then", "now"), ("now", "then")])
+@pytest.mark.parametrize(
+    ("release", "first", "second"),
+    [*cases_since("3bc780cc", "then", "now", special="3bc780cc"), *cases_since(SUPPORTED[0], "now", "then")],
+    indirect=["release"],
+)
 @pytest.mark.parametrize(("first_id", "count"), [(1, 1), (2**62, 3)])
 async def test_each_release_counts_the_crash_of_the_other(release, database, first, second, first_id, count):
     async def attempt_in(run):

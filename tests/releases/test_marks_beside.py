@@ -1,4 +1,4 @@
-"""The marks of a subscriber with a pattern, beside a release. The marks of 0.6 have no name."""
+"""The marks of a subscriber with a pattern, that a release has stored. A supported one also reads today's."""
 
 import json
 
@@ -7,7 +7,7 @@ import pytest
 from tests.nats.kit import existing
 from tests.rabbit.detours import declare_loop
 
-from .conftest import HERE, only, since
+from .conftest import HERE, since
 from .marks_beside import MODES
 from .test_details_beside import database_of
 
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.xdist_grou
 
 @pytest.mark.cases("repetition", kind="mysql")  # another database
 @pytest.mark.nats
-@only("d2b1d6aa")
+@since("d2b1d6aa", special="d2b1d6aa")  # its marks have no name
 @pytest.mark.parametrize("kind", ["sqlite", "mysql", "postgres"])
 def test_each_release_sees_the_marks_of_the_other(release, kind, own_nats, request):
     def handled(run, sent):
@@ -28,12 +28,13 @@ def test_each_release_sees_the_marks_of_the_other(release, kind, own_nats, reque
     store = database_of(kind, request)[0]
     assert handled(release.then, "paid:1 paid:a") == "paid:1 paid:a"
     assert handled(release.now, "paid:1 paid:a paid:2 placed:2 paid:b placed:2") == "paid:2 placed:2 paid:b"
-    assert handled(release.then, "paid:2 placed:2 paid:b paid:3") == "paid:3"
+    if release.is_supported:
+        assert handled(release.then, "paid:2 placed:2 paid:b paid:3") == "paid:3"
 
 
 @pytest.mark.long
 @pytest.mark.nats
-@only("e040d05c")
+@since("e040d05c", special="e040d05c")
 @pytest.mark.parametrize("kind", ["sqlite", "mysql", "postgres"])
 def test_each_release_sees_the_marks_of_ids_that_look_like_positions(release, kind, own_nats, request):
     def handled(run, sent):
@@ -47,7 +48,8 @@ def test_each_release_sees_the_marks_of_ids_that_look_like_positions(release, ki
     new = "paid:2 paid:3 placed:3 paid:4"
     assert handled(release.then, "paid:1 placed:2") == "paid:1 placed:2"
     assert handled(release.now, f"paid:1 placed:2 {new} paid:3") == new
-    assert handled(release.then, f"{new} paid:5") == "paid:5"
+    if release.is_supported:
+        assert handled(release.then, f"{new} paid:5") == "paid:5"
 
 
 @pytest.fixture
@@ -64,14 +66,15 @@ def handled(kind, rabbit, request):
 
 @pytest.mark.rabbit
 @pytest.mark.cases("repetition", kind="mysql")  # another database
-@since("e040d05c", default="e040d05c")  # only that release marks the name after a detour
+@since("e040d05c", special="e040d05c")  # only that release marks the name after a detour
 @pytest.mark.parametrize("kind", ["sqlite", "mysql", "postgres"])
 def test_each_release_sees_the_names_and_detours_of_the_other(release, handled):
     old = "paid:1 paid:2:detour"
     new = "placed:1 paid:3:detour placed:3:detour"
     assert handled(release.then, old) == old
     assert handled(release.now, f"{old} paid:1:detour {new} paid:3") == new
-    assert handled(release.then, f"{new} paid:3 placed:3 sent:3") == "sent:3"
+    if release.is_supported:
+        assert handled(release.then, f"{new} paid:3 placed:3 sent:3") == "sent:3"
 
 
 @pytest.mark.rabbit
@@ -81,5 +84,6 @@ def test_each_release_sees_the_names_and_detours_of_the_other(release, handled):
 def test_marks_count_after_per_name_is_turned_off_and_on(release, handled):
     assert handled(release.then, "paid:1") == "paid:1"
     assert handled(release.now, "paid:1 placed:1 paid:2 placed:2", per_name=False) == "paid:2"
-    assert handled(release.then, "paid:2 placed:2 paid:3") == "paid:3"
+    third = release.then if release.is_supported else release.now
+    assert handled(third, "paid:2 placed:2 paid:3") == "paid:3"
     assert handled(release.now, "paid:2 paid:3 placed:3", per_name=True) == "placed:3"

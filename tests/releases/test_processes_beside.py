@@ -1,4 +1,4 @@
-"""A process of 0.7.0 works beside the list of processes, and is not in it. Later releases list each other."""
+"""A process of a supported release and one of today's code list each other."""
 
 import asyncio
 
@@ -9,47 +9,9 @@ from streamfw.observe.stored_reports import read_stored_reports
 from tests.helpers import eventually
 from tests.unit.jobs.kit import store_url
 
-from .conftest import RELEASES, only, since
+from .conftest import RELEASES
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("releases")]
-
-PROGRAM = """
-import asyncio, sys
-from streamfw import App, subscriber
-
-done = asyncio.Event()
-
-@subscriber("orders")
-async def ship(order: int) -> None:
-    await app.publish("parcels", order)
-    done.set()
-
-async def main():
-    async with app.running():
-        await app.publish("orders", 1)
-        await done.wait()
-
-app = App(ship, broker=sys.argv[1])
-asyncio.run(main())
-"""
-
-
-@only("e040d05c")
-@pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
-async def test_it_runs_before_and_beside_a_listed_process(release, kind, request):
-    url, parcels = store_url(kind, request), []
-
-    @subscriber("parcels")
-    async def pack(order: int) -> None:
-        parcels.append(order)
-
-    await asyncio.to_thread(release.then, "-c", PROGRAM, url)
-    async with App(pack, broker=url).running() as app:
-        await eventually(app.connection().processes)
-        await asyncio.to_thread(release.then, "-c", PROGRAM, url)
-        await eventually(lambda: parcels == [1, 1])
-        assert len(await app.connection().processes()) == 1
-
 
 LISTED = """
 import asyncio, sys
@@ -72,7 +34,6 @@ asyncio.run(main())
 """
 
 
-@since("1a03d5db")
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 async def test_each_lists_the_other(release, kind, request):
     url = store_url(kind, request)

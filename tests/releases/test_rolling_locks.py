@@ -1,4 +1,4 @@
-"""The locks of Django's tasks in real processes: beside a release that claims every row, and through a kill."""
+"""The locks of Django's tasks in real processes: beside a supported release, and through a kill."""
 
 import json
 
@@ -82,7 +82,6 @@ def enqueue(project, *queues):
     """)
 
 
-@since("d2b1d6aa", default="d2b1d6aa")  # later releases leave waiting tasks in the table, like today's code
 @pytest.mark.parametrize("holder", ["old", "new"])
 def test_an_old_and_a_new_process_keep_a_lock_together(release, project, holder):
     first, second = (release.variables, {}) if holder == "old" else ({}, release.variables)

@@ -1,4 +1,4 @@
-"""Routing keys in the outbox. A relay of 0.7.0 does not know them, and later releases store them."""
+"""Routing keys in the outbox. A release stores them for today's relay, and a supported one also relays today's."""
 
 import asyncio
 
@@ -9,7 +9,7 @@ from streamfw.outbox import Outbox
 from streamfw_rabbit import Exchange, RabbitQueue, RoutingKey
 from tests.helpers import eventually
 
-from .conftest import only, since
+from .conftest import since
 
 pytestmark = [pytest.mark.slow, pytest.mark.rabbit, pytest.mark.xdist_group("releases")]
 
@@ -19,17 +19,15 @@ from streamfw import App
 
 async def main():
     async with App(name="users", brokers={"default": sys.argv[1], "db": sys.argv[2]}, store="db").running() as app:
-        letters = await app.connection("db").dead_letters("outbox.default.dead")
         async with asyncio.timeout(100):
-            while not await letters.list():
+            while any(queue.waiting or queue.in_work for queue in await app.connection("db").queues()):
                 await asyncio.sleep(0.05)
 
 asyncio.run(main())
 """
 
 
-@only("e040d05c")
-async def test_the_message_becomes_a_letter_that_a_new_relay_routes(release, rabbit, tmp_path):
+async def test_a_relay_of_the_release_routes_the_message(release, rabbit, tmp_path):
     brokers = {"default": rabbit.url, "db": f"sqlite:///{tmp_path}/store.db"}
     mail, seen = App(name="mail", broker=rabbit.url), []
 
@@ -43,9 +41,7 @@ async def test_the_message_becomes_a_letter_that_a_new_relay_routes(release, rab
         ).running() as app:
             await app.publish("events", 1, key=7, routing_key="user.created")
         await asyncio.to_thread(release.then, "-c", RELAY, *brokers.values())
-        async with App(name="users", brokers=brokers, store="db").running() as app:
-            assert await (await app.connection("db").dead_letters("outbox.default.dead")).requeue() == 1
-            await eventually(lambda: seen)
+        await eventually(lambda: seen)
     assert seen == ["user.created"]
 
 

@@ -76,17 +76,22 @@ async def test_the_released_migrations_install_the_texts_of_the_release(release,
     assert texts(today) == texts(released)
 
 
-@since("364d440", default="364d440")  # its tables need the most migrations
-async def test_a_release_and_today_take_turns_on_a_database(release, databases):
+@since("364d440", special="364d440")  # its tables need the most migrations
+async def test_an_upgraded_database_is_like_a_new_one(release, databases):
+    """A supported release goes on publishing to both."""
+
     async def released(database, number):
         await asyncio.to_thread(release.then, HERE / "sql_tables.py", database.url, str(number))
 
     upgraded, new = databases
     await released(upgraded, 1)
     await publish(upgraded, 2)
-    await released(upgraded, 3)
     await publish(new, 1, 2)
-    await released(new, 3)
+    for database in databases:
+        if release.is_supported:
+            await released(database, 3)
+        else:
+            await publish(database, 3)
     assert words(upgraded) == words(new)
     for database in databases:
         assert list(database.sql("select body from streamfw_message order by id")) == [(b"1",), (b"2",), (b"3",)]

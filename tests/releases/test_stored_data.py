@@ -10,10 +10,12 @@ import pytest
 from tests.django.conftest import make_project as make_project
 from tests.helpers import eventually_blocking
 from tests.kafka.consume.test_kafka_past import append, batches_in, segment
+from tests.postgres.wal import stopping
+from tests.postgres.wal.mirrors import Follower, drop_slots
 from tests.services.redis_cluster import own_cluster
 from tests.sqs.kit import Server, bodies
 
-from .conftest import HERE, OLDEST, cases_since, since
+from .conftest import HERE, OLDEST, cases_since, only, since
 
 # In one worker, each release is unpacked and compiled once.
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.xdist_group("releases")]
@@ -24,6 +26,14 @@ WITH_QUEUES = WITH_RETRIES | dict.fromkeys(["postgres", "kafka", "rabbit"], OLDE
 SINCE_0_7 = dict.fromkeys(["sqlite", "postgres", "mysql", "kafka", "rabbit", "redis", "nats"], "e040d05c")
 SINCE_0_8 = dict.fromkeys(SINCE_0_7, "1a03d5db")
 ON_EACH_STORE = pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
+STOPS_WITH_A_BOOKMARK = f"""
+import runpy
+from streamfw_postgres.wal import bookmarks
+
+bookmarks._STORING = 60.0  # the name until 0.9
+bookmarks._STORE_TIMEOUT = 60.0
+runpy.run_path({stopping.__file__!r}, run_name="__main__")
+"""
 
 
 def on_brokers(first_releases):
@@ -71,7 +81,7 @@ def test_messages_and_dead_letters_of_a_switch(release, kind, url):
     assert got == [[1, "placed"], [2, "paid"]]
 
 
-@on_brokers(SINCE_0_7)
+@pytest.mark.parametrize("kind", list(SINCE_0_7))
 def test_broadcasts_reach_the_other_release(release, kind, url):
     program = HERE / "broadcasts_beside.py", url, f"released-{uuid4().hex[:8]}"
     with ThreadPoolExecutor() as threads:
@@ -86,6 +96,13 @@ def test_attempts_order_and_delays(release, kind, url):
     delayed = [] if kind == "nats" else [["delayed", False]]
     assert sorted(got) == [*delayed, ["failed", True], ["first", True], ["second", False]]
     assert got.index(["first", True]) < got.index(["second", False])
+
+
+@on_brokers({"kafka": OLDEST})
+def test_finished_offsets_behind_a_waiting_retry(release, kind, url):
+    got = stored_and_opened(release, "offsets", url, f"released-{uuid4().hex[:8]}")
+    repeated = [2, 3] if release.name == "b6f9a05" else []  # its commits have only a position
+    assert sorted(got) == [1, *repeated, 4]
 
 
 @pytest.mark.postgres
@@ -128,6 +145,24 @@ def test_a_gap_and_an_unfinished_change_of_shards(release, database):
     assert got[:2] == [["gaps", 1, "healthy", False], ["gaps", 0, "healthy", True]]
     for row in range(8):
         assert [version for id, version in got[2:] if id == row] == ["before", "after", "upgraded"]
+
+
+@pytest.mark.postgres
+@since("1a03d5db")
+async def test_a_bookmark_within_a_transaction(release, database):
+    place = database.dsn, database.database
+    sql = await database.connect()
+    try:
+        await sql.execute("create table orders (id int primary key)")
+        await Follower(database).run(sql)
+        await sql.execute("insert into orders select generate_series(1, 100)")
+        first = (await asyncio.to_thread(release.then, "-c", STOPS_WITH_A_BOOKMARK, *place, "20")).split()
+        assert await sql.fetchval("select lineage ? 'bookmark' from streamfw.slot_record")
+        second = await stopping.finish(*place, 20)
+        assert set(first) & set(second) == {first[-1]}, "only the unfinished change is repeated"
+    finally:
+        await drop_slots(sql)
+        await sql.close()
 
 
 @pytest.mark.postgres
@@ -246,6 +281,36 @@ def test_rows_marks_and_messages_of_joined_sessions(release, kind, store):
     assert json.loads(release.now(HERE / "storing_joined.py", store, "1", "2")) == {"sales": [1, 2], "sold": [2]}
 
 
+@since("3bc780cc")
+def test_marks_whose_scope_is_a_member_of_an_enum(release, tmp_path):
+    program = HERE / "storing_scopes.py", f"sqlite:///{tmp_path}/released.db"
+    assert release.then(*program) == "1 1\n"
+    assert release.now(*program) == "0 0\n"
+
+
+@pytest.mark.cases("repetition", named_in="environment", kind=["postgres", "mysql", "kafka", "rabbit", "redis", "nats"])
+@only("372bb896")  # the last release that runs an app without a name
+@pytest.mark.parametrize("kind", list(SINCE_0_7))
+@pytest.mark.parametrize("named_in", ["code", "environment"])
+def test_the_name_default_keeps_what_an_app_without_a_name_has_stored(release, kind, url, named_in, tmp_path):
+    store = url if kind in ("sqlite", "postgres", "mysql") else f"sqlite:///{tmp_path}/store.db"
+    program = HERE / "storing_without_a_name.py"
+    arguments = url, store, f"released-{uuid4().hex[:8]}"
+    stored = release.then(program, "store", *arguments)
+    with pytest.raises(AssertionError, match='name="default"'):
+        release.now(program, "open", *arguments, stdin=stored)
+
+    if named_in == "code":
+        opened = release.now(program, "open", *arguments, "default", stdin=stored)
+    else:
+        opened = release.now(program, "open", *arguments, stdin=stored, STREAMFW_NAME="default")
+    assert json.loads(opened) == {
+        "orders": ["waiting", "new"],
+        "results": ["DONE", "WAITING"],
+        "made up for missed runs": True,
+    }
+
+
 def call_in(project, run, function, **options):
     """Call a function of the project's `tasks.py` with `Release.then` or `Release.now`."""
     program = f"import django; django.setup(); from shop import tasks; tasks.{function}()"
@@ -306,7 +371,6 @@ def test_schedules_and_unique_keys_of_tasks(release, kind, project):
 
 
 @pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # other databases
-@since("d2b1d6aa")
 @ON_EACH_STORE
 def test_a_task_waits_for_a_lock_that_the_release_holds(release, kind, project):
     with ThreadPoolExecutor() as threads:

@@ -20,7 +20,18 @@ ROOT = DOCS.parent
 LISTED = {line.path for line in lines()}
 CURRENT = {line.path for line in lines() if line.last is None}
 # The number of each release's public names. Never change one: a release cannot gain or lose a name.
-RELEASED = {"0.1": 293, "0.2": 348, "0.3": 369, "0.4": 401, "0.5": 449, "0.6": 398, "0.7": 410, "0.8": 416, "0.9": 416}
+RELEASED = {
+    "0.1": 293,
+    "0.2": 348,
+    "0.3": 369,
+    "0.4": 401,
+    "0.5": 449,
+    "0.6": 398,
+    "0.7": 410,
+    "0.8": 416,
+    "0.9": 416,
+    "0.10": 418,
+}
 
 MISSING = object()
 

@@ -1,6 +1,7 @@
 """Runs the samples and generated programs on the last release and on today's code. Prints those that end differently.
 
-The model changes with the manual, so it cannot tell that a new rule breaks a released program.
+The model changes with the manual, so it cannot tell that a new rule breaks a released program. Each printed program
+must have ended wrongly on the release, or have an upgrade step in the changelog.
 """
 
 import argparse

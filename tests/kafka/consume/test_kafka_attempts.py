@@ -237,17 +237,12 @@ async def test_a_release_takes_over_and_hands_back(kafka, release):
         await eventually(lambda: len(seen) == 10)
     assert "tried=" in (text := await text_of(kafka, name)) and "pause=" in text
     _, old = await life(kafka, name, "single", until=ask(), python=OLD_PYTHON, PYTHONPATH=str(release.packages))
-    keeps_the_pause = release.name not in ("b6f9a05", "495befe", "364d440")
-    # The first release has no finished offsets.
-    assert old == {"b6f9a05": [*range(3, 11)]}.get(release.name, [10] if keeps_the_pause else [3, 10])
-    assert ("v=2" in await text_of(kafka, name)) == (release.name not in ("b6f9a05", "495befe"))
+    assert old == [10]
+    assert "v=2" in await text_of(kafka, name)
     await fill(kafka, name, [b"11"])
     async with app_of(kafka, handle, name=name, static_member="one").running():
-        if keeps_the_pause:
-            await eventually(lambda: seen[10:])
-        else:
-            await all_committed(kafka, name, name)
-    assert ("pause=" in await text_of(kafka, name)) == keeps_the_pause
+        await eventually(lambda: seen[10:])
+    assert "pause=" in await text_of(kafka, name)
     assert seen[10:] == [11]
 
 
