@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("releases")]
 LISTED = """
 import asyncio, sys
 from streamfw import App, subscriber
-from streamfw.observe.presence import read_listed
+from streamfw.observe.stored_reports import read_stored_reports
 
 done = asyncio.Event()
 
@@ -27,7 +27,7 @@ async def end(order: int) -> None:
 async def main():
     async with asyncio.timeout(100), App(end, name="old", broker=sys.argv[1]).running() as app:
         await done.wait()
-        while not await read_listed(app.connection(), "new", "default"):
+        while not await read_stored_reports(app.connection(), "new", "default"):
             await asyncio.sleep(0.05)
 
 asyncio.run(main())
