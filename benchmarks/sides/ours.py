@@ -17,9 +17,7 @@ async def fill(work: Work, components: Callable[[], Sequence[Component]] = tuple
         pass  # creates the group
     async with App(broker=plan.url, components=components()).running() as app:
         for chunk in work.chunks():
-            for result in await app.publish_many(plan.name, chunk):
-                if isinstance(result, Exception):
-                    raise result
+            await app.publish_many(plan.name, chunk)
 
 
 def consume(work: Work) -> None:

@@ -14,11 +14,11 @@
     │   │   ├── UnknownRefusal   an error that no list names: an outage, once the broker has connected
     │   │   └── NotPutBack       dead letters that have no way back to their group
     │   └── BrokerClosed         a handle that was kept past its connection
-    ├── PublishError             one message was not accepted (returned for each message)
+    ├── PublishError             one message was not accepted
     │   ├── Unroutable           no subscriber would ever get it
     │   ├── Rejected             the broker cannot take this message as it is
     │   │   ├── TooLarge
-    │   │   └── Duplicate        a unique message waits already
+    │   │   └── Duplicate        a unique message waits already, or the id of a job is used up
     │   ├── Blocked              the broker takes nothing now, or a queue does not
     │   ├── Unavailable          it was surely not stored: the broker could not be reached
     │   └── OutcomeUnknown       it may be stored: publish again with the same message id
@@ -40,7 +40,7 @@ The text of an error never contains a password: URLs are shown by `redact`.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, ClassVar
 
 from streamfw.util.printable import one_line
@@ -200,7 +200,12 @@ class BrokerClosed(BrokerError):
 
 
 class PublishError(StreamError):
-    """The broker did not accept a message. `name` is its destination, `message_id` its id."""
+    """The broker did not accept a message. `name` is its destination, `message_id` its id.
+
+    If `publish_many` has raised the error, `results` has the message id or the error of each payload, in order.
+    """
+
+    results: Sequence[str | PublishError] = ()
 
     def __init__(self, message: str, *, name: str = "", message_id: str = "") -> None:
         where = f" (message {one_line(message_id)} to {name!r})" if message_id else ""
@@ -230,7 +235,8 @@ class Rejected(PublishError):
 
 
 class Duplicate(Rejected):
-    """A message with this unique key already waits, and `publish_unique` was called with ``if_waiting="reject"``."""
+    """A message with this unique key already waits, and `publish_unique` was called with ``if_waiting="reject"``. Or
+    the message is a job, and its id belongs to a job that has ended without success, or to a job of another queue."""
 
 
 class TooLarge(Rejected):

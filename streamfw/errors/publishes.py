@@ -5,12 +5,21 @@ Handlers, the relays of an outbox and change data capture use these rules.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final
 
-from streamfw.errors import BrokerError, Duplicate, PublishError, Rejected, Unsupported
+from streamfw.errors import (
+    Blocked,
+    BrokerError,
+    Duplicate,
+    OutcomeUnknown,
+    PublishError,
+    Rejected,
+    Unavailable,
+    Unsupported,
+)
 
 WHILE_RUNNING: Final = (
     "in a handler, or inside `async with app.running(subscribe=False):`, which connects and starts no handler"
@@ -60,6 +69,31 @@ def never_succeeds(error: BaseException) -> bool:
     # A `Duplicate` or a `TransactionFailed` may not occur in the next attempt. They are final only if the refused
     # message was the handler's return value.
     return is_permanent(error) and (error.was_returned or not isinstance(error, Duplicate | TransactionFailed))
+
+
+def error_of_many(errors: Sequence[PublishError], results: Sequence[str | PublishError]) -> PublishError:
+    """Return the one of `errors` that `publish_many` raises, with the `results` of all payloads attached.
+
+    It is not wrapped, because its class decides a handler's outcome. An outage, for example, must use no attempt.
+    """
+    error = min(errors, key=_rank_among_errors)
+    error.results = results
+    accepted = sum(isinstance(result, str) for result in results)
+    error.add_note(
+        f"publish_many: {accepted} of {len(results)} messages were accepted; the error's `results` say which"
+    )
+    return error
+
+
+def _rank_among_errors(error: PublishError) -> int:
+    """Return a lower number for an error that a retry helps more, so that a permanent one hides no outage."""
+    if isinstance(error, OutcomeUnknown):  # first, because the others say that nothing was stored
+        return 0
+    if isinstance(error, Unavailable | Blocked):
+        return 1
+    if not never_succeeds(error):
+        return 2
+    return 3
 
 
 @contextmanager

@@ -127,7 +127,7 @@ class SyncApp:
         broker: str = "default",
         allow_unroutable: bool = False,
         **options: Unpack[PublishOptions],
-    ) -> list[str | PublishError]:
+    ) -> list[str]:
         """Publish many payloads to `name` together. See `Publisher.publish_many`."""
         payloads, key_of = read_in_this_thread("publish_many", name, payloads, key_of)
         return self.call(
@@ -146,7 +146,7 @@ class SyncApp:
         payload: object,
         unique_key: str | int | UUID,
         *,
-        if_waiting: IfWaiting = "keep",
+        if_waiting: IfWaiting | None = None,
         window: float | timedelta = 0.0,
         broker: str = "default",
         allow_unroutable: bool = False,

@@ -6,18 +6,11 @@ For example, ``publish_many("orders", {"id": 1})`` would publish the key "id" as
 from __future__ import annotations
 
 import inspect
-import logging
 from collections.abc import AsyncIterable, Iterable, Mapping
-from functools import lru_cache
-
-logger = logging.getLogger("streamfw")
 
 
 def check_payloads(method: str, name: object, payloads: object) -> None:
-    """Check the payloads that `method` is about to publish to `name`. Raises `TypeError` if they cannot be iterated.
-
-    A single payload that can be iterated, such as a dict, only gets a warning. A program may really mean its parts.
-    """
+    """Raise `TypeError` unless `method`, which publishes to `name`, has got an iterable of payloads."""
     if not isinstance(name, str):  # The arguments may be swapped. The later check of the name explains that.
         return
     call = f"{method} to {name!r}"
@@ -25,7 +18,10 @@ def check_payloads(method: str, name: object, payloads: object) -> None:
     if not isinstance(payloads, Iterable) and not hasattr(type(payloads), "__getitem__"):
         raise TypeError(f"{call} takes a list or another iterable of payloads, not {type_name}: {_remedy(payloads)}")
     if (part_name := _part_name_if_single(payloads)) is not None:
-        _warn_once(call, type_name, part_name)
+        raise TypeError(
+            f"{call} takes a list or another iterable of payloads, not one {type_name}: {_remedy(payloads)}. "
+            f"To publish each {part_name} as a message, write list(..) around it"
+        )
 
 
 def _remedy(payloads: object) -> str:
@@ -49,16 +45,3 @@ def _part_name_if_single(payloads: object) -> str | None:
     iteration = getattr(type(payloads), "__iter__", None)
     is_model = getattr(iteration, "__module__", None) in ("pydantic.main", "pydantic.v1.main")
     return "field" if is_named_tuple or is_model else None
-
-
-@lru_cache(maxsize=256)
-def _warn_once(call: str, type_name: str, part_name: str) -> None:
-    """Log the warning. The cache makes that happen only once for the same arguments."""
-    logger.warning(
-        "%s got one %s instead of a list of payloads, so each %s of it becomes a message (logged once). For one "
-        "message, write [payload], or call publish(). If you mean the %ss, write list(..) around it",
-        call,
-        type_name,
-        part_name,
-        part_name,
-    )

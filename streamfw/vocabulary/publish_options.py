@@ -218,7 +218,7 @@ def _check_and_normalize(options: dict[str, Any]) -> None:
     for option, value in options.items():
         if option in ("key", "message_id"):
             if value is not None and type(value) is not str:
-                options[option] = _text_of_id(option, value)
+                options[option] = text_of_id(option, value)
         elif option == "correlation_id":
             options[option] = id_text(value)
         elif option == "routing_key":
@@ -246,7 +246,8 @@ def _check_and_normalize(options: dict[str, Any]) -> None:
             raise TypeError(f"a publish has no option {option!r}{_suggest_option(option)}")
 
 
-def _text_of_id(option: str, value: object) -> str:
+def text_of_id(option: str, value: object) -> str:
+    """Return the text of a key or an id, which was given as `option`. Raises `ValueError` if it has none."""
     text = id_text(_evaluate_lazy_text(value) if option == "key" else value)
     if not isinstance(text, str):
         advice = key_remedy(value) if option == "key" else text_remedy(value)

@@ -16,6 +16,7 @@ from tests.faults.plan import fault_plan
 from tests.faults.processes import Processes
 from tests.faults.redis_member import GROUPS, KEYS, LEASE, NAME
 from tests.helpers import eventually, worked_off
+from tests.publish_results import results_of
 from tests.services.proxy import Proxy
 
 KILLED, STILL = "killed", "members that stood still past their lease"
@@ -101,7 +102,7 @@ async def publish(app, waves, pace, unknown):
         await pace.turn(wave)
         numbers = list(range(wave * KEYS, (wave + 1) * KEYS))
         while numbers:
-            answers = await app.publish_many(NAME, numbers, key_of=lambda number: str(number % KEYS))
+            answers = await results_of(app.publish_many(NAME, numbers, key_of=lambda number: str(number % KEYS)))
             failed = {n: one for n, one in zip(numbers, answers, strict=True) if isinstance(one, PublishError)}
             unknown.update(number for number, error in failed.items() if isinstance(error, OutcomeUnknown))
             numbers = list(failed)

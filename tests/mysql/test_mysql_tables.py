@@ -14,6 +14,7 @@ from streamfw.brokerkit.leases.rows import Claim
 from streamfw.errors import BrokerRefused, Rejected
 from streamfw_mysql import MySqlBroker, QueueTable
 from tests.helpers import eventually
+from tests.publish_results import results_of
 
 FORMS = pytest.mark.parametrize("form", ["lease", "rowlock"])
 
@@ -142,7 +143,9 @@ async def test_published_messages_become_rows(mysql, url):
         return Mail(address)
 
     async with app.running():
-        answers = await app.publish_many("mail", [Mail("later"), Mail("later"), Mail("far too long")], delay=3600)
+        answers = await results_of(
+            app.publish_many("mail", [Mail("later"), Mail("later"), Mail("far too long")], delay=3600)
+        )
         assert [type(one) for one in answers] == [str, Rejected, Rejected]
         await app.publish("orders", "handler")
         with mysql.connect(autocommit=False) as db, db.cursor() as cursor:

@@ -16,6 +16,7 @@ from streamfw.jobs import Jobs
 from streamfw.outbox import Outbox
 from streamfw.testing import TestApp
 from tests.helpers import eventually, pumps_of
+from tests.publish_results import results_of
 from tests.unit.jobs.kit import store_url
 from tests.unit.kept_broker import runner
 
@@ -61,7 +62,7 @@ async def test_every_way_to_publish(url, tmp_path):
     async with app.running():
         with pytest.raises(Unroutable, match=rf"Publisher\('{unheard}', allow_unroutable=True\)"):
             await app.publish(unheard, 1)
-        (error,) = await app.publish_many(unheard, [1])
+        (error,) = await results_of(app.publish_many(unheard, [1]))
         assert "allow_unroutable=True" in str(error)
         assert [type(answer) for answer in await events.publish_many([1, 2])] == [str, str]
         assert await app.publish(unheard, 1, allow_unroutable=True)

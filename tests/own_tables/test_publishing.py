@@ -10,6 +10,7 @@ from streamfw import App, Message, Publisher, QueueTable, subscriber
 from streamfw.codec import MsgpackCodec
 from streamfw.errors import PublishError, Rejected
 from tests.helpers import eventually
+from tests.publish_results import results_of
 
 from .kit import QUICKLY, Job, NewJob, Sqlite, handler_of, jobs, without
 
@@ -53,7 +54,9 @@ async def test_a_refused_row_fails_alone_and_generated_columns_are_ignored(db):
         "create table t (id $serial, n int default 0 check (n <> 13), twice int generated always as (2 * n) stored)"
     )
     async with db.running(routes={"t": QueueTable("t", id="id")}) as app:
-        answers = await app.publish_many("t", [{"n": 1}, {"n": 13}, {}, {"m": 1}, [1], {"n": 3, "twice": 1}])
+        answers = await results_of(
+            app.publish_many("t", [{"n": 1}, {"n": 13}, {}, {"m": 1}, [1], {"n": 3, "twice": 1}])
+        )
     assert await db.column("select twice from t order by id") == [2, 0, 6]
     errors = [str(one).lower() for one in answers if isinstance(one, Rejected)]
     texts = ["constraint", "no column for the field 'm'", "an object"]
@@ -63,7 +66,7 @@ async def test_a_refused_row_fails_alone_and_generated_columns_are_ignored(db):
 async def test_any_error_of_a_trigger_rejects_one_row(db):
     await db.refuse_inserts()
     async with db.running(routes={"job": QueueTable("job", id="id")}) as app:
-        answers = await app.publish_many("job", [{"n": n} for n in (2, 3, 4)])
+        answers = await results_of(app.publish_many("job", [{"n": n} for n in (2, 3, 4)]))
     assert [type(one) for one in answers] == [str, Rejected, str]
     assert await db.column("select n from job order by n") == [2, 4]
 

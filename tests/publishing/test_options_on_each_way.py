@@ -16,6 +16,7 @@ import pytest
 
 from streamfw import App, Publisher, SyncPublisher, subscriber
 from streamfw.contracts.routing import ROUTING_KEY
+from streamfw.errors import Rejected, Unavailable
 from streamfw.integrations.sync import SyncApp
 from streamfw.message import CORRELATION_ID, EXPIRES, REPLY_TO
 from streamfw.outbox import Outbox
@@ -65,6 +66,11 @@ def assert_has(message, options):
     assert found == {option: str(options[option]) if option in options else None for option in found}
     assert message.headers.get("tenant") == options.get("headers", {}).get("tenant"), options
     assert float(message.headers.get(EXPIRES, 0)) == (options.get("expires") or 0), options
+
+
+def stated(method):
+    """Return the options without which `method` refuses ``expires=``."""
+    return {"if_waiting": "keep"} if method == "publish_unique" else {}
 
 
 def arguments(method, number):
@@ -122,7 +128,7 @@ async def caller(request):
 
 async def test_each_caller_passes_on_each_option(caller):
     for method, (number, options) in product(METHODS, enumerate(CASES)):
-        (message,) = await caller(method, *arguments(method, number), **options)
+        (message,) = await caller(method, *arguments(method, number), **stated(method), **options)
         assert_has(message, options)
         assert (message.delay, message.priority) == (options.get("delay", 0), options.get("priority", 0))
         assert int(message.body) == number
@@ -141,6 +147,22 @@ async def test_each_caller_passes_on_the_options_of_a_unique_message(caller):
     for options, expected in [({}, ("keep", 0)), ({"if_waiting": "replace", "window": 60}, ("replace", 60))]:
         (message,) = await caller("publish_unique", 1, 0, **options)
         assert (message.unique.key, message.unique.if_waiting, message.unique.window) == ("0", *expected)
+
+
+async def test_a_unique_message_that_expires_must_say_what_happens_to_the_waiting_one(caller):
+    with pytest.raises(ValueError, match='Write if_waiting="replace"'):
+        await caller("publish_unique", 1, 0, expires=HOUR)
+    for if_waiting in ("keep", "replace"):
+        (message,) = await caller("publish_unique", 1, 0, expires=HOUR, if_waiting=if_waiting)
+        assert message.unique.if_waiting == if_waiting
+
+
+async def test_each_caller_raises_the_error_of_many_with_all_results(caller):
+    with pytest.raises(Rejected, match="cannot be encoded") as refused:
+        await caller("publish_many", [1, object()])
+    assert [type(result) for result in refused.value.results] == [Unavailable, Rejected]
+    with pytest.raises(ValueError, match="2 messages the same id"):
+        await caller("publish_many", iter([1, 2]), message_id=0)
 
 
 async def test_each_caller_passes_on_the_options_of_a_request(caller):
@@ -218,8 +240,7 @@ class Shop:
 
     async def _call(self, name, number, **more):
         method, options = self.calls[number]
-        answer = await getattr(self.app, method)(name, *arguments(method, number), **options, **more)
-        assert method != "publish_many" or isinstance(answer[0], str), answer
+        await getattr(self.app, method)(name, *arguments(method, number), **stated(method), **options, **more)
 
     async def publish_on_each_way(self):
         numbers = range(len(self.calls))

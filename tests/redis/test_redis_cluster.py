@@ -27,6 +27,7 @@ from streamfw_redis.client import Script
 from streamfw_redis.layout import SHARED_KEYS
 from streamfw_redis.slots import HashSlot, slot_of
 from tests.helpers import PATIENCE, eventually
+from tests.publish_results import results_of
 from tests.services._homes import free_port
 from tests.services.redis_cluster import own_cluster
 
@@ -285,7 +286,9 @@ async def test_a_failover_and_the_way_back(services_directory, fault, caplog):
 
         async def pass_on(number):
             async def accepted():
-                return not isinstance((await app.publish_many("orders", [number], key_of=lambda _: "k"))[0], Exception)
+                return not isinstance(
+                    (await results_of(app.publish_many("orders", [number], key_of=lambda _: "k")))[0], Exception
+                )
 
             async def is_finished():
                 return number in seen and not any(one.waiting + one.in_work for one in await app.connection().queues())

@@ -246,7 +246,7 @@ async def test_processes_share_a_limit_and_take_turns(bare, limit, monkeypatch):
     async with AsyncExitStack() as stack:
         for app in apps:
             await stack.enter_async_context(app.running())
-        await apps[0].publish_many("work", "xy" * 15, key_of=str)
+        await apps[0].publish_many("work", list("xy" * 15), key_of=str)
         await eventually(lambda: len(handled) == 3)
     assert set(most.values()) == {limit.count}
 

@@ -67,13 +67,13 @@ class Shop:
 
     async def _publish(self, options):
         try:
-            return (await self.app.publish_unique("q", "new", "key", **options)).how
+            return (await self.app.publish_unique("q", "new", "key", **{"if_waiting": "keep"} | options)).how
         except Duplicate:
             return "kept"
 
     async def publish_old(self, **options):
         await self.app.pause(self.work)
-        return await self.app.publish_unique("q", "old", "key", **options)
+        return await self.app.publish_unique("q", "old", "key", **{"if_waiting": "keep"} | options)
 
     async def publish_new(self, in_transaction, **options):
         if not in_transaction:
@@ -133,7 +133,7 @@ async def check_that_headers_stay(app):
         await app.publish_unique(name, "old", "key", headers=own | an_hour_old(2 * HOUR))
         (before,) = await app.connection().peek(Subscription(name, ""))
         for expires in (5 * HOUR, None):
-            assert (await app.publish_unique(name, "new", "key", expires=expires)).how == "kept"
+            assert (await app.publish_unique(name, "new", "key", if_waiting="keep", expires=expires)).how == "kept"
         (after,) = await app.connection().peek(Subscription(name, ""))
         assert after.headers.pairs == before.headers.pairs
 

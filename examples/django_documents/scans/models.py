@@ -26,7 +26,7 @@ class Document(models.Model):
 
         mails = [f"to {who}: document {self.id} {news}" for who in ("owner", "archive")]
         # Celery: group(..); priority=; countdown=
-        answers = events.publish_many(
+        events.publish_many(
             "mails",
             mails,
             broker="db",
@@ -34,6 +34,3 @@ class Document(models.Model):
             delay=0 if urgent else 1,
             using=current_transaction(),
         )
-        for answer in answers:
-            if isinstance(answer, Exception):
-                raise answer

@@ -6,7 +6,6 @@ forwarded (`Destination.waiting`). A broker with `UniqueMessages` can also chang
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -15,12 +14,9 @@ from streamfw.brokerkit.store.store_name import SET_STORE_HINT
 from streamfw.contracts.unique import UniqueMessages
 from streamfw.errors import Unsupported
 from streamfw.outbox.outbox_unit import OutboxUnit
-from streamfw.util.remedies import text_remedy
 
 from .destination import Destination
 from .targets import TargetChooser
-
-logger = logging.getLogger("streamfw")
 
 
 async def cancel_or_reschedule(
@@ -39,8 +35,6 @@ async def cancel_or_reschedule(
     """
     if (message_id is None) == (unique_key is None):
         raise ValueError("which message? Give message_id= or unique_key=")
-    message_id = _as_text("message_id", message_id)
-    unique_key = _as_text("unique_key", unique_key)
     if destination.routes and (table := destination.routes.table_of(name)) is not None:
         raise Unsupported(f"the messages of {name!r} are rows of table {table.table!r}: change them with SQL")
 
@@ -78,14 +72,3 @@ async def cancel_or_reschedule(
             name, message_id=message_id, unique_key=unique_key
         )
     return was_found
-
-
-def _as_text(option: str, value: object) -> str | None:
-    """Return `value` as text.
-
-    Another type causes a warning and no error, because some databases convert it themselves.
-    """
-    if value is None or isinstance(value, str):
-        return value
-    logger.warning("cancel and reschedule take text as %s=, not %s%s", option, type(value).__name__, text_remedy(value))
-    return value.decode(errors="replace") if isinstance(value, bytes) else str(value)

@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
 from functools import partial
-from typing import Any, NamedTuple, Unpack
+from typing import Any, Unpack
 from uuid import UUID
 
 from streamfw.broker import Connection, UnitOfWork
@@ -25,6 +25,7 @@ from streamfw.codec import Codec
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.engine.runtime.reachability import Reachability
 from streamfw.errors import Duplicate, PublishError, Rejected, Unavailable, Unsupported
+from streamfw.errors.publishes import error_of_many
 from streamfw.jobs.sender import JobSender
 from streamfw.message import IfWaiting, Outgoing, Placed, Unique
 from streamfw.orm.escapes import check_effect, check_using, may_escape
@@ -33,7 +34,7 @@ from streamfw.util.conversions import exact_text, id_text, name_text, seconds_of
 from streamfw.util.remedies import not_seconds_error
 from streamfw.vocabulary.middleware import NextPublish, PublishMiddleware
 from streamfw.vocabulary.payloads import check_payloads
-from streamfw.vocabulary.publish_options import PublishOptions
+from streamfw.vocabulary.publish_options import PublishOptions, text_of_id
 from streamfw.vocabulary.sizes import check_sizes
 
 from .broadcasts import queue_only_error
@@ -46,13 +47,6 @@ from .replies import ReplyInbox
 from .requester import Requester
 from .targets import TargetChooser
 from .transmitter import Transmitter
-
-
-class _BuiltMessages(NamedTuple):
-    """The payloads of one `publish_many`, before they are sent."""
-
-    results: list[str | PublishError]  # for each payload: the id of its message, or why it has no message
-    messages: dict[int, Outgoing]  # by the index of their payload
 
 
 class PublishPath:
@@ -100,7 +94,7 @@ class PublishPath:
         # The parts' bound methods become attributes here, because a method that only delegates would cost a call.
         self.note_publish = targets.warn_if_outside_transaction  # warns if a publish escapes its transaction
         self.check = preparer.check
-        self.one_of_many = preparer.build_checked  # builds and checks one message of `publish_many`
+        self.one_of_many = preparer.build_checked  # builds and checks one member of a set of jobs
         self.send = self.transmitter.send
         self.send_all = self.transmitter.send_all
         requester = Requester(preparer, targets, reachability, self.send, codec, partial(inbox, destination.broker))
@@ -154,7 +148,7 @@ class PublishPath:
         name: str,
         payload: object,
         key: str | int | UUID,
-        if_waiting: IfWaiting,
+        if_waiting: IfWaiting | None,
         window: float | timedelta,
         options: PublishOptions,
         allow_unroutable: bool = False,
@@ -170,6 +164,14 @@ class PublishPath:
             raise ValueError(f"unique_key={key!r}: text is needed, and it is not empty")
         if type(window) not in (int, float) and not hasattr(window, "__float__"):
             raise not_seconds_error("window=", window)
+        if if_waiting is None:
+            if options.get("expires") is not None:
+                raise ValueError(
+                    f"publish_unique({name!r}, expires=..): the waiting message may expire after it has kept this one "
+                    'out, so that neither is handled. Write if_waiting="replace" to give it the new deadline, or '
+                    'if_waiting="keep" to accept that'
+                )
+            if_waiting = "keep"
         if if_waiting not in ("keep", "replace", "reject") or not 0 <= window < 10**9:
             raise ValueError(f"if_waiting={if_waiting!r}, window={window!r}: keep, replace or reject, and seconds")
         if allow_unroutable:
@@ -201,8 +203,8 @@ class PublishPath:
         key_of: Callable[[Any], str | int | UUID | None] | None,
         options: PublishOptions,
         allow_unroutable: bool = False,
-    ) -> list[str | PublishError]:
-        """Publish each payload, and return its message id or its error, in order. See `Publisher.publish_many`."""
+    ) -> list[str]:
+        """Publish each payload, and return the message ids in order. See `Publisher.publish_many`."""
         if type(name) is not str:  # saves a call
             name = name_text(name)
         if type(payloads) is not list:  # a list always passes the check, so the call is saved
@@ -212,50 +214,76 @@ class PublishPath:
         using = options.pop("using", None)
         unit = None if using is None else self.caller_transaction(using)
 
-        results, messages = self._build_many(name, payloads, key_of, options, unit, allow_unroutable)
-        if messages:
-            self.note_publish(name, using, unit)
+        messages = self._encode_many(name, payloads, key_of, options)
+        if options.get("message_id") not in (None, "") and len(messages) > 1:
+            raise ValueError(
+                f"publish_many to {name!r}: message_id= would give {len(messages)} messages the same id, so all but "
+                "one could be taken for duplicates. Leave it out, or call publish() for each payload with its own id"
+            )
 
-        started_at = time.monotonic()
-        errors = await self.send_all(list(messages.values()))
-        accepted: list[Outgoing] = []
-        for index, error in zip(messages, errors, strict=True):
-            if error is None:
-                accepted.append(messages[index])
+        results: list[str | PublishError] = []
+        checked: dict[int, Outgoing] = {}  # by the index of their payload
+        for index, message in enumerate(messages):
+            message.allow_unroutable |= allow_unroutable
+            try:
+                checked[index] = self.preparer.make_ready(message, unit)
+            except Rejected as error:
+                self.transmitter.count_unsent(1)
+                results.append(error)
             else:
-                results[index] = error
+                results.append(message.message_id)
+        if checked:
+            self.note_publish(name, using, unit)
+            for index, refusal in zip(checked, await self._send_many(name, list(checked.values())), strict=True):
+                if refusal is not None:
+                    results[index] = refusal
 
-        if len(accepted) < len(results):
-            self.refusals.log_errors("publish_many", name, results)
-        if accepted and self._jobs is not None and name in self._jobs.names:
-            await self._jobs.add_published(self, accepted, started_at)
-        return results
+        message_ids = [result for result in results if not isinstance(result, PublishError)]
+        if len(message_ids) < len(results):
+            raise error_of_many([result for result in results if isinstance(result, PublishError)], results)
+        return message_ids
 
-    def _build_many(
+    def _encode_many(
         self,
         name: str,
         payloads: Iterable[Any],
         key_of: Callable[[Any], str | int | UUID | None] | None,
         options: PublishOptions,
-        unit: UnitOfWork | None,
-        allow_unroutable: bool,
-    ) -> _BuiltMessages:
-        """Build and check a message for each payload. A refused payload does not keep the others from being sent."""
-        results: list[str | PublishError] = []
-        messages: dict[int, Outgoing] = {}
+    ) -> list[Outgoing]:
+        """Return a message for each payload. Raises `PublishError`, with `results`, unless all can be encoded."""
+        messages: list[Outgoing] = []
+        errors: dict[int, PublishError] = {}
         for index, payload in enumerate(payloads):
             if key_of is not None:
                 options["key"] = key_of(payload)
             try:
-                message = self.one_of_many(name, payload, options, unit)
+                messages.append(self.preparer.build_message(name, payload, options))
             except (Rejected, Unavailable) as error:
-                self.transmitter.count_unsent()
-                results.append(error)
-            else:
-                message.allow_unroutable |= allow_unroutable
-                messages[index] = message
-                results.append(message.message_id)
-        return _BuiltMessages(results, messages)
+                errors[index] = error
+        if not errors:
+            return messages
+        count = len(messages) + len(errors)
+        self.transmitter.count_unsent(count)
+        not_sent = Unavailable("it was not sent, because another payload of the call cannot be encoded", name=name)
+        raise error_of_many(list(errors.values()), [errors.get(index, not_sent) for index in range(count)])
+
+    async def _send_many(self, name: str, messages: list[Outgoing]) -> Sequence[PublishError | None]:
+        """Send checked messages, and add the records of those that are jobs. Return an error or None for each."""
+        started_at = time.monotonic()
+        try:
+            errors = await self.send_all(messages)
+        except PublishError as error:  # such as an outage that is known before the send
+            return [error] * len(messages)
+        if self._jobs is None or name not in self._jobs.names:
+            return errors
+
+        accepted = [message for message, refusal in zip(messages, errors, strict=True) if refusal is None]
+        try:
+            if accepted:
+                await self._jobs.add_published(self, accepted, started_at)
+        except PublishError as error:
+            return [refusal or error for refusal in errors]
+        return errors
 
     def _refuse_unroutable_job(self, name: str) -> None:
         if self._jobs is not None and name in self._jobs.names:
@@ -271,8 +299,10 @@ class PublishPath:
     ) -> bool:
         """Give a waiting message a new `delay`, or cancel it and its job if `delay` is None. See `App.cancel`."""
         name = name_text(name)
-        message_id = exact_text(id_text(message_id))
-        unique_key = exact_text(id_text(unique_key))
+        if message_id is not None:
+            message_id = text_of_id("message_id", message_id)
+        if unique_key is not None:
+            unique_key = text_of_id("unique_key", unique_key)
         description = f"a call of {'cancel' if delay is None else 'reschedule'}({name!r})"
         unit = None
         if using is None:

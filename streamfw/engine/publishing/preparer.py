@@ -95,7 +95,10 @@ class MessagePreparer:
 
         `using` is the caller's transaction. Raises what `build_message` and `check` raise.
         """
-        message = self.build_message(name, payload, options)
+        return self.make_ready(self.build_message(name, payload, options), using)
+
+    def make_ready(self, message: Outgoing, using: UnitOfWork | None) -> Outgoing:
+        """Check an encoded message, complete it for `Transmitter.send_all`, and return it. Raises `Rejected`."""
         self.check(message)
         message.using = using
         message.kept &= not self._destination.strict_names  # with `strict_names`, it must not wait for a first group

@@ -14,7 +14,7 @@ from uuid import UUID
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.contracts.routing import DeclaredTarget
 from streamfw.deprecated.members import renamed_argument
-from streamfw.errors import NotRunning, PublishError
+from streamfw.errors import NotRunning
 from streamfw.errors.publishes import WHILE_RUNNING
 from streamfw.message import IfWaiting, Placed
 from streamfw.util.conversions import name_text
@@ -117,14 +117,17 @@ class Publisher(Generic[T]):
         *,
         key_of: Callable[[T], str | int | UUID | None] | None = None,
         **options: Unpack[PublishOptions],
-    ) -> list[str | PublishError]:
-        """Publish many payloads together. Return one result per payload, in order: its message id, or its error.
+    ) -> list[str]:
+        """Publish many payloads together, and return their message ids in order.
 
-        The error of a single payload is logged and returned, but not raised. So check the results.
+        `key_of`: returns the key of a payload. The other options apply to all.
 
-        `key_of`: returns the key of a payload. The other options apply to all. Raises `NotRunning`, and `ValueError` or
-        `TypeError` for malformed options. If you pass a single dict, text or model as `payloads` by mistake, that is
-        logged, and each item that iterating over it gives is published.
+        If a message is not accepted, this raises the `PublishError` that `publish` would. Its `results` has the message
+        id or the error of each payload, because the others may be stored. Among several errors, one that a retry can
+        help is raised. If a payload cannot be encoded, nothing is sent.
+
+        Also raises `NotRunning`, `TypeError` for a single dict, text or model as `payloads`, and `ValueError` or
+        `TypeError` for malformed options, such as one `message_id` for several payloads.
         """
         return await self._bound_path().publish_many(self.name, payloads, key_of, options, self.allow_unroutable)
 
@@ -133,7 +136,7 @@ class Publisher(Generic[T]):
         payload: T,
         unique_key: str | int | UUID,
         *,
-        if_waiting: IfWaiting = "keep",
+        if_waiting: IfWaiting | None = None,
         window: float | timedelta = 0.0,
         **options: Unpack[PublishOptions],
     ) -> Placed:

@@ -14,7 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack, overload
 from uuid import UUID
 
-from streamfw.errors import NotRunning, PublishError
+from streamfw.errors import NotRunning
 from streamfw.orm.current import HandlerTransaction
 from streamfw.orm.escapes import expose_caller_stack
 from streamfw.util.sync_bridge import run_in_loop, run_in_this_thread
@@ -100,19 +100,19 @@ class SyncPublisher(Generic[T]):
         *,
         key_of: Callable[[T], str | int | UUID | None] | None = None,
         **options: Unpack[PublishOptions],
-    ) -> list[str | PublishError]:
+    ) -> list[str]:
         """Publish many payloads together. See `Publisher.publish_many`."""
         payloads, key_of = read_in_this_thread("publish_many", self.name, payloads, key_of)
         publishing = self._publisher.publish_many(payloads, key_of=key_of, **with_thread_connection(options))
-        results: list[str | PublishError] = self._run_blocking(publishing, options)
-        return results
+        message_ids: list[str] = self._run_blocking(publishing, options)
+        return message_ids
 
     def publish_unique(
         self,
         payload: T,
         unique_key: str | int | UUID,
         *,
-        if_waiting: IfWaiting = "keep",
+        if_waiting: IfWaiting | None = None,
         window: float | timedelta = 0.0,
         **options: Unpack[PublishOptions],
     ) -> Placed:

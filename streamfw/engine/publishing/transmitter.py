@@ -238,9 +238,9 @@ class Transmitter:
         if not errors and self._reachability.publish_error is not None:
             self._reachability.record_publish_success()
 
-    def count_unsent(self) -> None:
-        """Count a message that was refused before it was sent. That says nothing about the broker's health."""
-        self.refused += 1
+    def count_unsent(self, count: int) -> None:
+        """Count messages that were refused before they were sent. That says nothing about the broker's health."""
+        self.refused += count
 
     def _blame_broker_if_slow(self, message: Outgoing, started_at: float | None) -> None:
         """If the handler has timed out, and this publish has used most of its time, record that as the broker's fault.

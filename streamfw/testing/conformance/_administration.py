@@ -67,8 +67,9 @@ class StrictNamesConformance(AppKit):
         async with app.running():
             with pytest.raises(Unroutable):
                 await app.publish(f"{name}.misspelt", 1)
-            results = await app.publish_many(f"{name}.misspelt", [1, 2])
-            assert [type(result) for result in results] == [Unroutable, Unroutable]
+            with pytest.raises(Unroutable) as refused:
+                await app.publish_many(f"{name}.misspelt", [1, 2])
+            assert [type(result) for result in refused.value.results] == [Unroutable, Unroutable]
             await app.publish(name, 3)
             await self.until(lambda: handled == [3], "a name with a subscriber works as ever")
 

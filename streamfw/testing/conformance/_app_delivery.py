@@ -268,10 +268,10 @@ class AppDeliveryConformance(AppKit):
             received.append((number, message.key))
 
         async with self.app(broker, handle).running() as app:
-            payloads = [*range(250), object(), 250]  # the `object()` cannot be encoded
-            results = await app.publish_many(name, payloads, key_of=lambda n: f"k{hash(n) % 7}")
-            assert [type(result) for result in results] == [*[str] * 250, Rejected, str]
-            assert len({result for result in results if isinstance(result, str)}) == 251
+            with pytest.raises(Rejected):
+                await app.publish_many(name, [-1, object()])  # the `object()` cannot be encoded, so nothing is sent
+            message_ids = await app.publish_many(name, range(251), key_of=lambda n: f"k{n % 7}")
+            assert len(set(message_ids)) == 251
             await self.until(lambda: len(received) >= 251, "all of them come")
         assert sorted(received) == [(n, f"k{n % 7}") for n in range(251)]
 

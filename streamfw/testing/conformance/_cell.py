@@ -32,7 +32,7 @@ import pytest
 from streamfw.app import App
 from streamfw.broker import Broker, Capabilities, DeadLetters, Delivery, Subscription
 from streamfw.contracts.administration import Administration, Retrying
-from streamfw.errors import PublishError, Unsupported
+from streamfw.errors import Unsupported
 from streamfw.message import Message
 from streamfw.observe.promises import PROMISES, exceptions_of
 
@@ -242,9 +242,7 @@ class Cell(ABC):
     async def publish(self, *items: Item, **options: Any) -> tuple[Item, ...]:
         """Publish `items` with their keys, and return them. Raises the first `PublishError`."""
         name = options.pop("name", self.site.name)
-        for result in await self.client.publish_many(name, items, key_of=lambda item: item.key, **options):
-            if isinstance(result, PublishError):
-                raise result
+        await self.client.publish_many(name, items, key_of=lambda item: item.key, **options)
         return items
 
     async def dead_letters(self) -> DeadLetters | None:

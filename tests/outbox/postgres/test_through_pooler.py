@@ -13,6 +13,7 @@ from streamfw_postgres import PostgresBroker
 from streamfw_postgres.publish.notifications import WakeRegistry
 from tests.outbox.postgres.kit import Target, empty
 from tests.outbox.postgres.test_commit_wakes import asleep, eventually
+from tests.publish_results import results_of
 from tests.services.pgbouncer import pgbouncer
 
 pytestmark = [pytest.mark.pgbouncer, pytest.mark.usefixtures("migrated")]
@@ -82,7 +83,7 @@ async def test_stored_features_work_without_a_session(pooled, sql):
 
     async with replica().running() as app, replica().running():
         await app.publish("sold", 1)
-        answers = await app.publish_many("jobs", [2, 9], key_of={2: "k", 9: "\0"}.get, broker="db")
+        answers = await results_of(app.publish_many("jobs", [2, 9], key_of={2: "k", 9: "\0"}.get, broker="db"))
         assert isinstance(answers[1], Rejected)
         for number in (9, 3):
             await app.publish_unique("jobs", number, "key", if_waiting="replace", delay=600, broker="db")

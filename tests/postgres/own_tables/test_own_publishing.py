@@ -16,6 +16,7 @@ from streamfw.codec import MsgpackCodec
 from streamfw.errors import Rejected
 from streamfw_postgres import PostgresBroker, QueueTable
 from tests.helpers import eventually
+from tests.publish_results import results_of
 
 from .kit import Job, broker_of, every_form, finished, jobs, running
 
@@ -59,7 +60,7 @@ async def test_concurrent_publishes_share_statements_and_a_refused_row_fails_alo
         assert app.connection().sent - before < 10
         await db.execute("delete from job")
         rows = [{"n": 1}, {"n": 13}, {}, {"m": 1}, {"n": "x"}, [1], {"id": 7}, {"n": 2, "why": "a\0"}, {"n": 3}]
-        answers = await app.publish_many("job", rows)
+        answers = await results_of(app.publish_many("job", rows))
     assert await numbers(db) == [1, 0, 3]
     texts = ["check constraint", "no column for the field 'm'", "invalid input", "an object", "generated always", "NUL"]
     errors = [one for one in answers if isinstance(one, Rejected)]

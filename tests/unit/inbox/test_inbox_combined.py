@@ -14,6 +14,7 @@ from streamfw.outbox import Outbox, Tracked
 from streamfw.testing import TestApp
 from streamfw.unit_of_work import after_commit, current_unit
 from tests.helpers import eventually
+from tests.publish_results import results_of
 
 QUICK = Backoff(first=0.001, jitter=False)
 DB = {"db": "memory://"}
@@ -82,7 +83,7 @@ async def test_a_publish_in_a_memory_transaction_is_answered_at_once():
     @subscriber("orders", transactional="default")
     async def handle(order: int) -> None:
         answers.extend([(await app.publish_unique("sold", order, key)).how for key in "abb"])
-        answers.extend(type(one).__name__ for one in await app.publish_many("sold", ["much too long"]))
+        answers.extend(type(one).__name__ for one in await results_of(app.publish_many("sold", ["much too long"])))
 
     async with App(handle, broker=MemoryBroker(max_body=5)).running() as app:
         await app.publish_unique("sold", 0, "a")

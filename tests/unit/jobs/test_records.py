@@ -274,7 +274,7 @@ async def test_a_repeated_delivery_gets_the_same_end():
     jobs = Jobs("q")
     async with TestApp(App(work, components=[jobs])) as tb:
         for number in (0, 1):
-            await tb.app.publish_many("q", [number] * 3, message_id=f"id{number}")
+            await asyncio.gather(*[tb.app.publish("q", number, message_id=f"id{number}") for _ in range(3)])
             await tb.advance(1)
         assert (calls, await jobs.result("id0", int)) == ([0, 1], 1)
         assert len(await (await tb.app.connection().dead_letters("q.dead")).list()) == 3, "none is dropped"

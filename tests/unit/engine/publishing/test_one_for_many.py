@@ -11,7 +11,6 @@ from streamfw import App, Publisher, SyncPublisher
 from streamfw.integrations.sync import SyncApp
 from streamfw.jobs import Jobs
 from streamfw.testing import TestApp
-from streamfw.vocabulary.payloads import _warn_once
 
 
 class Model(pydantic.BaseModel):
@@ -38,7 +37,7 @@ async def stream():
 
 
 @pytest.mark.parametrize("way", ["App", "Publisher", "Jobs", "SyncApp", "SyncPublisher", "SyncJobs"])
-async def test_it_is_logged_if_its_parts_can_be_published_and_refused_otherwise(way, caplog):
+async def test_it_is_refused_and_nothing_is_published(way):
     jobs, publisher = Jobs("orders"), Publisher("orders")
     app = App(components=[jobs], publishers=[publisher])
     events, blocking = SyncApp(app), SyncPublisher(publisher)
@@ -52,18 +51,14 @@ async def test_it_is_logged_if_its_parts_can_be_published_and_refused_otherwise(
         "SyncJobs": lambda given: asyncio.to_thread(events.jobs.publish_all, "orders", given, then="done"),
     }[way]
     call = f"{'publish_all' if 'Jobs' in way else 'publish_many'} to 'orders'"
-    _warn_once.cache_clear()
     async with TestApp(app) as tb:
         for given, remedy in ((Order(1), r"write \[payload\]"), (None, "call publish"), (stream(), "collect them")):
             with pytest.raises(TypeError, match=f"{call} takes a list .*{remedy}"):
                 await publish(given)
         for given in ((1,), {1}, range(1), {"a": 1}.keys(), iter([1]), Models([1])):
             await publish(given)
-        for given in ({"id": 1, "item": "tea"}, {"again": 1}, "ab", b"a", Model(id=1), Pair(1, "tea")):
-            await publish(given)
+        for given in ({"id": 1, "item": "tea"}, "ab", b"a", Model(id=1), Pair(1, "tea")):
+            with pytest.raises(TypeError, match=rf"{call} takes a list .*not one {type(given).__name__}: .*list\(..\)"):
+                await publish(given)
         values = [one.value for one in tb.published("orders")]
-    assert values == [1, 1, 0, "a", 1, 1, "id", "item", "again", "a", "b", 97, ["id", 1], 1, "tea"]
-    parts = {"dict": "key", "str": "character", "bytes": "byte", "Model": "field", "Pair": "field"}
-    assert [text.partition(" of it becomes")[0] for text in caplog.messages if text.startswith(call)] == [
-        f"{call} got one {kind} instead of a list of payloads, so each {part}" for kind, part in parts.items()
-    ]
+    assert values == [1, 1, 0, "a", 1, 1]

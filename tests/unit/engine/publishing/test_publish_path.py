@@ -12,6 +12,7 @@ from streamfw.errors import NotRunning, Rejected
 from streamfw.memory.broker import MemoryBroker
 from streamfw.testing.synthetic import PositionalBroker
 from tests.helpers import eventually
+from tests.publish_results import results_of
 
 
 async def test_publish_middleware_is_around_every_publish_the_first_outermost() -> None:
@@ -139,7 +140,7 @@ async def test_many_payloads_go_through_middleware_with_an_answer_each() -> None
     middleware: list[Any] = [count, odd]
     for order in (middleware, middleware[::-1]):
         async with App(brokers={"default": MemoryBroker()}, publish_middleware=order).running() as app:
-            answers = await app.publish_many("a", range(2500))
+            answers = await results_of(app.publish_many("a", range(2500)))
         assert [n for n, answer in enumerate(answers) if not isinstance(answer, str)] == [7, 2100]
         running = 0
     assert most <= 1002

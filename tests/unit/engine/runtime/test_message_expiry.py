@@ -140,7 +140,7 @@ async def test_a_subscriber_of_dead_letters_gets_an_expired_one():
 async def test_reschedule_moves_the_deadline():
     seen = []
     async with TestApp(App(service(seen, max_age=50))) as test:
-        await test.app.publish_unique("jobs", 1, "a", delay=10, expires=5)
+        await test.app.publish_unique("jobs", 1, "a", if_waiting="keep", delay=10, expires=5)
         assert await test.app.reschedule("jobs", 1000, unique_key="a")
         await test.advance(1001)
     assert seen == [1]
