@@ -232,7 +232,7 @@ def configuration() -> str:
         )
     ]
     return CONFIGURATION.format(
-        app=struct_table(Settings, leave=("brokers", "subscribers")),
+        app=struct_table(Settings, leave=("brokers", "subscribers", "_states_name")),
         subscriber=", ".join(f"`{name}`" for name in SubscriberSettings.__struct_fields__ if name != "enabled"),
         common="".join(f"| `{names.replace(', ', '`, `')}` | {says} |\n" for names, says in COMMON.items()),
         brokers="\n".join(sections),

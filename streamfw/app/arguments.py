@@ -81,6 +81,8 @@ class AppArguments:
         settings, errors = read(config)
         for option, value in self._overrides.items():
             setattr(settings, option, value)
+        if "name" in self._overrides:
+            settings._states_name = True
         return settings, errors
 
     def ignored_variables(self, settings: Settings, origins: Mapping[str, str]) -> Iterator[str]:

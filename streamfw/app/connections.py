@@ -28,6 +28,7 @@ from streamfw.errors import ConfigError, NotRunning
 from streamfw.errors.publishes import WHILE_RUNNING
 
 from .few_connections import reduce_connections_if_no_handlers
+from .missing_url import require_url
 from .run_status import RunStatus
 from .sandbox import Harness
 from .start_backoff import StartBackoff
@@ -72,6 +73,8 @@ class Connections:
     async def connect_all(self, stack: AsyncExitStack, backoff: StartBackoff, serves_requests: bool) -> None:
         """Connect to one broker after another. `stack` closes the hubs, and then the connections in reverse order."""
         for name, broker in self._built.brokers.items():
+            if not self._built.has_url(name):
+                continue
             description = f"broker {name!r} ({broker.describe()})"
             path = self._built.publish_paths[name]
             # The start need not wait for a broker whose messages the store takes meanwhile.
@@ -106,10 +109,13 @@ class Connections:
     def get(self, name: str) -> Connection:
         """Return an open connection.
 
-        Raises `NotRunning`, `ConfigError` for an unknown name, or `BrokerUnavailable` for a late broker.
+        Raises `NotRunning`, `ConfigError` for an unknown name or a missing URL, or `BrokerUnavailable` for a late
+        broker.
         """
         connection = self.open.get(name)
         if connection is None:
+            if name in self._built.brokers:
+                require_url(self._built, name)
             self.late_brokers.raise_if_unreachable(name)
             if self._status.started:  # all other brokers are connected by now, so the name is wrong
                 raise ConfigError(f"brokers.{name}", f"{describe_unknown_broker(name)}{near(name, self.open)}")

@@ -18,6 +18,8 @@ from streamfw.broker import Connection, Subscription
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.engine.assembly.built_app import Built, BuiltSubscriber, OmittedSubscriber
 
+from .missing_url import require_url
+
 
 class Group(msgspec.Struct, frozen=True):
     """The result of `App.create_groups` for one subscriber. `broker` is the broker's name in the app.
@@ -45,6 +47,7 @@ async def create_groups(built: Built, connected: Mapping[str, Connection]) -> li
             skip_reason = subscriber.unusable if isinstance(subscriber, OmittedSubscriber) else None
             if skip_reason is None:
                 if subscriber.broker not in connections:
+                    require_url(built, subscriber.broker)
                     connections[subscriber.broker] = await stack.enter_async_context(
                         built.brokers[subscriber.broker].connect()
                     )

@@ -28,10 +28,9 @@ def log_start(app_name: str, built: Built, connected: Sequence[str]) -> None:
     if any(subscriber.internal for subscriber in running):
         subscribers_text += " and the outbox's relay"
 
-    urls = {name: broker.describe() for name, broker in built.brokers.items()}
-    origins = {name: f"from {origin}" for name, origin in built.origins.items()}
-    broker_list = ", ".join(f"{name!r} ({url}, {origins.get(name, 'not configured')})" for name, url in urls.items())
-    brokers_text = f"broker{'' if len(urls) == 1 else 's'} {broker_list}"
+    urls = {name: broker.describe() for name, broker in built.brokers.items() if built.has_url(name)}
+    broker_list = ", ".join(f"{name!r} ({url}, from {built.origins[name]})" for name, url in urls.items())
+    brokers_text = f"broker{'' if len(urls) == 1 else 's'} {broker_list}" if urls else "no broker"
 
     facts = {"app": app_name, "brokers": urls}
     logger.info("%s runs with %s on %s", app_name, subscribers_text, brokers_text, extra=facts)

@@ -253,6 +253,7 @@ class _ConfigReader:
                 option_types,
             )
         )
+        settings._states_name = "name" in top_level
         # The brokers. Only the URL is checked here, because the other options depend on the broker's class.
         for name, table in self.subtables("brokers"):
             url = table.get("url", "")
@@ -334,7 +335,7 @@ class _ConfigReader:
 
 @cache
 def _field_types(struct: type[msgspec.Struct]) -> Mapping[str, Any]:
-    return {field.name: field.type for field in msgspec.structs.fields(struct)}
+    return {field.name: field.type for field in msgspec.structs.fields(struct) if not field.name.startswith("_")}
 
 
 def _missing_url_error(name: str) -> ConfigError:

@@ -93,11 +93,18 @@ class Settings(msgspec.Struct, kw_only=True):
     in_tests: Literal["memory", "live"] | None = None
     brokers: dict[str, dict[str, Any]] = {}
     subscribers: dict[str, SubscriberSettings] = {}
+    _states_name: bool = False  # No key of the configuration. It tells ``name = "default"`` from a missing name.
+
+    @property
+    def has_name(self) -> bool:
+        """Whether the code or the configuration gives the app a name."""
+        return self._states_name or self.name != "default"
 
     def __rich_repr__(self) -> list[tuple[str, object]]:
         """Return the fields without secrets. Brokers appear by name, because URLs and options may hold passwords."""
         hidden = {name: "***" for name in ("http_token", "sqs_credentials", "outbox_aliases") if getattr(self, name)}
-        return list({**msgspec.structs.asdict(self), **hidden, "brokers": list(self.brokers)}.items())
+        fields = {**msgspec.structs.asdict(self), **hidden, "brokers": list(self.brokers)}
+        return [(name, value) for name, value in fields.items() if not name.startswith("_")]
 
     def __repr__(self) -> str:
         return f"Settings({', '.join(f'{name}={value!r}' for name, value in self.__rich_repr__())})"

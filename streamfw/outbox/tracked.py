@@ -195,7 +195,9 @@ class Tracked(Sender):
         yield from (alias_errors := list(alias_mistakes(self._aliases)))
         if use.publishes and not alias_errors:
             for name, broker in use.brokers.items():
-                target = self._targets[name]
+                target = self._targets.get(name)
+                if target is None:  # The broker has no URL.
+                    continue
                 address = target_of(broker, self._app_name)
                 target.sender = KnownRelay(self._app_name, address, normalize_aliases(self._aliases))
                 target.stored_as = msgspec.json.encode((name, self._app_name, address)).decode()

@@ -37,8 +37,8 @@ from .declaration import (
 __all__ = ["Router", "joined_options", "prefixed"]
 
 F = TypeVar("F", bound=Callable[..., Any])
-# An app listens to its routers, to warn of a handler that is added too late. A router listens to the routers that it
-# includes.
+# An app listens to its routers, to build again for a new handler, or to refuse one that comes too late. A router
+# listens to the routers that it includes.
 Listener: TypeAlias = Callable[[Callable[..., Any]], None]
 
 
@@ -73,9 +73,9 @@ class Router:
         refuse_extra_sources(more)
 
         def mark(handler: F) -> F:
+            self._notify_listeners(handler)
             self._marked.append((handler, source, dict(options)))
             record_marked_handler(handler)
-            self._notify_listeners(handler)
             return handler
 
         return mark
@@ -91,10 +91,10 @@ class Router:
                 )
             if router is self or router.reaches(self):
                 raise ValueError(f"{router!r} includes {self!r} already: routers cannot contain each other")
-            self._included.append(router)
-            router._listen(self._notify_listeners)
             for declaration in router.declarations():
                 self._notify_listeners(declaration.handler)
+            self._included.append(router)
+            router._listen(self._notify_listeners)
 
     def _listen(self, listener: Listener) -> None:
         """Call the method `listener` with each handler that is added later, here or in an included router. This does

@@ -78,13 +78,13 @@ class Switch(Router):
             raise TypeError(f'a case needs the type that it handles: write .case("a type") above {name_of(unchecked)}')
 
         def mark(handler: F) -> F:
+            self._notify_listeners(handler)
             for case_value in (value, *more):
                 self._cases.append(
                     Case(case_value.value if isinstance(case_value, Enum) else case_value, handler, options)
                 )
             if isinstance(handler, FunctionType):
                 IN_SWITCHES.add(handler)
-            self._notify_listeners(handler)
             return handler
 
         return mark

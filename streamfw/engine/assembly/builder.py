@@ -26,6 +26,7 @@ from streamfw.inbox.inbox import inbox_warnings
 from streamfw.vocabulary.declaration import Declaration
 
 from .built_app import AppDeclaration, Built, BuiltSubscriber, subscriptions_at
+from .checks.app_name import missing_name_refusals
 from .findings import Findings
 from .resources.components import component_mistakes, components_among
 from .resources.publishers import PublisherBuilder, unread_message_warnings
@@ -78,6 +79,8 @@ class AppBuilder:
         for name, broker in services.brokers.items():
             for mistake in broker.mistakes_of_all(subscriptions_at(name, subscribers)):
                 findings.add_mistake(f"broker {name!r}", mistake)
+        for refusal in missing_name_refusals(self._app.settings, subscribers, services.brokers):
+            findings.refuse("name", refusal)
         components = _checked_components(services, subscribers, findings)
         if subscriber_builder.schedules:
             periodic = {

@@ -207,6 +207,10 @@ class Built(msgspec.Struct, kw_only=True):
     templates: list[BuiltTemplate] = []
     on_added: Callable[[BuiltSubscriber], None] | None = None
 
+    def has_url(self, broker: str) -> bool:
+        """Return False for a default broker that nothing configures. A broker in memory only stands in its place."""
+        return broker in self.origins
+
     def fixed(self) -> list[BuiltSubscriber]:
         """Return the subscribers that start with the app."""
         return [subscriber for subscriber in self.subscribers if subscriber.model is None]

@@ -17,6 +17,7 @@ from typing import TypeAlias
 from streamfw.broker import Connection, UnitOfWork
 from streamfw.engine.runtime.reachability import Reachability
 from streamfw.errors import BrokerUnavailable, PublishError, Rejected, Unavailable
+from streamfw.errors.missing_url import MissingUrl
 from streamfw.message import Outgoing
 from streamfw.orm.current import HandlerTransaction
 from streamfw.orm.escapes import check_effect, check_using
@@ -179,10 +180,10 @@ class TargetChooser:
         return unique.if_waiting != "replace" and not unique.window
 
     def _connection_if_any(self) -> Connection | None:
-        """Return the connection to the broker, or None if it has been unreachable since the app started."""
+        """Return the connection to the broker, or None if it has no URL or has been unreachable since the start."""
         try:
             return self.connection(self._destination.broker)
-        except BrokerUnavailable:
+        except (BrokerUnavailable, MissingUrl):
             return None
 
     async def wait_for_connection(self, wait: bool = True) -> Connection:

@@ -1,29 +1,24 @@
 """Creates the brokers of an app, from its arguments and settings.
 
-An app has brokers by name. The one called ``default`` always exists, and is in memory if nothing configures it. Its
-messages are then lost with the process, which is what `memory_warning` says. A *mistake* is an error in the
+An app has brokers by name. The one called ``default`` always exists. If nothing configures it, a broker in memory
+stands in its place, so that the app can be built. A run never connects to that one. A *mistake* is an error in the
 configuration, which is collected and not raised.
 """
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Mapping
-from functools import cache
+from collections.abc import Mapping
 from typing import Any
 
-from streamfw.broker import Broker, Connection
+from streamfw.broker import Broker
 from streamfw.config.brokers import make_broker, options_for
 from streamfw.config.placeholders import placeholder_warnings
 from streamfw.config.settings import BrokerTable, Settings
 from streamfw.errors import ConfigError, StreamError
 from streamfw.util.conversions import url_text
-from streamfw.util.django_setup import has_django_application
 from streamfw.util.remedies import url_remedy
 
-__all__ = ["make_brokers", "memory_warning", "origins_of", "system_of", "with_first_use_warning"]
-
-logger = logging.getLogger("streamfw")
+__all__ = ["make_brokers", "origins_of", "system_of"]
 
 
 def make_brokers(
@@ -64,32 +59,6 @@ def origins_of(settings: Settings, argument_origins: Mapping[str, str]) -> dict[
 def system_of(broker: Broker) -> str:
     """Return the kind of a broker for traces and metrics: the scheme of its URL."""
     return broker.describe().partition(":")[0]
-
-
-def memory_warning(configured: Mapping[str, str]) -> str:
-    """Return the warning for a default broker that is not among the `configured` ones."""
-    other_remedies = f'choose another with broker="{next(iter(configured))}" where it is used, ' if configured else ""
-    if has_django_application():
-        other_remedies += 'use Django\'s database with STREAMFW = {"brokers": {"default": {"url": "django://"}}}, '
-    return (
-        "no URL is configured for broker 'default', so its messages stay in this process and are lost when it ends: "
-        f'{other_remedies}set STREAMFW_BROKERS__DEFAULT__URL, write url = "sqlite:///messages.db" below '
-        "[brokers.default] in "
-        'streamfw.toml, or ask for memory with App(broker="memory://")'
-    )
-
-
-def with_first_use_warning(connection: Callable[[str], Connection], text: str) -> Callable[[str], Connection]:
-    """Wrap `connection`, which returns a broker's connection by name, so that its first call logs `text` as
-    a warning.
-    """
-    warn = cache(lambda: logger.warning("%s", text))  # `cache` makes it run only once
-
-    def warn_and_connect(name: str) -> Connection:
-        warn()
-        return connection(name)
-
-    return warn_and_connect
 
 
 def _broker_from(settings: Settings, name: str, definition: Any) -> Broker:

@@ -90,7 +90,7 @@ def handler_layers(middleware: Sequence[Middleware], subscriber: UsingSubscriber
     return layers
 
 
-def publish_layers(middleware: Sequence[PublishMiddleware], broker: str) -> list[PublishMiddleware]:
+def publish_layers(middleware: Sequence[PublishMiddleware], broker: str, *, has_url: bool) -> list[PublishMiddleware]:
     """Return the publish middleware for one broker.
 
     A component in it may replace itself with a layer for this broker.
@@ -99,6 +99,8 @@ def publish_layers(middleware: Sequence[PublishMiddleware], broker: str) -> list
     # `Tracked` stores the message instead of passing it on, so it comes last. The sort is stable.
     for layer in sorted(middleware, key=lambda layer: isinstance(layer, Tracked)):
         candidate: object = layer
+        if isinstance(candidate, Tracked) and not has_url:  # It would accept messages that it can never send.
+            continue
         replacement = candidate.for_publishes(broker) if isinstance(candidate, Component) else None
         layers.append(layer if replacement is None else replacement)
     return layers

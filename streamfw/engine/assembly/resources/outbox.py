@@ -35,6 +35,7 @@ from streamfw.engine.assembly.built_app import AppDeclaration
 from streamfw.engine.assembly.tables.table_routes import routes_of
 from streamfw.engine.publishing.destination import Destination
 from streamfw.errors import StreamError, Unsupported
+from streamfw.errors.missing_url import MissingUrl
 from streamfw.orm.current import HandlerTransaction
 from streamfw.outbox.addresses import BrokerAddresses
 from streamfw.outbox.leftovers import LeftoverMonitor
@@ -81,6 +82,8 @@ class OutboxSetup:
         # database, because its URL has another list of servers (`was_apart`).
         was_apart = store.twin is not None and brokers[store.twin].address() != brokers["default"].address()
         self._relays_former_default = store.name == "default" and (bool(app.settings.outbox_aliases) or was_apart)
+        self._with_url = list(app.origins)  # the names of the brokers that have a URL
+        self.handlers_without_url: list[object] = []  # of the relays that must not run; `relays` fills it
         self._origins: dict[str, Origin] = {}  # by broker
         self._waiting: dict[str, WaitingMessages] = {}  # by broker
 
@@ -96,12 +99,7 @@ class OutboxSetup:
             tracked.attach(app_name, stores, self._waiting)
         destinations: dict[str, Destination] = {}
         for name, broker in self.brokers.items():
-            is_configured = name in app.brokers or name in app.settings.brokers
-            is_used = (is_configured and outbox.relay) or any(declaration.broker == name for declaration in declared)
-            # No target for an in-memory broker that the app neither configures nor reads. The relay of another process
-            # decides where those messages go.
-            target = target_of(broker, app_name) if is_used or broker.url != "memory://" else ""
-            self._origins[name] = Origin(app_name, target, outbox.group, outbox.relay)
+            self._origins[name] = self._origin_of(name, outbox, app_name, declared)
             waiting = self._choose_waiting(name, outbox)
             routes = routes_of(broker)
             destinations[name] = Destination(
@@ -119,6 +117,18 @@ class OutboxSetup:
                 trackers=trackers,
             )
         return destinations
+
+    def _origin_of(self, name: str, outbox: Outbox, app_name: str, declared: Sequence[Declaration]) -> Origin:
+        """Return what is stored with each message for the broker `name`.
+
+        Without a target, the relay of another process decides where the message goes.
+        """
+        if name not in self._with_url:
+            return Origin(app_name, "", outbox.group, relays=False)
+        broker = self.brokers[name]
+        is_used = outbox.relay or any(declaration.broker == name for declaration in declared)
+        target = target_of(broker, app_name) if is_used or broker.url != "memory://" else ""
+        return Origin(app_name, target, outbox.group, outbox.relay)
 
     def _needs_stamps(self, name: str) -> bool:
         """Return whether messages for a broker get stamps, by which a database can skip the copies that a relay
@@ -222,6 +232,8 @@ class OutboxSetup:
                 connection = connection.for_app(self.brokers, self._connection, name)
                 if connection is None:
                     return None
+            if store_name not in self._with_url:
+                raise MissingUrl(self._with_url)
             unit = self._simulated_handler_unit(store_name, connection) if is_simulated else None
             try:
                 unit = unit or (caller_store or CallerTransactions.of(store)).caller_transaction(connection)
@@ -276,5 +288,10 @@ class OutboxSetup:
             for name in self.brokers
             if self.outbox_for(name) or (self._relays_former_default and name == "default")
         ]
-        relays = [Relay(outbox, store, name, self._origins.get(name), self._forward) for name in targets]
-        return [declaration for relay in relays for declaration in relay.subscribers()]
+        declarations: list[Declaration] = []
+        for name in targets:
+            subscribers = list(Relay(outbox, store, name, self._origins.get(name), self._forward).subscribers())
+            declarations += subscribers
+            if name not in self._with_url:
+                self.handlers_without_url += [declaration.handler for declaration in subscribers]
+        return declarations

@@ -13,11 +13,11 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from streamfw.broker import Broker, Connection
+from streamfw.broker import Broker
 from streamfw.codec import JsonCodec
 from streamfw.engine.assembly.built_app import AppDeclaration
 from streamfw.engine.assembly.checks.declaration_checks import call_mistakes, codec_mistake, middleware_mistakes
@@ -31,7 +31,7 @@ from streamfw.observe.tracing import BrokerFacts
 from streamfw.util.remedies import text_remedy
 from streamfw.vocabulary.declaration import Declaration
 
-from .brokers import make_brokers, memory_warning, system_of, with_first_use_warning
+from .brokers import make_brokers, system_of
 from .components import components_among, misplaced_components, publish_layers
 from .jobs import JobSetup
 from .outbox import OutboxSetup
@@ -95,7 +95,6 @@ def make_services(
     for mistake in misplaced_components(original_app.components, in_middleware):
         findings.add_mistake("components", mistake)
     app = _without_mistakes(original_app, findings)
-    connections = {name: _connection_for_publishes(name, app, declared, findings) for name in brokers}
     destinations = outbox.destinations(original_app, declared)
     for mistake in outbox.mistakes():
         findings.add_mistake("outbox", mistake)
@@ -108,7 +107,8 @@ def make_services(
         *relays,
     ]
     # The setting `store` adds an outbox that the code never mentions, so the setting `only` need not name its relays.
-    running = selection.running_here(placed, always=relay_handlers if store.name is not None else ())
+    selected = selection.running_here(placed, always=relay_handlers if store.name is not None else ())
+    running = [declaration for declaration in selected if declaration.handler not in outbox.handlers_without_url]
 
     # Jobs are sent through the paths, and the paths record jobs. So the jobs get the dictionary before it is filled.
     paths: dict[str, PublishPath] = {}
@@ -118,9 +118,9 @@ def make_services(
         paths[name] = PublishPath(
             destinations[name],
             codec=app.codec,
-            middleware=publish_layers(app.publish_middleware, name),
+            middleware=publish_layers(app.publish_middleware, name, has_url=name in app.origins),
             around=app.observation.around_publishes(BrokerFacts(broker=name, system=system_of(broker))),
-            connection=connections[name],
+            connection=app.connection,
             inbox=app.inbox,
             caller_transaction=outbox.caller_transaction_finder(name),
             has_timeouts=has_timeouts,
@@ -173,24 +173,7 @@ def _without_mistakes(app: AppDeclaration, findings: Findings) -> AppDeclaration
             findings.add_mistake(option, mistake)
         if mistakes:
             app = msgspec.structs.replace(app, **{option: ()})
-    for layer in app.publish_middleware:  # These are only warnings, because an app that never publishes works.
-        findings.warn(*(f"publish_middleware: {mistake}" for mistake in call_mistakes(layer)))
+    for layer in app.publish_middleware:
+        for mistake in call_mistakes(layer):
+            findings.refuse("publish_middleware", mistake)
     return app
-
-
-def _connection_for_publishes(
-    broker: str, app: AppDeclaration, declared: Sequence[Declaration], findings: Findings
-) -> Callable[[str], Connection]:
-    """Return the function that gives a publish path its connection, and warn if nothing configures the broker.
-
-    Only the default broker can lack a configuration, and it then keeps its messages in memory. An app that has other
-    brokers and no subscriber on the default one may never use it. That app is warned at its first publish there,
-    instead of now.
-    """
-    if broker in app.origins:
-        return app.connection
-    text = memory_warning(app.origins)
-    if app.origins and all(declaration.broker != "default" for declaration in declared):
-        return with_first_use_warning(app.connection, text)
-    findings.warn(text)
-    return app.connection
