@@ -41,7 +41,8 @@ class SubscriberSettings(msgspec.Struct, kw_only=True):
 class Settings(msgspec.Struct, kw_only=True):
     """The settings of an app.
 
-    - `name`: the app's name, which is the default group of its subscribers.
+    - `name`: the app's name, which is the default group of its subscribers. It must be set if a server would store
+      that group.
     - `store`: the name of one of the app's brokers, a database. It supplies the features that the other brokers lack.
     - `outbox_aliases`: former or other URLs of the app's brokers. The app's relay also sends the messages that the
       outbox has for those URLs.

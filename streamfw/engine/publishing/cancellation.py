@@ -67,7 +67,9 @@ async def cancel_or_reschedule(
         was_found = await waiting.change_row(
             operation_on(targets.connection(waiting.store)), name, message_id, unique_key
         )
-    if destination.has_unique:
+    # An app without the broker's URL can change what waits in its store. For any other message, it raises below.
+    is_settled = was_found and not destination.has_url
+    if destination.has_unique and not is_settled:
         was_found |= await operation_on(await targets.wait_for_connection())(
             name, message_id=message_id, unique_key=unique_key
         )

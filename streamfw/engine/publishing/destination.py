@@ -23,6 +23,7 @@ class Destination(msgspec.Struct, frozen=True, kw_only=True):
     """One broker of an app, as its publishers see it.
 
     - `broker`: the name of the broker in the app.
+    - `has_url`: False for a default broker that nothing configures. Only the outbox can take its messages.
     - `has_unique`: the broker itself keeps unique messages, and can cancel and reschedule messages.
     - `routes`: the names whose messages become rows of the service's own tables. The broker owns this object, and the
       build may add tables to it later. It is empty for a broker that cannot have tables.
@@ -38,6 +39,7 @@ class Destination(msgspec.Struct, frozen=True, kw_only=True):
 
     broker: str
     capabilities: Capabilities
+    has_url: bool
     has_unique: bool
     routes: TableRoutes
     strict_names: bool

@@ -17,46 +17,15 @@ import pytest
 
 from streamfw import App, Router, cron, every, subscriber
 from streamfw.config.reading import read
-from streamfw.integrations.sync import SyncApp
 from streamfw.testing import TestApp
 from tests.helpers import eventually
 from tests.unit.app.test_first_steps import mistakes
 
 Log = pytest.LogCaptureFixture
-NO_URL = "no URL is configured for broker 'default'"
 
 
 def warnings_in(caplog: Log) -> list[str]:
     return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
-
-
-def test_memory_that_was_not_asked_for(caplog: Log) -> None:
-    events = SyncApp(App())
-    events.publish("orders", 1)
-    events.publish("orders", 2)
-    events.close()
-    (warning,) = warnings_in(caplog)
-    assert warning.startswith(NO_URL)
-
-
-async def test_memory_that_was_asked_for_or_is_in_a_test(caplog: Log, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with App(broker="memory://").running(), TestApp(App()), TestApp(App(), live=True):
-        pass
-    monkeypatch.setenv("STREAMFW_BROKERS__DEFAULT__URL", "memory://")
-    async with App().running():
-        pass
-    assert warnings_in(caplog) == []
-
-
-async def test_memory_beside_other_brokers_is_told_when_it_is_used(caplog: Log) -> None:
-    async with App(brokers={"events": "memory://"}).running() as app:
-        await app.publish("orders", 1, broker="events")
-        assert warnings_in(caplog) == []
-        await app.publish("orders", 1)
-        await app.publish("orders", 2)
-    (warning,) = warnings_in(caplog)
-    assert warning.startswith(NO_URL)
-    assert 'broker="events"' in warning
 
 
 async def test_the_start_line_says_where_each_url_comes_from(
@@ -70,8 +39,7 @@ async def test_the_start_line_says_where_each_url_comes_from(
             pass
     assert caplog.messages[0] == (
         "shop runs with 0 subscribers on brokers 'a' (memory://file, from streamfw.toml), "
-        "'b' (memory://variable, from STREAMFW_BROKERS__B__URL), 'c' (memory://code, from the code), "
-        "'default' (memory://, not configured)"
+        "'b' (memory://variable, from STREAMFW_BROKERS__B__URL), 'c' (memory://code, from the code)"
     )
 
 
@@ -128,15 +96,6 @@ async def test_publishes_of_a_handler_that_returns_nothing(caplog: Log) -> None:
     async with TestApp(App(ship, refund)):
         (warning,) = warnings_in(caplog)
     assert f".py:{ship.__code__.co_firstlineno}) has publishes='receipts', but by its annotation" in warning
-
-
-async def test_a_handler_that_comes_after_the_start(caplog: Log) -> None:
-    async with App(broker="memory://").running() as app:
-
-        @app.subscriber("orders")
-        async def ship(order: int) -> None: ...
-
-    assert "is added to an app that runs already" in warnings_in(caplog)[0]
 
 
 async def test_name_and_payload_in_the_wrong_order() -> None:

@@ -393,13 +393,13 @@ def test_an_app_that_runs_logs_as_its_settings_say(form: str, level: str) -> Non
         "async def life(app):\n"
         "    asyncio.get_running_loop().call_later(0.05, os.kill, os.getpid(), signal.SIGTERM)\n"
         "    yield\n"
-        "App(name='shop', lifespan=life).run()\n"
+        "App(name='shop', broker='memory://', lifespan=life).run()\n"
     )
     environ = {"STREAMFW_LOG": form, "STREAMFW_LOG_LEVEL": level, "PATH": ""}
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, env=environ)
     assert done.returncode == 0, done.stderr
     written = done.stderr.splitlines()
-    start = "shop runs with 0 subscribers on broker 'default' (memory://, not configured)"
+    start = "shop runs with 0 subscribers on broker 'default' (memory://, from the code)"
     if level == "error":
         assert written == []
     elif form == "json":

@@ -42,7 +42,6 @@ def _stores_its_group(subscriber: BuiltSubscriber, broker: Broker) -> bool:
     if subscriber.letters_of is not None:  # It follows its main subscriber.
         return False
     source = subscription.source
-    # A source such as an own table has one queue for all groups. But on a log, each group has its own position.
-    if isinstance(source, NamesQueue) and capabilities.settlement != "positional":
+    if isinstance(source, NamesQueue):  # A source such as an own table has one queue for all groups.
         return source.queue_of("one") != source.queue_of("another")
     return True

@@ -105,6 +105,7 @@ class OutboxSetup:
             destinations[name] = Destination(
                 broker=name,
                 capabilities=broker.capabilities,
+                has_url=name in self._with_url,
                 has_unique=broker.offers(UniqueMessages),
                 routes=TableRoutes() if routes is None else routes,
                 strict_names=app.settings.strict_names,

@@ -118,7 +118,7 @@ def make_services(
         paths[name] = PublishPath(
             destinations[name],
             codec=app.codec,
-            middleware=publish_layers(app.publish_middleware, name, has_url=name in app.origins),
+            middleware=publish_layers(app.publish_middleware, name, has_url=destinations[name].has_url),
             around=app.observation.around_publishes(BrokerFacts(broker=name, system=system_of(broker))),
             connection=app.connection,
             inbox=app.inbox,
