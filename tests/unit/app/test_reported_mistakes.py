@@ -399,7 +399,7 @@ async def a_result_that_cannot_be_encoded() -> None:
         await jobs.result(await app.publish("orders", Order(1)), int)
 
 
-@reported(CELERY + "issues/8020", "take text as message_id=, not bytes; write .decode() after the bytes")
+@reported(CELERY + "issues/8020", "a UUID, or None; write .decode() after the bytes")
 async def bytes_as_the_id_to_cancel() -> None:
     async with app_of(shipping()).running() as app:
         identity = await app.publish("orders", Order(1), delay=600)
