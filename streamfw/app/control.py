@@ -67,6 +67,11 @@ class RunControl:
     async def resume(self, handler: str | Callable[..., object]) -> None:
         """Reopen the sources of a handler. A subscriber with a stored pause stays closed."""
         subscribers = subscribers_named(self._built, handler)
+        if not self._status.started and not self._status.draining:  # The start opens whatever is not paused.
+            for subscriber in subscribers:
+                subscriber.paused_here = False
+            return
+
         has_stored_pause = self._pause_poller.is_paused
         # The stored pause may have ended since the last poll, so read it again.
         for broker in {subscriber.broker for subscriber in subscribers if has_stored_pause(subscriber)}:

@@ -64,7 +64,9 @@ class FixedSubscribers:
         for broker in connected:
             await self._read_stored_pauses(broker)
         subscribers = [subscriber for subscriber in self._built.fixed() if subscriber.broker in connected]
-        await open_together(subscribers, partial(self._pumps.open_source, backoff=self._backoff))
+        # Repeated, because `App.resume` may end a pause while the other sources open.
+        while waiting := [other for other in subscribers if not other.paused and not self._pumps.is_open(other)]:
+            await open_together(waiting, partial(self._pumps.open_source, backoff=self._backoff))
 
         self._backoff.lift_deadline()
         self._connections.late_brokers.on_app_started(connected)
@@ -116,7 +118,7 @@ class FixedSubscribers:
         if self._is_test:
             return
         await self._backoff.retry(f"reading the pauses of broker {broker!r}", partial(self._pause_poller.read, broker))
-        await self._create_groups([subscriber for subscriber in self._at(broker) if subscriber.paused_everywhere])
+        await self._create_groups([subscriber for subscriber in self._at(broker) if subscriber.paused])
 
     async def _create_groups(self, subscribers: Sequence[OmittedSubscriber | BuiltSubscriber]) -> None:
         """Create the groups of subscribers. A refusal is only logged, because this process may lack the rights."""

@@ -17,6 +17,7 @@ The app's own drain leaves each pump where it is.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence
 from contextvars import Context, copy_context
 from functools import partial
@@ -58,6 +59,7 @@ class Pumps:
         self.open: list[Pump] = []
         self.closing: dict[Pump, asyncio.Task[None]] = {}  # each with the task of its drain
         self.reopen_lock = asyncio.Lock()  # held while a subscriber resumes, so that it gets only one new pump
+        self._close_counts: Counter[int] = Counter()  # the calls of `close_sources`, by the `id` of a subscriber
         self._context = copy_context()
 
     def is_open(self, subscriber: BuiltSubscriber) -> bool:
@@ -87,12 +89,19 @@ class Pumps:
 
     async def open_source(self, subscriber: BuiltSubscriber, backoff: StartBackoff) -> None:
         """Open a source during the app's start. Its pump waits for `start_opened`, but a drain closes it already."""
+        if subscriber.pump in self.closing:  # It was paused and resumed during this start, and a pump runs only once.
+            await self._wait_until_closed(subscriber)
+            del self.closing[subscriber.pump]
+            self.create(subscriber)
         opener = self._connections.source_opener(subscriber)
         await backoff.retry(subscriber.declaration.where, partial(subscriber.pump.open, opener))
         self.open.append(subscriber.pump)
+        if subscriber.paused:  # An open source would keep messages, partitions or a queue from other processes.
+            self.close_sources([subscriber])
 
     def start_opened(self, subscribers: Sequence[BuiltSubscriber]) -> None:
         """Start the pumps of these subscribers after `open_source`, except the paused ones."""
+        self.close_sources([subscriber for subscriber in subscribers if subscriber.paused])
         self.open = [subscriber.pump for subscriber in subscribers if not subscriber.paused]
         for pump in self.open:
             pump.start()
@@ -118,7 +127,7 @@ class Pumps:
         await await_in_context(self._reopen, subscriber, self.new_context())
 
     async def _reopen(self, subscriber: BuiltSubscriber) -> None:
-        was_paused_here = subscriber.paused_here
+        close_count = self._close_counts[id(subscriber)]
         await self._wait_until_closed(subscriber)
         earlier_counters = PumpCounters.sum((subscriber.earlier, subscriber.pump.counters))
         if subscriber.has_left:  # its template subscription was closed
@@ -133,7 +142,7 @@ class Pumps:
         if self._status.draining:
             await pump.source.close()
             raise NotRunning(f"{subscriber.declaration.where} is not resumed, because the app drains")
-        is_paused_again = (subscriber.paused_here and not was_paused_here) or self._has_stored_pause(subscriber)
+        is_paused_again = self._close_counts[id(subscriber)] != close_count or self._has_stored_pause(subscriber)
         is_opened_by_another_task = self.is_open(subscriber)
         if is_paused_again or subscriber.has_left or is_opened_by_another_task:
             await pump.source.close()
@@ -150,9 +159,13 @@ class Pumps:
     # -- closing
 
     def close_sources(self, subscribers: Sequence[BuiltSubscriber]) -> None:
-        """Start draining the open pumps of these subscribers, in the background. The app goes on running."""
+        """Start draining the open pumps of these subscribers, in the background, and undo a `reopen` that is under way.
+
+        The app goes on running.
+        """
         deadline = asyncio.get_running_loop().time() + self._settings.drain_timeout
         for subscriber in subscribers:
+            self._close_counts[id(subscriber)] += 1
             if self.is_open(subscriber):
                 self.open.remove(subscriber.pump)
                 draining = drain(subscriber, self._built, self._connections.open, self._status.stopping, deadline)
@@ -166,6 +179,7 @@ class Pumps:
     async def forget(self, subscriber: BuiltSubscriber) -> None:
         """Forget the pump of a subscriber that leaves, after the drain that `close_sources` has begun."""
         await self._wait_until_closed(subscriber)
+        self._close_counts.pop(id(subscriber), None)
         if not subscriber.pump.has_stuck_threads:  # otherwise the app's drain must still see the pump
             self.closing.pop(subscriber.pump, None)
 
