@@ -190,7 +190,7 @@ class Subscribed:
 
     def _fail(self, error: BaseException) -> None:
         """End this subscription because of an error. An error that ends the app goes to the run instead."""
-        if ends_app(error):  # Ctrl-C or `sys.exit` in a handler
+        if ends_app(error):  # Ctrl-C in a handler
             self._owner.status.fail(error)
         elif self._failure is None:
             self._failure = error

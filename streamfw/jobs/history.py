@@ -45,7 +45,7 @@ class WorkerLost(StreamError):
 
 
 class Wrapped(Exception):
-    """Replaces an error that must not end the app, such as `SystemExit`. The history shows the `__cause__` instead."""
+    """Replaces an error that is no `Exception`, such as `SystemExit`. The history shows the `__cause__` instead."""
 
 
 class Run(msgspec.Struct, omit_defaults=True):

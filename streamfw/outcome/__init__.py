@@ -14,7 +14,7 @@ never a handler or middleware.
 ``docs/handlers/outcomes.md`` has the common rules. The rest of this text has the rarer ones.
 
 Results of a handler
-    - ``sys.exit()`` retries the message, and ends the app.
+    - ``sys.exit()`` is an error like any other, whatever its code. The app goes on.
     - A returned coroutine, which lacks its ``await``, is an error.
     - An `ExceptionGroup`, as from a `TaskGroup`, gets the outcome of its members if they all have the same kind of
       outcome. Otherwise it counts as any other error. It undoes the transaction even if its outcome is `Ack`.

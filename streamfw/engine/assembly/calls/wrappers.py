@@ -6,7 +6,6 @@ implements the option ``publishes=``, and `in_own_task` the option ``task_per_me
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -20,6 +19,7 @@ from streamfw.message import LEFT_OUT, ON_DEAD_LETTER, ORIGIN_TIME, Outgoing, de
 from streamfw.outcome import DeadLetter
 from streamfw.outcome.reading import is_value
 from streamfw.util.printable import one_line
+from streamfw.util.user_task import await_in_task
 from streamfw.vocabulary.middleware import Call
 
 __all__ = ["dead_letter_of", "dead_letter_publisher", "in_own_task", "with_result_publishing"]
@@ -62,7 +62,7 @@ def in_own_task(call: Call) -> Call:
 
         if (worker := CURRENT_WORKER.get(None)) is not None:
             worker.share_call_number()  # lets the new task be recognised as working for this message
-        return await asyncio.get_running_loop().create_task(run())
+        return await await_in_task(run())
 
     return call_in_a_task
 

@@ -16,7 +16,6 @@ loop, it yields a *step* (an awaitable), which the thread sends to the loop and 
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 import types
 from collections.abc import Awaitable, Callable, Generator, Hashable, Mapping
@@ -36,6 +35,7 @@ from streamfw.engine.runtime.lease_check import check_lease, check_lease_from_th
 from streamfw.outcome.call_result import call_in_providers
 from streamfw.util.functions import function_of, is_async
 from streamfw.util.signatures import signature_of
+from streamfw.util.user_task import await_in_task
 
 from .providers import DefaultFactory, Provider
 
@@ -216,7 +216,7 @@ def _drive_in_thread(coroutine: Any) -> Any:
     value = None
 
     async def in_loop(step: Any) -> object:
-        return await asyncio.create_task(step, context=context)
+        return await await_in_task(step, context)
 
     while True:
         try:

@@ -1,0 +1,30 @@
+"""Runs the user's code in a task of its own."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from contextvars import Context
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+async def await_in_task(work: Coroutine[object, None, T], context: Context | None = None) -> T:
+    """Run `work` in a new task, and return or raise what it does.
+
+    A `SystemExit` that leaves a task ends the event loop. So it is caught in the task, and raised in the caller.
+    """
+
+    async def catch_exit() -> tuple[T] | SystemExit:
+        try:
+            return (await work,)
+        except SystemExit as error:
+            return error
+
+    task = asyncio.create_task(catch_exit(), context=context)
+    task.add_done_callback(lambda _: work.close())  # A task that is cancelled before its start never awaits `work`.
+    result = await task
+    if isinstance(result, SystemExit):
+        raise result
+    return result[0]
