@@ -17,6 +17,10 @@ process. The *source*, the back end's object that fetches messages, keeps one nu
 4. It crashes again, and comes back with 104: four crashes, and it was alone in the last one. With that proof, and
    without attempts left, it is *condemned*: it becomes a dead letter, and its handler is not called.
 
+Without ``attempts=``, errors are retried for ever, but crashes are not. A message is condemned once it has crashed
+`MAX_CRASHES_ALONE` times after the crashes that it needs to be alone. A handler that ends, even with an error, resets
+the count. With ``dead_letter=None`` there is no such limit, because it would discard the message.
+
 So no message is lost for another's crash, but crashes can cost deliveries beyond `attempts`. An orderly stop is no
 crash. `recovered` is the count of crashes plus a *level*, which `mark` sets: 0, `ALONE` (100) or `SURVIVED` (1000).
 
@@ -30,9 +34,10 @@ The other handlers cannot be stopped for ever, so the story can take other turns
   `LONG_ISOLATION_SECONDS`. So after `_EXTRA_DELIVERIES` deliveries beyond its attempts, it counts as alone even beside
   running handlers. After twice as many, it also keeps counting as alone once `LONG_ISOLATION_SECONDS` are over. That
   second limit comes later, so that a message that crashes quickly is dead-lettered before an endless handler is blamed.
+  Both limits blame without proof, so they apply only with ``attempts=``.
 
 Before a source delivers a message, it takes these steps:
-1. If `is_condemned`, it calls `bury` instead of delivering the message.
+1. If `must_bury`, it calls `bury` instead of delivering the message.
 2. If `is_suspect`, it passes the message to `Isolator.begin`, in a group of at most `together` suspects.
 3. The isolator calls the source's `Evidence`. The source stores ``mark(recovered, ALONE)`` when `note_begin` says that
    a suspect is alone, and ``mark(recovered, SURVIVED)`` when `note_end` says that it has survived.
@@ -60,7 +65,18 @@ from streamfw.util.printable import one_line
 
 from .backoff import backoff
 
-__all__ = ["ALONE", "SURVIVED", "Evidence", "Isolator", "bury", "is_condemned", "is_suspect", "mark", "together"]
+__all__ = [
+    "ALONE",
+    "SURVIVED",
+    "Evidence",
+    "Isolator",
+    "bury",
+    "is_condemned",
+    "is_suspect",
+    "mark",
+    "must_bury",
+    "together",
+]
 
 DeliveryT = TypeVar("DeliveryT", bound=Delivery)
 _DeliveryT_contra = TypeVar("_DeliveryT_contra", bound=Delivery, contravariant=True)
@@ -69,6 +85,8 @@ ALONE: Final = 100
 """The level of `recovered` for a message that started while no other handler ran in its process."""
 SURVIVED: Final = 1000
 """The level of `recovered` for a suspect that outlived its time alone, so that a later crash proves nothing."""
+MAX_CRASHES_ALONE: Final = 10
+"""The limit without ``attempts=``. It is high, because with one worker every kill from outside looks like a crash."""
 PROCESS_DIED: Final = "ProcessDied"
 # Seconds to wait until no other handler runs, and seconds that a suspect has to survive before others run again.
 ISOLATION_SECONDS = 30.0
@@ -97,6 +115,15 @@ class _Subscription(Protocol):
     def attempts(self) -> int | None: ...
 
     @property
+    def dead_letter(self) -> str | None: ...
+
+    @property
+    def workers(self) -> int: ...
+
+    @property
+    def batch(self) -> int | None: ...
+
+    @property
     def pump(self) -> _Pump: ...
 
 
@@ -109,6 +136,26 @@ def is_condemned(recovered: int, attempt: int, attempts: int | None) -> bool:
     """Return whether a message has used up its attempts, and has crashed its process while it ran alone. `attempt`
     includes this delivery."""
     return attempts is not None and attempt > attempts and ALONE <= recovered < SURVIVED
+
+
+def has_crash_limit(subscription: _Subscription) -> bool:
+    """Return whether `MAX_CRASHES_ALONE` ends the messages of a subscriber, in place of its attempts."""
+    return subscription.attempts is None and subscription.dead_letter is not None
+
+
+def must_bury(subscription: _Subscription, recovered: int, attempt: int) -> bool:
+    """Return whether a message has crashed its process while it ran alone, and gets no further delivery.
+
+    With ``attempts=``, `is_condemned` decides. Without, the message must have crashed ten times alone, and the
+    subscriber must keep dead letters.
+    """
+    if not has_crash_limit(subscription):
+        return is_condemned(recovered, attempt, subscription.attempts)
+    if not ALONE <= recovered < SURVIVED:
+        return False
+    capacity = subscription.workers * (subscription.batch or 1)
+    crashes_in_groups = next(crashes for crashes in count(2) if together(crashes, capacity) == 1)
+    return recovered % ALONE >= crashes_in_groups + MAX_CRASHES_ALONE
 
 
 def together(recovered: int, capacity: int) -> int:
@@ -133,7 +180,10 @@ def cause_of_death(attempts: int | None, explanation: str = "") -> str:
 
     `explanation` says why it ends with attempts left.
     """
-    explanation = explanation or f"its {attempts} attempts are used up"
+    if not explanation and attempts is None:
+        explanation = f"that has happened {MAX_CRASHES_ALONE} times"
+    elif not explanation:
+        explanation = f"its {attempts} attempts are used up"
     return f"its process died or stopped responding while it was handled alone, and {explanation}"
 
 
@@ -268,7 +318,9 @@ class Isolator(Generic[DeliveryT]):
         """Let other handlers run again when the suspects have ended, need them, or have survived for long enough."""
         evidence = self._evidence
         # If the suspect has survived before, it stays marked as alone, so a later crash still counts against it.
-        stays_blamed = is_alone and recovered >= SURVIVED
+        # Under the crash limit, so does one that has crashed alone before. Each of its crashes is then one alone.
+        lowest_level = ALONE if has_crash_limit(self._subscription) else SURVIVED
+        stays_blamed = is_alone and recovered >= lowest_level
         deadline = time.monotonic() + (LONG_ISOLATION_SECONDS if stays_blamed else ISOLATION_SECONDS)
         try:
             # `rests` returns True once no delivery of the source runs, so the suspects have finished.

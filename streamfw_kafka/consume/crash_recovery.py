@@ -10,7 +10,7 @@ each handler would cost far more than most handlers. So normally a source only c
 - A crash now counts for the announced messages. A message with two crashes is a *suspect*. Suspects run in ever smaller
   groups, and finally *solo*: alone, while all other handlers of the process wait. `streamfw.brokerkit.suspects` has
   these rules.
-- A message that has crashed its process while it ran solo, and has no attempts left, is *condemned*. It becomes a dead
+- A message that has crashed its process while it ran solo, and has reached its limit, is *condemned*. It becomes a dead
   letter without another run.
 
 No commit announces a message that cannot run, because its retry delay is not over or another subscriber runs a suspect
@@ -30,7 +30,7 @@ from collections.abc import Callable, Hashable, Sequence
 from typing import Final
 
 from streamfw.broker import Subscription
-from streamfw.brokerkit.suspects import POLL_SECONDS, Isolator, bury, is_condemned, is_suspect, together
+from streamfw.brokerkit.suspects import POLL_SECONDS, Isolator, bury, is_suspect, must_bury, together
 from streamfw_kafka.protocol.attempts import AttemptState
 
 from .membership import Membership
@@ -183,7 +183,7 @@ class CrashRecovery:
         # 3. They all have the same crash count, so the first one decides: condemned, suspect, or ordinary.
         first = chosen[0]
         crash_count = _crash_count(first)
-        if is_condemned(crash_count, first.attempt, self._subscription.attempts):
+        if must_bury(self._subscription, crash_count, first.attempt):
             _remove_from_queue(queue, [first])
             await self._dead_letter(first)
             return []

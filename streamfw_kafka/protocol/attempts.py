@@ -50,7 +50,8 @@ FORMAT_VERSION: Final = 2
 GUILTY_CRASH_COUNT: Final = 6
 """The crash count that is stored for a message whose process died while it ran solo.
 
-One less means that it has survived a solo run, and stays solo for longer next time.
+Each further crash solo adds one. One less means that it has survived a solo run, and stays solo for longer next
+time.
 """
 _MAX_NOTES: Final = 10_000
 _MAX_NOTES_LENGTH: Final = 1280  # characters
@@ -84,7 +85,9 @@ class AttemptNote(NamedTuple):
         if self.state is AttemptState.ALONE:
             # The crash counts as an attempt. When the message is first found guilty, so does the very first crash, for
             # which no commit had named a message.
-            return AttemptNote(self.used + (2 if self.crashes < GUILTY_CRASH_COUNT else 1), GUILTY_CRASH_COUNT)
+            if self.crashes < GUILTY_CRASH_COUNT:
+                return AttemptNote(self.used + 2, GUILTY_CRASH_COUNT)
+            return AttemptNote(self.used + 1, self.crashes + 1)
         if self.state is AttemptState.RUNNING:
             # An ordinary count never reaches "guilty".
             return AttemptNote(self.used + 1, min(self.crashes + 1, GUILTY_CRASH_COUNT - 1))
@@ -96,8 +99,11 @@ class AttemptNote(NamedTuple):
 
         Commits name running messages only after a first crash. So a plain number is one more than `crashes`.
         """
-        if self.crashes >= GUILTY_CRASH_COUNT - 1:
-            return ALONE if self.crashes >= GUILTY_CRASH_COUNT else SURVIVED
+        if self.crashes >= GUILTY_CRASH_COUNT:
+            # The first crash solo follows at least two others.
+            return ALONE + min(3 + self.crashes - GUILTY_CRASH_COUNT, ALONE // 2)
+        if self.crashes == GUILTY_CRASH_COUNT - 1:
+            return SURVIVED
         return self.crashes + 1 if self.crashes else 0
 
 
@@ -111,7 +117,7 @@ class AttemptNotes:
     """The notes of one owned partition, at first from the `text` that was committed with `offset`.
 
     - `by_offset`: the note of each unfinished message that has one.
-    - `holder`: the name of this source. Empty if its attempts have no limit, because crashes need no count then.
+    - `holder`: the name of this source. Empty if no number of crashes ends a message, so that they need no count.
     - `is_claimed`: commits have the word ``held``.
     - `is_armed`: a commit has that word, so a crash would be noticed and messages may be delivered.
     - `is_careful`: see ``care``. `careful_until`: the end of the partition after the crash, once it is known.

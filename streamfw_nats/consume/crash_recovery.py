@@ -7,7 +7,7 @@ its state in the key-value bucket (see `group`). The count decides:
   messages that really ran.
 - From the second crash on, it is a *suspect*. Suspects run in ever smaller groups while no other handler runs in the
   process, so that a crash can be blamed on one of them. The `Isolator` arranges that.
-- A message that has crashed alone and has used up its attempts is *condemned*. It becomes a dead letter without running
+- A message that has crashed alone and has reached its limit is *condemned*. It becomes a dead letter without running
   again.
 
 The *pump* is the subscriber's loop, which runs the handlers.
@@ -23,7 +23,7 @@ from typing import Final
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit import Signal
-from streamfw.brokerkit.suspects import ALONE, SURVIVED, Isolator, bury, is_condemned, is_suspect, mark, together
+from streamfw.brokerkit.suspects import ALONE, SURVIVED, Isolator, bury, is_suspect, mark, must_bury, together
 from streamfw_nats.client import log
 
 from .claims import Claims
@@ -67,7 +67,7 @@ class CrashRecovery:
         are isolated.
         """
         first = ready[0]
-        if is_condemned(first.crashes, first.attempt, self._subscription.attempts):
+        if must_bury(self._subscription, first.crashes, first.attempt):
             self._claims.remove_from_ready([first])
             # dead-letters it, and waits until it is settled.
             await bury(

@@ -23,7 +23,7 @@ through these steps:
 2. It returns, gets a crash record, and crashes again. The next process finds `recovered` 1, and after a further crash
    2.
 3. As a suspect, it runs in ever smaller groups, and finally alone.
-4. Once it has crashed alone and used up its attempts, it is *condemned*: it becomes a dead letter without running.
+4. Once it has crashed alone and reached its limit, it is *condemned*: it becomes a dead letter without running.
 
 **How many at a time.** At first, only as many messages are delivered as can start at once. A killer is among these,
 because the messages before it were acknowledged. Their number per worker, the *stride*, grows with the messages that
@@ -49,7 +49,17 @@ from typing import Final
 
 from streamfw.broker import Delivery, Subscription
 from streamfw.brokerkit import Signal
-from streamfw.brokerkit.suspects import ALONE, SURVIVED, Isolator, bury, is_condemned, is_suspect, mark, together
+from streamfw.brokerkit.suspects import (
+    ALONE,
+    SURVIVED,
+    Isolator,
+    bury,
+    is_condemned,
+    is_suspect,
+    mark,
+    must_bury,
+    together,
+)
 
 from .attempt_log import AttemptLog, AttemptRecord
 from .delivery import RabbitDelivery, return_count
@@ -413,16 +423,16 @@ class Recovery:
 
     def _is_condemned(self, entry: _TrackedDelivery) -> bool:
         """Return whether a killer becomes a dead letter now. Near the delivery limit it gets no further attempts."""
-        attempts = 0 if self._is_near_limit(entry) else self._subscription.attempts
-        return is_condemned(entry.recovered, entry.delivery.attempt, attempts)
+        if self._is_near_limit(entry):
+            return is_condemned(entry.recovered, entry.delivery.attempt, attempts=0)
+        return must_bury(self._subscription, entry.recovered, entry.delivery.attempt)
 
     async def _dead_letter(self, entry: _TrackedDelivery) -> None:
         """Make the dead letter, and acknowledge its original before another crash could repeat it."""
         delivery = entry.delivery
-        attempts = self._subscription.attempts
         interrupts = self._interrupt_count
         reason = ""
-        if attempts is None or delivery.attempt <= attempts:  # it has attempts left, so explain why it ends
+        if not must_bury(self._subscription, entry.recovered, delivery.attempt):  # so explain why it ends early
             reason = "its queue's delivery limit is near, which would end other messages too"
         self._remove([entry])
 

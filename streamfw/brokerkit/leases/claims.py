@@ -24,7 +24,7 @@ from typing import Generic, cast
 import msgspec
 
 from streamfw.broker import Subscription
-from streamfw.brokerkit.suspects import PROCESS_DIED, cause_of_death, format_ids, is_condemned
+from streamfw.brokerkit.suspects import PROCESS_DIED, cause_of_death, format_ids, must_bury
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError
 from streamfw.outcome import DeadLetter, Drop
@@ -326,13 +326,13 @@ class Claims(ABC, Generic[Row]):
     async def _sort_out_suspects(self, batch: list[Row]) -> Claimed[Row]:
         """Sort a batch in which some rows were recovered from a crash.
 
-        Rows that have used up their attempts and crashed a process while they ran alone become dead letters. Rows
+        Rows that have crashed a process too often, at last while they ran alone, become dead letters. Rows
         before the first suspect are delivered, as many as can start at once. If suspects come first, they have to run
         alone. All others are released.
         """
         self.in_crash_recovery = True
         capacity = self._idle_capacity + len(batch)  # The batch is in flight already, but has taken no worker yet.
-        condemned = [row for row in batch if is_condemned(row.recovered, row.attempt, self._max_attempts)]
+        condemned = [row for row in batch if must_bury(self._subscription, row.recovered, row.attempt)]
         if condemned:
             await self._dead_letter_unhandled(condemned, cause_of_death(self._max_attempts), PROCESS_DIED)
             condemned_ids = {row.id for row in condemned}

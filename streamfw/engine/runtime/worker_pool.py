@@ -45,6 +45,7 @@ from streamfw.observe.handler_logs import label_records
 from streamfw.outcome import ACK, RELEASE, SETTLED, Outcome
 from streamfw.outcome.reading import DELIBERATE
 
+from .child_crashes import ChildCrashes
 from .handler_timeouts import HandlerTimeouts
 from .key_lanes import LaneUse
 from .message_expiry import Expiry
@@ -98,6 +99,7 @@ class WorkerPool:
         self.checks = checks
         self.handler_timeouts = HandlerTimeouts(plan, queue.workers, callbacks.warn)
         self._expiry = Expiry(plan)
+        self._child_crashes = ChildCrashes(plan)
         self._snapshots = MessageSnapshots(plan.has_middleware)  # undoes a failed call's changes to its message
         self._slices = TimeSlices(plan)
         self._settler = settler
@@ -232,7 +234,7 @@ class WorkerPool:
                 return RELEASE
             return error
         if ends_app(error):
-            # The app is asked to drain and end. Raised from here, a SystemExit would end the loop and everything in it.
+            # The app is asked to drain and end. Raised from here, a Ctrl-C would end the loop and everything in it.
             worker.record_stop("spoiled")
             self._callbacks.fail(error)
             if isinstance(error, KeyboardInterrupt):  # Ctrl-C may interrupt any handler
@@ -243,7 +245,7 @@ class WorkerPool:
             return error
         if worker.is_drained and not worker.has_timed_out and not isinstance(error, DELIBERATE):
             return RELEASE  # a library turned our cancellation into its own error
-        return error
+        return self._child_crashes.result_of(worker, error)
 
     def _decide(self, worker: WorkerState, message: Delivery, snapshot: MessageSnapshot, result: object) -> Outcome:
         """Return the outcome for the result of a call. Unless it is a success, restore the message's content."""

@@ -34,7 +34,7 @@ from streamfw.brokerkit.leases.rows import Claim
 from streamfw.brokerkit.leases.source import delay_without_worker
 from streamfw.brokerkit.leases.term import term_of
 from streamfw.brokerkit.signal import Signal
-from streamfw.brokerkit.suspects import PROCESS_DIED, cause_of_death, format_ids, is_condemned
+from streamfw.brokerkit.suspects import PROCESS_DIED, cause_of_death, format_ids, must_bury
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.logs import Logs, SharedDelivery
 from streamfw.contracts.store.journals import JournalStore
@@ -239,10 +239,10 @@ class SharedSource(Source):
 
         Return the deliveries that can run now. The others are dead-lettered, released, or set aside to run alone.
         """
-        attempts = self.subscription.attempts
-        # A message is condemned if it has used up its attempts, and has crashed its process while it ran alone.
         if condemned := {
-            delivery.id: delivery for delivery in batch if is_condemned(delivery.recovered, delivery.attempt, attempts)
+            delivery.id: delivery
+            for delivery in batch
+            if must_bury(self.subscription, delivery.recovered, delivery.attempt)
         }:
             self._release([delivery for delivery in batch if delivery.id not in condemned])
             for delivery in condemned.values():
