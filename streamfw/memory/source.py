@@ -143,6 +143,7 @@ class MemorySource(Source):
                 stored=stored,
                 may_ask=stored.may_ask,
                 may_expire=stored.may_expire,
+                last_error=stored.last_error,
             )
             for tag, stored in enumerate(messages, first_tag)
         ]

@@ -41,14 +41,14 @@ _EXPIRES_BYTES: Final = EXPIRES.encode()  # to search stored headers without par
 class Expiry:
     """Finds the expired messages of one subscriber.
 
-    With `max_age=`, `checks_all` is true, and every message needs a check. Otherwise only the messages with
-    `Delivery.may_expire` do.
+    With `max_age=` or `SupersededRuns`, `checks_all` is true, and every message needs a check. Otherwise only the
+    messages with `Delivery.may_expire` do.
     """
 
     def __init__(self, plan: PumpPlan) -> None:
         self._plan = plan
         self._log = SubscriberLog(plan.where, plan.subscription)
-        self.checks_all = plan.max_age is not None
+        self.checks_all = plan.max_age is not None or plan.superseded is not None
         self._quiet_until: dict[str, float] = {}  # by the text of a warning: when it may be logged again
         self._counts: dict[str, int] = {}  # by the text of a warning: how often its problem has occurred
 
@@ -96,6 +96,11 @@ class Expiry:
 
         If the message has not expired, return None, and record its deadline in the worker for the layers that may wait.
         """
+        superseded = self._plan.superseded
+        if superseded is not None and (dead_letter := superseded.outcome_of(message)) is not None:
+            if self._plan.limiter is not None:
+                self._plan.limiter.forget(message)
+            return dead_letter
         if (deadline := self.deadline(message)) == math.inf:
             return None
         if (now := wall_time()) <= deadline:

@@ -78,6 +78,8 @@ class OutcomeDispatcher:
             server_rejects = self._can_server_reject(delivery)
             if not server_rejects and self._plan.subscription.dead_letter is None:
                 outcome = Drop(outcome.reason)
+        if self._plan.superseded is not None and isinstance(outcome, Retry):
+            outcome = self._plan.superseded.shorten(delivery, outcome)
         if self._plan.recorder is not None:  # A subscriber of jobs also stores each outcome in the job's record.
             outcome = self._plan.recorder.record(delivery, outcome)
         if STARTING_HANDLERS in self._troubles and not isinstance(outcome, Release):

@@ -22,6 +22,7 @@ from streamfw.vocabulary.middleware import Call
 
 from .failure_streak import FailureStreak
 from .reachability import Reachability
+from .superseded_runs import SupersededRuns
 
 __all__ = ["CommitSharing", "FetchObserver", "OutcomeRecorder", "PumpCounters", "PumpPlan"]
 
@@ -78,6 +79,7 @@ class PumpPlan(msgspec.Struct, kw_only=True):
     timeout: float | None = None  # seconds for one call
     max_age: float | None = None  # seconds from a message's due time until it expires
     expired: type[Drop | DeadLetter] | None = None  # what an expired message becomes; None: no message expires
+    superseded: SupersededRuns | None = None  # set for a schedule whose next run ends the retries of the last one
     prefetch: int | None = None  # the user's fixed size; None: it adapts
     max_bytes: int = 64 * 1024 * 1024  # the most bytes of all fetched bodies together
     held: int = 10_000  # how many messages may wait for a retry or a limit, or behind one that does

@@ -33,7 +33,8 @@ def every(
         async def clean() -> None: ...
 
     Each firing is a message to this function, so it has retries, dead letters and all `options` of a subscriber. The
-    function may take the time of the firing, as a `datetime`.
+    function may take the time of the firing, as a `datetime`. A firing that still waits for a retry when the next one
+    is due becomes a dead letter, except with ``attempts=``, ``overlap="skip"`` or ``missed="all"``.
 
     - `missed`: what happens to firings that were due while no process ran. With ``"once"`` the function runs once for
       all of them. With ``"skip"`` it does not run, unless the last of them was due less than a minute ago. With

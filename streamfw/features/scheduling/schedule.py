@@ -24,6 +24,8 @@ Overlap: TypeAlias = Literal["allow", "skip"]
 MAX_MISSED_FIRINGS: Final = 1000
 """The most missed firings that are made up for."""
 _IDENTITY: Final = re.compile(r"[\w-]+")
+# The unit and the number of values of each field of a cron expression. The last one is the day of the week.
+_CRON_FIELDS: Final = (("seconds", 60), ("minutes", 60), ("hours", 24), ("days", 31), ("months", 12), ("days", 7))
 
 
 class _DefaultText(str):
@@ -94,6 +96,10 @@ class Schedule(ABC):
         if self.identity is not None and not _IDENTITY.fullmatch(str(self.identity)):
             mistakes.append(f"name={self.identity!r}: letters, digits, '_' and '-' are needed")
         return mistakes
+
+    def refusals(self) -> list[str]:
+        """Return a text for each option that can be stored, but would not do what it says."""
+        return []
 
     def warnings(self) -> list[str]:
         """Return a text for each option that is valid, but probably not meant."""
@@ -234,6 +240,21 @@ class Cron(Schedule):
                 mistakes.append(f"{self.expression!r} is no cron expression: {error or 'it is never due'}")
         return mistakes
 
+    def refusals(self) -> list[str]:
+        """Refuse a step beyond its field's range. The field then matches only its first value."""
+        refusals = []
+        # From the right, because the field for seconds is optional.
+        for field, (unit, count) in zip(reversed(self.expression.split()), reversed(_CRON_FIELDS), strict=False):
+            for step in map(int, re.findall(r"/(\d+)", field)):
+                if step <= count:
+                    continue
+                interval = f"@every({unit}={step})" if unit != "months" else "@every(days=..)"
+                refusals.append(
+                    f"{self.expression!r} is not due every {step} {unit}, because that field starts again after "
+                    f"{count}: write {interval}, or list the values at which it is due"
+                )
+        return refusals
+
     def warnings(self) -> list[str]:
         """See `Schedule.warnings`."""
         fields = self.expression.split()[-5:]  # without a field for seconds
@@ -251,10 +272,4 @@ class Cron(Schedule):
                 f"{self.expression!r} is due in every minute of its hours: write 0 for the minute, or 0-59 if you mean "
                 "each minute"
             )
-        for field, unit, count in ((minute, "minutes", 60), (hour, "hours", 24)):
-            if (step := re.fullmatch(r"\*/(\d+)", field)) and int(step[1]) > count:
-                warnings.append(
-                    f"{self.expression!r} is due every {count} {unit}, because cron counts only so far: write "
-                    f"@every({unit}={step[1]})"
-                )
         return warnings
