@@ -51,7 +51,7 @@ class Limit(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     - `each_process`: each process is counted separately. This works on every broker.
     - `store`: the database that remembers a rate over restarts (default: the subscriber's own, or the app's `store`).
     - `shared`: with True, all subscribers and schedules that are given this object count together. With False, each has
-      the whole limit. By default, only the subscribers of one function count together.
+      the whole limit. By default, the subscribers of one function count together, and a second function is refused.
     """
 
     count: int

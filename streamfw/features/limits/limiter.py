@@ -153,6 +153,11 @@ class Limiter:
 
     # -- for the pump
 
+    async def check_stores(self) -> None:
+        """Raise what `connect` would raise if a database refuses to keep a limit. It reserves nothing."""
+        if self._reservations is not None:
+            await self._reservations.check_stores()
+
     async def connect(self, subscription: Subscription) -> None:
         """Find the store of the rates, before the source opens. Raises `BrokerError`.
 

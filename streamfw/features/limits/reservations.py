@@ -52,6 +52,7 @@ from streamfw.brokerkit.leases.heartbeat import keep_renewing
 from streamfw.brokerkit.leases.term import PERMIT_LEASE_SECONDS, RENEW_AFTER, VALID_FOR, term_of
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.limits import (
+    TASK_LOCKS,
     Limit,
     NamedLimit,
     PermitClaim,
@@ -150,19 +151,22 @@ class Reservations:
         """Why a ledger cannot be used, or None. Thread-safe."""
         return next(filter(None, [ledger.trouble.text for ledger in list(self._ledgers.values())]), None)
 
+    async def check_stores(self) -> None:
+        """Raise `BrokerRefused` if a database refuses to keep one of the limits. It reserves nothing."""
+        for store in (*(shared.store for shared in self.shared.values()), self._store):
+            if store is not None and isinstance(store(), RateStore):
+                await self._open_rates(store)
+
     async def open(self, subscription: Subscription, needed: bool = False) -> bool:
         """Connect to the store. Warn and return False if there is none, unless it is `needed`. Raises `BrokerError`."""
         self._scope = _digest(subscription.name, subscription.group)
         self._all_stored = True
         for shared in self.shared.values():
-            try:
-                shared.rates = shared.rates if shared.store is None else await self._open_rates(shared.store)
-            except (Unsupported, BrokerRefused) as error:
-                self._all_stored = False
-                logger.warning("%s: it shares its limit with others only within this process: %s", self._where, error)
+            if shared.store is not None:
+                shared.rates = await self._open_rates(shared.store)
         try:
             self._rates = None if self._store is None else await self._open_rates(self._store)
-        except (Unsupported, BrokerRefused) as error:
+        except Unsupported as error:  # The app has no database. Its source still divides the rate among the processes.
             if needed:
                 raise
             text = "%s: its rate is not stored, and is reset after a restart or when another process takes over: %s"
@@ -174,18 +178,16 @@ class Reservations:
         return self._rates is not None
 
     async def _open_rates(self, store: Callable[[], Connection]) -> Rates:
-        """Return the rates of a store.
-
-        If it cannot keep any, warn and use those of the subscriber's broker, if possible.
-        """
+        """Return the rates of a store. Raises `BrokerRefused` if it lacks their table, or the right to use it."""
         try:
             return await RateStore.of(store()).rates()
-        except (Unsupported, BrokerRefused) as error:
-            if self.broker is None or self.broker() is store():
+        except BrokerRefused as error:
+            if error.transient:
                 raise
-            rates = await RateStore.of(self.broker()).rates()
-            logger.warning("%s: its own broker keeps its limit, because the store cannot: %s", self._where, error)
-            return rates
+            text = f"{self._where}: the database cannot keep its limit over all processes: {error}"
+            if not any(shared.name == TASK_LOCKS for shared in self.shared.values()):
+                text += "; or give the limit each_process=True, which needs no database"
+            raise BrokerRefused(text) from error
 
     async def take_over(self, subscription: Subscription, gates: Sequence[Gate]) -> bool:
         """Enforce the `gates` of the whole group with permits in the broker, so that the source need not divide them.
