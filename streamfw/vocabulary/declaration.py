@@ -99,6 +99,7 @@ class Declaration(msgspec.Struct, kw_only=True):
 
     `subscriber` describes the options. The other fields:
     - `schedule`: for periodic work, when it is due, in words.
+    - `superseded_at`: for periodic work, returns when the retries of the run at a given time end. None: they do not.
     - `publishes_on`: the broker of its publishers, if the build has moved the subscriber to the store.
     - `unknown`: options that do not exist, which the build reports.
     - `switch`: set for a `Switch`, whose `handler` only gives it a name and a line. See `per_handler` for `case`.
@@ -141,6 +142,7 @@ class Declaration(msgspec.Struct, kw_only=True):
     task_per_message: bool = False
     durations: bool | None = None
     schedule: str | None = None
+    superseded_at: Callable[[float], float] | None = None
     publishes_on: str | None = None
     unknown: Mapping[str, object] = {}
     switch: Cases | None = None

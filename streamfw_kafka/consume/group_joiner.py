@@ -28,6 +28,7 @@ from aiokafka import TopicPartition
 from aiokafka.errors import KafkaError, RebalanceInProgressError, UnknownMemberIdError
 
 from streamfw.broker import Position, Subscription
+from streamfw.brokerkit.suspects import has_crash_limit
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError, BrokerRefused, PublishError
 from streamfw.features.shared.handover import merge_progress
@@ -96,9 +97,10 @@ class GroupJoiner:
         self._skipped_topic_ids: dict[str, str] = {}
         self._started_at = time.time()
         self._expulsion_times: list[float] = []  # when the group has removed this member; shared by its memberships
-        # A random name in our commits. A partition's next owner that still finds it there knows of a crash. Without a
-        # limit of attempts, crashes need no count.
-        self._holder = "" if subscription.attempts is None else os.urandom(4).hex()
+        # A random name in our commits. A partition's next owner that still finds it there knows of a crash. Crashes need
+        # no count if no number of them ends a message.
+        counts_crashes = subscription.attempts is not None or has_crash_limit(subscription)
+        self._holder = os.urandom(4).hex() if counts_crashes else ""
 
     def partition_limits(self) -> tuple[int, int]:
         """Return `open_limit` and `window_limit`, at which a partition is not read further.

@@ -40,15 +40,15 @@ def find_shared_limits(
     *,
     app_name: str,
     app_store: str | None,
-    warn: Callable[[str], None],
+    refuse: Callable[[Declaration, str], None],
 ) -> dict[tuple[int, int], SharedLimit]:
     """Return the limits that subscribers share, by the key `(id(handler), id(limit))`.
 
     `declared` includes the subscribers of other processes, so that all find the same name and store. `connection`
-    returns the connection of a broker while the app runs.
+    returns the connection of a broker while the app runs. `refuse` gets each limit that would not hold as it is written.
     """
     shared: dict[tuple[int, int], SharedLimit] = {}
-    for limit, subscribers in _counting_together(declared, warn):
+    for limit, subscribers in _counting_together(declared, refuse):
         if isinstance(limit, NamedLimit):  # It has its own name, and is kept in the subscribers' broker.
             named = SharedLimit(limit.name, partial(connection, subscribers[0].broker_name), MemoryRates())
             shared.update({(id(declaration.handler), id(limit)): named for declaration in subscribers})
@@ -69,9 +69,10 @@ def find_shared_limits(
                 f"the subscriptions of {declaration.where}" if declaration.template else declaration.where
                 for declaration in subscribers
             )
-            warn(
-                f"{description} share limit={limit!r} only within each process, because no database keeps "
-                f"it{SET_STORE_HINT}"
+            refuse(
+                subscribers[0],
+                f"{description} share limit={limit!r}, but no database can count it over all processes: add "
+                f"each_process=True to count in each process, or shared=False to count them apart{SET_STORE_HINT}",
             )
         store_connection = None if store is None else partial(connection, store)
         # The name must be the same in all processes, so it uses the limit's position in `limit=` and not its `id`.
@@ -88,12 +89,12 @@ def _limits_by_id(declaration: Declaration) -> dict[int, Limit]:
 
 
 def _counting_together(
-    declared: Sequence[Declaration], warn: Callable[[str], None]
+    declared: Sequence[Declaration], refuse: Callable[[Declaration, str], None]
 ) -> Iterator[tuple[Limit, list[Declaration]]]:
     """Yield each limit with a group of subscribers that are counted together under it.
 
     With `shared=True`, all subscribers that have the same `Limit` object form one group. With `shared=False`, each is
-    alone. By default, the subscribers of one function form a group.
+    alone. By default, the subscribers of one function form a group, and a second function is refused.
     """
     # By the `id` of a limit: that limit, and its groups of subscribers.
     users: dict[int, tuple[Limit, list[list[Declaration]]]] = {}
@@ -108,9 +109,10 @@ def _counting_together(
                 groups.append([declaration])
     for limit, groups in users.values():
         if limit.shared is None and len(groups) > 1:
-            warn(
-                f"{groups[0][0].where} and {groups[1][0].where} have the same object limit={limit!r}, but each "
-                "function counts by itself: add shared=True to count them together, or shared=False to keep them apart"
+            refuse(
+                groups[0][0],
+                f"{groups[1][0].where} has the same object limit={limit!r}: add shared=False to give each function "
+                "the whole limit, or shared=True to count them together",
             )
         for group in groups:
             yield limit, group

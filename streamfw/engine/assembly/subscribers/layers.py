@@ -30,6 +30,7 @@ from streamfw.engine.runtime.lease_check import catch_refusals, with_lease_check
 from streamfw.engine.runtime.message_snapshots import with_restore
 from streamfw.engine.runtime.middleware_savepoints import with_savepoint_guards
 from streamfw.engine.runtime.pump_plan import CommitSharing, FetchObserver, PumpPlan
+from streamfw.engine.runtime.superseded_runs import SupersededRuns
 from streamfw.features.limits.limiter import Limiter, choose_by_key, with_limits
 from streamfw.inbox import Inbox
 from streamfw.inbox.after_verdict import with_steps_after_verdict
@@ -151,6 +152,7 @@ def build_layers(
             timeout=declaration.timeout,
             max_age=declaration.max_age,
             expired=None if is_relay else declaration.expired,
+            superseded=None if declaration.superseded_at is None else SupersededRuns(declaration.superseded_at),
             prefetch=declaration.prefetch,
             max_bytes=declaration.max_bytes,
             held=declaration.held,

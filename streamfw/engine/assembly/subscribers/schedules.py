@@ -2,7 +2,7 @@
 
 A handler with ``@cron`` or ``@every`` has a `Schedule` as its source. At each due time, the scheduler publishes a
 message (a "firing") to the queue ``schedule.<group>.<name>``. The handler subscribes to that queue, so retries and dead
-letters work as for any message.
+letters work as for any message, except that the next run ends the retries of the last one.
 """
 
 from __future__ import annotations
@@ -33,7 +33,12 @@ def with_queue_name(declaration: Declaration, schedule: Schedule, group: str) ->
 
 def as_subscriber(declaration: Declaration, schedule: Schedule, queue: str) -> Declaration:
     """Return the declaration as a subscriber of `queue`. The scheduler publishes JSON, whatever codec the app has."""
-    return msgspec.structs.replace(declaration, source=queue, schedule=schedule.name, codec=JsonCodec())
+    # Each of these options says how long a run is retried, or that no run may be left out.
+    keeps_retrying = declaration.attempts is not None or schedule.overlap == "skip" or schedule.missed == "all"
+    superseded_at = None if keeps_retrying else schedule.after
+    return msgspec.structs.replace(
+        declaration, source=queue, schedule=schedule.name, superseded_at=superseded_at, codec=JsonCodec()
+    )
 
 
 def schedule_mistakes(schedule: Schedule, broker: str, brokers: Mapping[str, Broker]) -> Iterator[str]:
