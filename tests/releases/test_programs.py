@@ -9,6 +9,7 @@ from tests.public_names import offered_by
 
 from .conftest import HERE, OLD_PYTHON, RELEASES
 from .surface import breaks
+from .upgrade_steps import UPGRADE_STEPS
 
 # In one worker, each release is unpacked and compiled once.
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.xdist_group("releases")]
@@ -70,21 +71,97 @@ def test_the_demo(release):
     assert json.loads(release.now("-m", "examples.webhooks", "--rounds", "1", "--json"))["differences"] == []
 
 
-def test_the_pages(release, tmp_path):
-    (tmp_path / "test_pages.py").write_text(f"""
-import pathlib, pytest
-from tests.newcomer.test_docs import empty_directory, test_the_blocks_of_a_page_run as _run
+def try_pages(run, pages):
+    """Return the checks of each page with their errors. `run` is a method of `Release`."""
+    return json.loads(run(HERE / "trying_pages.py", *pages, SENTRY_DSN=""))
 
-PAGES = sorted(pathlib.Path({str(release.folder)!r}).glob("docs/**/*.md"))
-PAGES.sort(key=lambda page: page.name == "sentry.md")  # last, because Sentry patches libraries for good
 
-# The files of the tutorial change from step to step.
-@pytest.mark.parametrize("page", [page for page in PAGES if page.name != "tutorial.md"], ids=str)
-async def test_page(page, empty_directory):
-    await _run(page, empty_directory)
-""")
-    output = release.now("-m", "pytest", "-q", "--tb=short", "-o", "asyncio_mode=auto", cwd=tmp_path, SENTRY_DSN="")
-    assert " passed" in output
+def new_errors(before, now):
+    """Return the errors of the checks that passed on the release. Some apps need a broker that a try does not have."""
+    return {check: error for check, error in now.items() if error is not None and before.get(check) is None}
+
+
+def test_the_pages_without_an_upgrade_step(release):
+    pages = [release.folder / "README.md", *sorted(release.folder.glob("docs/**/*.md"))]
+    pages.remove(release.folder / "docs/tutorial.md")  # its files change from step to step
+    for page in UPGRADE_STEPS.get(release.name, {}):
+        pages.remove(release.folder / page)
+    pages = [page for page in pages if "```python" in page.read_text()]
+
+    before = try_pages(release.then, pages)
+    assert sum(list(checks.values()).count(None) for checks in before) > 250
+    for page, old, new in zip(pages, before, try_pages(release.now, pages), strict=True):
+        assert new_errors(old, new) == {}, page
+        assert new.keys() >= old.keys(), page
+
+
+def edited(page, steps, copy):
+    text = page.read_text()
+    for step in steps:
+        assert text.count(step.old) == 1, step
+        text = text.replace(step.old, step.new)
+    copy.write_text(text)
+    return copy
+
+
+@pytest.mark.parametrize(
+    ("release", "name"),
+    [(commit, name) for commit, pages in UPGRADE_STEPS.items() for name in pages],
+    indirect=["release"],
+)
+def test_a_page_is_refused_and_works_after_its_upgrade_steps(release, name, tmp_path):
+    page = release.folder / name
+    steps = UPGRADE_STEPS[release.name][name]
+    (before,) = try_pages(release.then, [page])
+    after_one = [edited(page, [step], tmp_path / f"{number}.md") for number, step in enumerate(steps)]
+    unedited, *partly, upgraded = try_pages(release.now, [page, *after_one, edited(page, steps, tmp_path / "all.md")])
+
+    def refusals_in(checks):
+        found = set()
+        for error in new_errors(before, checks).values():
+            advised = {step for step in steps if step.refusal in error}
+            assert advised, error
+            found |= advised
+        return found
+
+    assert refusals_in(unedited) == set(steps)
+    for step, checks in zip(steps, partly, strict=True):
+        assert step not in refusals_in(checks)
+    assert new_errors(before, upgraded) == {}
+    assert upgraded.keys() >= before.keys()
+
+
+@pytest.mark.parametrize(
+    ("example", "command"),
+    [
+        ("any_broker", "-m pytest -q -o asyncio_mode=auto"),
+        ("any_broker", "-m streamfw check shop:app"),
+        ("checkout", "demo.py"),
+        ("django_documents", "manage.py test"),
+        ("django_documents", "manage.py streamfw check scans.handlers:app"),
+        ("live_orders", "-m streamfw check live:app"),
+    ],
+)
+def test_an_example(release, example, command, tmp_path):
+    shutil.copytree(release.folder / "examples" / example, tmp_path, dirs_exist_ok=True)
+    release.now(*command.split(), cwd=tmp_path)
+
+
+@pytest.mark.postgres
+@pytest.mark.parametrize(
+    ("example", "command"),
+    [
+        ("deploy", "-m streamfw check shop:app"),
+        ("django_orders", "manage.py streamfw check bookshop.handlers:app"),
+        ("fastapi_orders", "-m pytest -q"),
+        ("kafka_to_postgres", "-m streamfw check copying:app"),
+        ("scraper", "-m streamfw check scraper:app"),
+    ],
+)
+def test_an_example_with_postgres(release, example, command, database, tmp_path):
+    shutil.copytree(release.folder / "examples" / example, tmp_path, dirs_exist_ok=True)
+    urls = dict.fromkeys(["DATABASE_URL", "TEST_DATABASE_URL", "STREAMFW_BROKERS__DEFAULT__URL"], database.dsn)
+    release.now(*command.split(), cwd=tmp_path, **urls)
 
 
 def test_the_broker_of_the_guide(release, tmp_path):

@@ -1,0 +1,32 @@
+"""The pages of each supported release that today's code refuses on purpose. The changelog has a row for each refusal."""
+
+from typing import NamedTuple
+
+
+class Step(NamedTuple):
+    """A part of a refusal's text, and the edit of the page that the refusal advises."""
+
+    refusal: str
+    old: str
+    new: str
+
+
+NO_URL = 'If the messages may be lost with the process, write App(broker="memory://")'
+NO_NAME = 'If this app has run before, write App(.., name="default")'
+
+UPGRADE_STEPS = {
+    "372bb896": {
+        "docs/handlers/broadcast.md": [Step(NO_URL, "App(announce)", 'App(announce, broker="memory://")')],
+        "docs/handlers/dependencies.md": [Step(NO_NAME, "App(sell)", 'App(sell, name="default")')],
+        "docs/handlers/publishing.md": [
+            Step(NO_URL, "App(price", 'App(price, broker="memory://"'),
+            Step(NO_NAME, "App(price", 'App(price, name="default"'),
+        ],
+        "docs/how-to/publish-from-blocking-code.md": [Step(NO_URL, "App()", 'App(broker="memory://")')],
+        "docs/jobs/sets.md": [
+            Step(NO_URL, "App(page, merge", 'App(page, merge, broker="memory://"'),
+            Step(NO_NAME, "App(page, merge", 'App(page, merge, name="default"'),
+        ],
+        "docs/jobs/unique-messages.md": [Step(NO_URL, "App()", 'App(broker="memory://")')],
+    },
+}
