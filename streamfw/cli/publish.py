@@ -30,9 +30,13 @@ from streamfw.app.templates import subscriptions_for
 from streamfw.broker import Broker
 from streamfw.config.reading import read
 from streamfw.contracts.broadcasts import is_broadcast
+from streamfw.contracts.store.jobs import JobStore
 from streamfw.engine.assembly.built_app import Built
 from streamfw.engine.publishing.unroutable import resolve_all_unroutable
 from streamfw.errors import PublishError, StreamError
+from streamfw.jobs import Jobs
+from streamfw.jobs.keys import key_of
+from streamfw.jobs.used_ids import refuse_used_id
 from streamfw.message import CONTENT_TYPE, EXPIRES, Headers, Outgoing, new_message_id, with_due, with_json_type
 from streamfw.outbox.waiting_messages import WaitingMessages
 from streamfw.util.printable import one_line
@@ -99,6 +103,8 @@ def publish(
     if app is not None and all(name != subscription.name for subscription in place.subscriptions):
         _warn_of_wrong_name(name, built_of(broker, app))
     target, delay_outbox = _choose_broker(message, place, broker, app)
+    if app is not None and message_id:
+        asyncio.run(_refuse_used_job_id(message, built_of(broker, app)))
     if path := missing_data(target):
         _print_to_stderr(f"There is no database at {path} yet; publishing creates it.")
     # This broker's JSON messages carry a content-type header.
@@ -164,6 +170,15 @@ def _warn_of_wrong_name(name: str, built: Built) -> None:
         name, [subscription.name for subscription in subscriptions], n=1, cutoff=0.8
     ):
         warn(f"{problem}; did you mean {matches[0]!r}?")
+
+
+async def _refuse_used_job_id(message: Outgoing, built: Built) -> None:
+    """Raise `Duplicate` if the message is a job whose id is used up."""
+    for jobs in built.components:
+        if isinstance(jobs, Jobs) and message.name in jobs.names and not missing_data(built.brokers[jobs.store]):
+            async with built.brokers[jobs.store].connect() as connection:
+                stored = await JobStore.of(connection).jobs().read([key_of(message.message_id)])
+            refuse_used_id(message, stored)
 
 
 def _is_json(body: bytes) -> bool:

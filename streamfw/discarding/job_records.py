@@ -28,8 +28,8 @@ from streamfw.engine.assembly.resources.jobs import is_finished_type
 from streamfw.errors import BrokerError, BrokerRefused, Unsupported
 from streamfw.jobs import Jobs
 from streamfw.jobs.keys import key_of, report_key
-from streamfw.jobs.recorder import ROUND_HEADER, job_name
-from streamfw.jobs.records import JobRecord
+from streamfw.jobs.recorder import job_name
+from streamfw.jobs.records import ROUND_HEADER, JobRecord
 from streamfw.jobs.removals import PROMPT_PUBLISH_SECONDS, removed_job_record, store_removal_note
 from streamfw.jobs.set_retention import release_removed
 from streamfw.outbox.waiting_messages import without_prefix

@@ -29,8 +29,7 @@ from .dead_letters import find_dead_letters
 from .job import Job
 from .keys import key_of, report_key
 from .ledger import Ledger, job_of
-from .recorder import ROUND_HEADER
-from .records import JobRecord, Report
+from .records import ROUND_HEADER, JobRecord, Report
 from .requeues import with_job_reopening
 
 MAX_SEARCHED_LETTERS: Final = 50_000  # dead letters that are searched on a broker without a lookup by id

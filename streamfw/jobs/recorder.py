@@ -28,7 +28,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import time
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
@@ -71,23 +70,15 @@ from . import history
 from .keeper import Attempt, JobMonitor
 from .keys import key_of, report_key
 from .progress import PROGRESS, Progress
-from .records import DEAD_LETTERED, MESSAGE_GONE, NOT_STORED, JobRecord, Report
+from .records import DEAD_LETTERED, MESSAGE_GONE, NOT_STORED, ROUND_HEADER, JobRecord, Report
 
 logger = logging.getLogger("streamfw")
-ROUND_HEADER: Final = "streamfw-job-round"
 MAX_RESULT_BYTES: Final = 1024 * 1024
 _MAX_READ_AHEAD: Final = 500  # ready messages whose records one read includes
 _COPY_WAIT_SECONDS: Final = 5.0  # for how long a copy waits for the outcome of a message whose handler has returned
 _JSON: Final = JsonCodec()
-_FOREIGN_ID_WARNING: Final = (
-    "%s: message %s is handled without a record, because its id is that of a job of %r in group %r: give each job its "
-    "own id, and let only one group of a queue have Jobs"
-)
 _NO_RESULT_WARNING: Final = "%s: firing %s has the result None: %s"
 _UNSTORED_RESULT_WARNING: Final = "%s: job %s is done, and its result was passed on, but %s"
-_REUSED_ID_WARNING: Final = (
-    "%s: message %s is not handled, because a job with its id was %s before: give each job its own id"
-)
 
 
 class Cancelled(Drop):
@@ -268,7 +259,6 @@ class JobRecorder:
 
             stored = read.record
             if stored is not None and self._is_foreign(stored):  # the handler gets the message, without a record
-                self._warn_once(_FOREIGN_ID_WARNING, delivery, stored.name, stored.owner)
                 continue
 
             # The record that this attempt will store. Its round (0 here) is set next, and its outcome sets its state.
@@ -328,15 +318,7 @@ class JobRecorder:
         )
 
     def _outcome_of_ended_job(self, delivery: Delivery, ended: Record) -> Outcome:
-        """Return the outcome for a message whose job has ended, and notify the components of a success.
-
-        Warn if the message is newer than that end, because then its id was used twice.
-        """
-        # A cancelled job whose message has not arrived yet is kept for longer than `keep`. Its late message is
-        # expected, and no sign of a reused id.
-        expects_message = (ended.keep or math.inf) > self._monitor.sender.keep
-        if delivery.timestamp > ended.changed and not expects_message:
-            self._warn_once(_REUSED_ID_WARNING, delivery, ended.state)
+        """Return the outcome for a message whose job has ended, and notify the components of a success."""
         if ended.state == "done":
             for component in self._components:
                 component.message_ended(delivery, ACK)

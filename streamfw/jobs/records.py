@@ -25,6 +25,7 @@ __all__ = [
     "FINALS_TAG",
     "MESSAGE_GONE",
     "NOT_STORED",
+    "ROUND_HEADER",
     "JobRecord",
     "Report",
     "SetKeyClaim",
@@ -35,6 +36,7 @@ __all__ = [
 FINALS_TAG: Final = " finals"  # The tag of a final message for as long as the records of its set must not expire.
 MESSAGE_GONE: Final = b"gone"  # the value of a cancelled job whose message has ended
 DEAD_LETTERED: Final = b"dead letter"  # the value of an expired job whose message has become a dead letter
+ROUND_HEADER: Final = "streamfw-job-round"  # in the dead letter of a job: its `JobRecord.next_round`
 _FOREVER_SECONDS: Final = 100 * 365 * 86400.0
 _record_fields: Final = attrgetter(*Record.__struct_fields__)  # a store may return a subclass with more fields
 

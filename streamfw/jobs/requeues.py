@@ -23,8 +23,7 @@ from streamfw.observe.messages import read_dead_letters, text_of
 from .dead_letters import find_dead_letters
 from .history import encode_history, runs_of
 from .keys import key_of, report_key
-from .recorder import ROUND_HEADER
-from .records import JobRecord, Report
+from .records import ROUND_HEADER, JobRecord, Report
 from .sender import OPEN_JOB_EXTRA_KEEP
 
 logger = logging.getLogger("streamfw")

@@ -34,8 +34,8 @@ from streamfw.brokerkit.combining import Combined
 from streamfw.brokerkit.store.caller_unit import CallerUnit, PendingJob
 from streamfw.contracts.store.few_connections import own_transaction
 from streamfw.contracts.store.jobs import JobStore, Record, Records
-from streamfw.errors import BrokerError, NotRunning, OutcomeUnknown, Rejected
-from streamfw.errors.publishes import WHILE_RUNNING
+from streamfw.errors import BrokerError, NotRunning, OutcomeUnknown, Rejected, Unavailable
+from streamfw.errors.publishes import WHILE_RUNNING, TransactionFailed
 from streamfw.message import JOB_HEADER, Outgoing, Placed
 from streamfw.outbox.outbox import Outbox
 from streamfw.outbox.outbox_unit import OutboxUnit
@@ -49,6 +49,7 @@ from .ledger import Ledger
 from .publish_path import JobPath
 from .records import MESSAGE_GONE, JobRecord
 from .removals import PROMPT_PUBLISH_SECONDS, end_removed_jobs
+from .used_ids import UnusedId, refuse_used_id
 
 logger = logging.getLogger("streamfw")
 # The record of an unfinished job stays this many seconds longer than `keep`, because its message may still come.
@@ -281,6 +282,23 @@ class JobSender:
             record.history = NO_RUNS
             record.input = bytes(message.body)
         return record
+
+    async def check_id(self, path: JobPath, message: Outgoing, given_id: object) -> None:
+        """Raise `Duplicate` if the id of a message is used up; see `used_ids`. `given_id` is its ``message_id=``."""
+        if given_id is None or given_id == "" or isinstance(given_id, UnusedId):
+            return
+        keys = [key_of(message.message_id)]
+        joined_records = self.joined_records(path, message.using)
+        try:
+            if joined_records is None:
+                stored = await self.ledger.records.read(keys)
+            else:
+                stored = await joined_records._read_before_write(keys)
+        except BrokerError as error:
+            error_class = Unavailable if error.transient or joined_records is None else TransactionFailed
+            reason = f"it was not sent, because the record of its id cannot be read: {error}"
+            raise error_class(reason, name=message.name, message_id=message.message_id) from error
+        refuse_used_id(message, stored)
 
     def offer_record(self, path: JobPath, message: Outgoing) -> None:
         """Offer the record of a message to the caller's transaction, which may store both in one statement."""

@@ -20,9 +20,8 @@ set.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final
+from typing import Any
 from uuid import UUID
 
 import msgspec
@@ -36,6 +35,7 @@ from streamfw.message import CONTENT_TYPE, DUE, EXPIRES, Headers, Outgoing, new_
 from streamfw.outbox.outbox_unit import OutboxUnit
 from streamfw.outbox.ownership import Origin
 from streamfw.unit_of_work import CURRENT_UNIT
+from streamfw.vocabulary.passed_on_headers import without_steering
 from streamfw.vocabulary.publish_options import PublishOptions
 from streamfw.vocabulary.sizes import check_sizes
 
@@ -43,12 +43,6 @@ from .keys import FINAL_SUFFIX, claim_key, open_sets_tag
 from .publish_path import JobPath
 from .records import FINALS_TAG, SetKeyClaim, SetRecord
 from .sender import JobSender, add_records
-
-logger = logging.getLogger("streamfw")
-_UNRECORDED_WARNING: Final = (
-    "publish_all(then=%r): its subscriber keeps no records, so the set never ends, and its records stay for 30 days "
-    "more: let the subscriber take Finished, or add the queue to Jobs(..)"
-)
 
 
 class _FinalMessagePlan(msgspec.Struct):
@@ -90,7 +84,7 @@ class JobSets:
     """Publishes and completes the sets of one app.
 
     - `final_message_lock`: lets the process send one final message at a time. The app's `JobMonitor` sets it.
-    - `unrecorded_names`: the queues at which no subscriber keeps records.
+    - `unrecorded_names`: the queues that the app reads without keeping records.
     """
 
     final_message_lock: asyncio.Lock
@@ -98,7 +92,6 @@ class JobSets:
     def __init__(self, sender: JobSender) -> None:
         self._sender = sender
         self.unrecorded_names: set[str] = set()
-        self._warned: set[str] = set()
 
     def _atomic_path(self, broker: str) -> JobPath:
         """Return the publish path to a broker. Raise unless it can share a transaction with the records."""
@@ -143,7 +136,8 @@ class JobSets:
             messages.append(path.one_of_many(name, payload, options, unit))
         plan = _FinalMessagePlan(then, broker, len(messages), _encode_value(value, then, key))
         # A deadline applies only to the members.
-        plan.headers = tuple(pair for pair in headers.pairs if pair[0] not in (DUE, EXPIRES))
+        final_headers = without_steering(headers, then, None)
+        plan.headers = tuple(pair for pair in final_headers.pairs if pair[0] not in (DUE, EXPIRES))
         self._check_final_message(plan, key, then_path)
         plan.origin = then_path.origin
         plan.relayed = self._sender.atomic_brokers[broker] is not None
@@ -174,13 +168,15 @@ class JobSets:
         return key
 
     def _check_final_message(self, plan: _FinalMessagePlan, key: str, path: JobPath) -> None:
-        """Raise now if the final message would be refused. Warn if it would never end the set."""
+        """Raise now if the final message would be refused, or would never end the set."""
         largest = plan.to_message(key, "+" * plan.size)
         check_sizes(largest)
         path.check(largest)
-        if plan.name in self.unrecorded_names and plan.name not in self._warned:
-            self._warned.add(plan.name)
-            logger.warning(_UNRECORDED_WARNING, plan.name)
+        if plan.name in self.unrecorded_names:
+            raise ValueError(
+                f"publish_all(then={plan.name!r}): its subscriber keeps no records, so the set would never end: let "
+                "the subscriber take Finished, or add the queue to Jobs(..)"
+            )
 
     async def _key_to_claim(
         self, records: Records, path: JobPath, unit: UnitOfWork | None, name: str, unique_key: str

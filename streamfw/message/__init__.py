@@ -78,6 +78,7 @@ JOB_HEADER: Final = "streamfw-job"
 # Identifies one publish. An outbox or `Tracked` may send a message several times, and all copies have the same value.
 STAMP_HEADER: Final = "streamfw-publish"
 SEND_HEADER: Final = "streamfw-send"  # identifies one send, so it differs between those copies
+INBOX_HEADER: Final = "streamfw-reply-inbox"  # says which requester of a shared reply queue a reply is for
 # The additional headers of a dead letter.
 ERROR: Final = "streamfw-error"
 ERROR_TYPE: Final = "streamfw-error-type"

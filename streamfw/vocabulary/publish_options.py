@@ -16,17 +16,12 @@ from uuid import UUID
 
 from streamfw.codec import Codec
 from streamfw.contracts.routing import ROUTING_KEY, is_routing_key
-from streamfw.contracts.worker_state import CURRENT_WORKER
 from streamfw.errors import CodecUnavailable, PublishError, Rejected, Unavailable
 from streamfw.message import (
     CONTENT_TYPE,
     CORRELATION_ID,
-    LETTER_TO,
     NO_HEADERS,
-    ORIGIN,
     REPLY_TO,
-    SEND_HEADER,
-    STAMP_HEADER,
     Headers,
     HeaderValues,
     Outgoing,
@@ -39,6 +34,7 @@ from streamfw.util.remedies import key_remedy, seconds_remedy, text_remedy
 from streamfw.util.suggestions import near
 
 from .declaration import declarations
+from .passed_on_headers import headers_to_publish
 from .sizes import LONGEST, check_sizes
 
 __all__ = ["PublishOptions", "encoding_error", "outgoing", "wrong_delay_text"]
@@ -50,7 +46,8 @@ class PublishOptions(TypedDict, total=False):
     - `key`: messages with the same key keep their order. A number or a UUID becomes text, as for `message_id` and
       `correlation_id`.
     - `routing_key`: on RabbitMQ, what an exchange routes by (default: the key).
-    - `headers`: names with text or bytes.
+    - `headers`: names with text or bytes. Those that steer the message being handled, such as its reply address and
+      its deadline, are left out.
     - `delay`: seconds until the message is delivered. Like `expires`, it may be a `timedelta`.
     - `expires`: seconds from the due time, after which no attempt begins.
     - `message_id`: a UUIDv7 by default.
@@ -87,11 +84,10 @@ def outgoing(codec: Codec, name: str, payload: object, **options: Unpack[Publish
     except Exception as error:
         raise encoding_error(error, name, message_id) from error
     user_headers = options.get("headers")
-    headers = NO_HEADERS if user_headers is None else _convert_headers(user_headers)
-    # `LETTER_TO` names the queue in which a message counts as a dead letter. It must follow a dead letter that is
-    # moved.
-    if user_headers is not None and _moves_dead_letter(name, payload, body, message_id, headers):
-        headers = headers.merged({LETTER_TO: name})
+    headers = NO_HEADERS
+    if user_headers is not None:
+        headers = _convert_headers(user_headers)
+        headers = headers_to_publish(headers, name, payload, body, message_id, options.get("reply_to"))
     option_headers = (
         (CONTENT_TYPE, codec.content_type),
         (CORRELATION_ID, normalized.get("correlation_id")),
@@ -120,19 +116,6 @@ def outgoing(codec: Codec, name: str, payload: object, **options: Unpack[Publish
 
 def _evaluate_lazy_text(value: Any) -> Any:
     return translate_lazy_text(value) if is_lazy_text(value) else value
-
-
-def _without_stamp(headers: Headers) -> Headers:
-    """Return the headers without the *stamp* of an earlier publish.
-
-    The stamp is a header that is the same in all copies that an outbox or `Tracked` makes of one publish, so that
-    duplicates can be recognised. A handler may pass on the headers of its message. What it publishes for two copies of
-    that message must still count as two publishes.
-    """
-    for name, _ in headers.pairs:
-        if name == STAMP_HEADER:
-            return Headers.of(tuple(pair for pair in headers.pairs if pair[0] not in (STAMP_HEADER, SEND_HEADER)))
-    return headers
 
 
 def _wrong_name_text(name: object, payload: object) -> str:
@@ -175,37 +158,15 @@ def encoding_error(error: Exception, name: str, message_id: str) -> PublishError
     return Rejected(reason, name=name, message_id=message_id)
 
 
-def _moves_dead_letter(name: str, payload: object, body: bytes, message_id: str, headers: Headers) -> bool:
-    """Return whether a handler publishes the dead letter that it is handling, unchanged, to another queue.
-
-    Such a message stays a dead letter, unless it goes back to the queue that it came from. "Unchanged" means one of two
-    things:
-    - The payload is the dead letter's raw bytes, under any id.
-    - The payload encodes to the same body, and has the same id. Under a new id, a decoded value may be a new event
-      about the same order, and a subscriber by pattern, which skips dead letters, must not miss it.
-    """
-    worker = CURRENT_WORKER.get(None)
-    if worker is None or (dead_letter_queue := headers.get(LETTER_TO)) is None or name == headers.get(ORIGIN):
-        return False
-    if isinstance(payload, bytes | bytearray | memoryview):
-        return any(message.name == dead_letter_queue and message.body == payload for message in worker.messages)
-    return any(
-        (message.name, message.message_id, message.body) == (dead_letter_queue, message_id, body)
-        for message in worker.messages
-    )
-
-
 def _convert_headers(headers: Headers | HeaderValues) -> Headers:
     """Convert the headers of a publish. Lazy text is rare, so it is evaluated only after it has been refused."""
     try:
-        return _without_stamp(Headers(headers))
+        return Headers(headers)
     except TypeError:
         if not isinstance(headers, Mapping | list | tuple):  # an iterator cannot be read again
             raise
         pairs = headers.items() if isinstance(headers, Mapping) else headers
-        return _without_stamp(
-            Headers([(_evaluate_lazy_text(header), _evaluate_lazy_text(value)) for header, value in pairs])
-        )
+        return Headers([(_evaluate_lazy_text(header), _evaluate_lazy_text(value)) for header, value in pairs])
 
 
 def _check_and_normalize(options: dict[str, Any]) -> None:

@@ -319,6 +319,10 @@ class SqlRecords(Records):
         """Return the records with these keys."""
         return list((await self._run_read(lambda session: self._read_records(session, keys))).values())
 
+    async def _read_before_write(self, keys: Sequence[str]) -> Sequence[Record]:
+        """Read as a writer, because on SQLite a transaction that has read fails instead of waiting for the lock."""
+        return list((await self._run_write(lambda session: self._read_records(session, keys))).values())
+
     async def read_whole(self, keys: Sequence[str]) -> Sequence[Record]:
         """Return the records with these keys, including their inputs."""
         return list((await self._run_read(lambda session: self._read_records(session, keys, with_input=True))).values())

@@ -178,6 +178,10 @@ class Records(ABC):
     async def read(self, keys: Sequence[str]) -> Sequence[Record]:
         """Return the records with these distinct keys: the committed ones, or those that their transaction sees."""
 
+    async def _read_before_write(self, keys: Sequence[str]) -> Sequence[Record]:
+        """Like `read`, in a transaction that writes afterwards."""
+        return await self.read(keys)
+
     async def is_cancelled(self, key: str) -> bool:
         """Return whether a record is cancelled."""
         return any(record.state == "cancelled" for record in await self.read([key]))

@@ -137,6 +137,8 @@ class PublishPath:
                 self.note_publish(name, using, message.using)
         elif may_escape():  # a quick test whether the caller may be in a transaction
             self.note_publish(name, using, message.using)
+        if jobs is not None and "message_id" in options:
+            await jobs.check_id(self, message, options["message_id"])
         started_at = 0.0 if jobs is None else time.monotonic()
         await self.send(message)
         if jobs is not None:
@@ -186,6 +188,7 @@ class PublishPath:
         self.check(message)
         self.note_publish(name, using, message.using)
         if self._jobs is not None and name in self._jobs.names:
+            await self._jobs.check_id(self, message, options.get("message_id"))
             await self._jobs.send_unique(self, message)
         else:
             await self.send(message)
@@ -234,7 +237,8 @@ class PublishPath:
                 results.append(message.message_id)
         if checked:
             self.note_publish(name, using, unit)
-            for index, refusal in zip(checked, await self._send_many(name, list(checked.values())), strict=True):
+            errors = await self._send_many(name, list(checked.values()), options.get("message_id"))
+            for index, refusal in zip(checked, errors, strict=True):
                 if refusal is not None:
                     results[index] = refusal
 
@@ -267,20 +271,26 @@ class PublishPath:
         not_sent = Unavailable("it was not sent, because another payload of the call cannot be encoded", name=name)
         raise error_of_many(list(errors.values()), [errors.get(index, not_sent) for index in range(count)])
 
-    async def _send_many(self, name: str, messages: list[Outgoing]) -> Sequence[PublishError | None]:
-        """Send checked messages, and add the records of those that are jobs. Return an error or None for each."""
-        started_at = time.monotonic()
+    async def _send_many(self, name: str, messages: list[Outgoing], given_id: object) -> Sequence[PublishError | None]:
+        """Send checked messages, and add the records of those that are jobs. Return an error or None for each.
+
+        `given_id` is the ``message_id=`` of a single message.
+        """
+        jobs = self._jobs if self._jobs is not None and name in self._jobs.names else None
         try:
+            if jobs is not None:
+                await jobs.check_id(self, messages[0], given_id)
+            started_at = time.monotonic()
             errors = await self.send_all(messages)
         except PublishError as error:  # such as an outage that is known before the send
             return [error] * len(messages)
-        if self._jobs is None or name not in self._jobs.names:
+        if jobs is None:
             return errors
 
         accepted = [message for message, refusal in zip(messages, errors, strict=True) if refusal is None]
         try:
             if accepted:
-                await self._jobs.add_published(self, accepted, started_at)
+                await jobs.add_published(self, accepted, started_at)
         except PublishError as error:
             return [refusal or error for refusal in errors]
         return errors

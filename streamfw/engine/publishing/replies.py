@@ -29,7 +29,16 @@ from streamfw.engine.runtime.pump import Pump
 from streamfw.engine.runtime.pump_plan import PumpPlan
 from streamfw.engine.runtime.reachability import Reachability
 from streamfw.errors import ArgumentError, BrokerError, NotRunning, Rejected, ReplyTimeout, Unroutable, Unsupported
-from streamfw.message import CORRELATION_ID, NO_HEADERS, REPLY_TO, Headers, Message, Outgoing, new_message_id
+from streamfw.message import (
+    CORRELATION_ID,
+    INBOX_HEADER,
+    NO_HEADERS,
+    REPLY_TO,
+    Headers,
+    Message,
+    Outgoing,
+    new_message_id,
+)
 from streamfw.observe.logs import about
 from streamfw.outcome.policy import Policy
 from streamfw.outcome.reading import is_value
@@ -40,7 +49,6 @@ from .broadcasts import queue_only_error
 
 logger = logging.getLogger("streamfw")
 REPLY_GROUP = "replies"
-INBOX_HEADER = "streamfw-reply-inbox"
 # Addresses that end with their requester: ours, and those that RabbitMQ names.
 _TEMPORARY_PREFIXES = (REPLY_PREFIX, "amq.")
 

@@ -15,7 +15,7 @@ import pytest
 from streamfw import App, Batch, DeadLetter, Limit, Message, Retry, subscriber
 from streamfw.brokerkit.own_tables import QueueTable
 from streamfw.brokerkit.sql.jobs import SqlRecords
-from streamfw.errors import BrokerUnavailable, DecodeError, NotRunning, OutcomeUnknown, PartialFailure
+from streamfw.errors import BrokerUnavailable, DecodeError, Duplicate, NotRunning, OutcomeUnknown, PartialFailure
 from streamfw.features.scheduling import every
 from streamfw.inbox import Inbox
 from streamfw.integrations.sync import SyncApp
@@ -435,7 +435,7 @@ async def test_a_tracked_copy_of_a_done_job_is_acknowledged():
         assert (await app.connection().tracked().waiting())[0] == 0
 
 
-async def test_one_group_has_the_records(caplog):
+async def test_one_group_has_the_records():
     seen = []
 
     def group(name):
@@ -457,7 +457,6 @@ async def test_one_group_has_the_records(caplog):
         assert await jobs.result(one, str) == "b"
         await other.resume("work")
         await eventually(lambda: sorted(seen) == ["a", "b", "c"], message="another service's group loses nothing")
-    assert "handled without a record" in caplog.text
 
 
 async def plain(number: int) -> None: ...
@@ -620,7 +619,7 @@ async def test_a_requeue_does_not_run_a_cancelled_job():
         assert ((await jobs.get(id)).state, seen) == ("cancelled", [])
 
 
-async def test_an_id_that_is_used_again(caplog):
+async def test_an_id_that_is_used_again():
     """python-arq/arq#485, #394."""
     app, jobs, seen = doubling(broker="memory://")
     async with app.running():
@@ -630,9 +629,8 @@ async def test_an_id_that_is_used_again(caplog):
         assert await app.cancel("other", message_id="x")
         assert (await jobs.get("x")).state == "waiting"
         assert await app.cancel("q", message_id="x")
-        await asyncio.sleep(0.01)  # the record and the message have different clocks
-        await app.publish("q", 2, message_id="x")
-        await eventually(lambda: "a job with its id was cancelled before" in caplog.text)
+        with pytest.raises(Duplicate, match="has ended as 'cancelled'"):
+            await app.publish("q", 2, message_id="x")
         assert not seen
 
 

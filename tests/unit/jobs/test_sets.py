@@ -102,15 +102,22 @@ async def test_a_store_of_the_earlier_contract_closes_its_sets(monkeypatch):
             assert await jobs.result(await jobs.publish_all("pages", parts, then="merge", value=DOCUMENT), str) == "tea"
 
 
-async def test_a_final_message_without_records_holds_its_set_for_a_limited_time(monkeypatch, caplog):
+async def test_a_final_subscriber_that_keeps_no_records_is_refused():
     @subscriber("merge")
     async def merge(body: bytes) -> None: ...
 
-    jobs = Jobs("pages", keep=timedelta(microseconds=1))
+    jobs = Jobs("pages")
     async with TestApp(App(merge, components=[jobs])) as tb:
+        with pytest.raises(ValueError, match="keeps no records, so the set would never end"):
+            await jobs.publish_all("pages", [1], then="merge")
+        assert not tb.published("pages")
+
+
+async def test_a_final_message_without_records_holds_its_set_for_a_limited_time(monkeypatch):
+    jobs = Jobs("pages", keep=timedelta(microseconds=1))
+    async with TestApp(App(components=[jobs])) as tb:
         ids = [await jobs.publish_all("pages", [], then="merge") for _ in "12"]
         await tb.advance(10)
-        assert ["keeps no records" in text for text in caplog.messages] == [True]
         assert (await jobs.get(ids[0])).state == "waiting"
         monkeypatch.setattr("streamfw.jobs.set_retention.OPEN_JOB_EXTRA_KEEP", 0.0)
         for _ in ("released", "removed"):

@@ -11,7 +11,7 @@ records. A *mistake* is the text of an error that the build reports.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 
 from streamfw.broker import Broker, Connection
@@ -127,24 +127,25 @@ class JobSetup:
                 f"outcome: choose one with Jobs(.., group={groups[0]!r})"
             )
 
-    def warnings(self, declared: Sequence[Declaration]) -> Iterator[str]:
-        """Warn of each name in `Jobs` that is really a handler's name, and of each name whose subscribers are all
-        outside ``Jobs(group=)``.
-        """
+    def refusals(self, declared: Sequence[Declaration], published: Collection[str]) -> Iterator[str]:
+        """Refuse each name in `Jobs` that is a handler's name, and that the app neither reads nor publishes to."""
         if self.keeper is None:
             return
-        subscribed = {self._job_name(declaration) for declaration in declared}
+        unused = set(self._jobs.names) - {self._job_name(declaration) for declaration in declared} - set(published)
         for declaration in declared:
             if isinstance(declaration.source, Schedule) or self._job_name(declaration) in self._jobs.names:
                 continue
-            for name in sorted(
-                {declaration.handler_name, short_name(declaration)}.intersection(self._jobs.names) - subscribed
-            ):
+            for name in sorted(unused & {declaration.handler_name, short_name(declaration)}):
                 yield (
                     f"Jobs({name!r}) names a handler, so the messages of {declaration.where} get no records: give the "
-                    "queue that "
-                    f"they are published to, Jobs({declaration.name!r})"
+                    f"queue that they are published to, Jobs({declaration.name!r}). If the app publishes to a queue "
+                    f"{name!r}, say so with App(.., publishers=[Publisher({name!r})])"
                 )
+
+    def warnings(self, declared: Sequence[Declaration]) -> Iterator[str]:
+        """Warn of each name whose subscribers are all outside ``Jobs(group=)``."""
+        if self.keeper is None:
+            return
         if (group := self._jobs.group) is None:
             return
         for name in self._jobs.names:

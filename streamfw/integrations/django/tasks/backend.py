@@ -27,6 +27,7 @@ from streamfw.app.sandbox import current_sandbox
 from streamfw.brokerkit.private.django import CALLERS
 from streamfw.brokerkit.store.callers import transaction_optional
 from streamfw.errors import DecodeError
+from streamfw.jobs.used_ids import UnusedId
 from streamfw.message import new_message_id
 from streamfw.vocabulary.publish_options import PublishOptions
 
@@ -93,14 +94,14 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # Django has no types
         return self._enqueue(task, args, kwargs, new_message_id())
 
     def _enqueue(self, task: Task, args: Sequence[object], kwargs: Mapping[str, object], id: str) -> TaskResult:
-        """Do what `enqueue` does, with a given id for the task."""
+        """Do what `enqueue` does, with a given id, which no task may have."""
         sync_app, _ = client()
         self.validate_task(task)
         result, body = self._build_call(task, args, kwargs, id)
         task_options = self._alias.options_of(task)
         name = self._alias.message_name(task.queue_name)
         # Django runs higher priorities first, and streamfw lower ones.
-        options = PublishOptions(message_id=id, priority=-int(task.priority))
+        options = PublishOptions(message_id=UnusedId(id), priority=-int(task.priority))
         # A lock is a limit of one running task for each message key.
         if lock := task_options and task_options.get("lock"):
             options["key"] = lock_key(task, lock, result.args, result.kwargs)
