@@ -94,7 +94,7 @@ async def test_real_messages_fit_and_refused_ones_do_not(bodies):
     values = {name: value for name, (_, value, _) in shop.BODIES.items()} | {"invoices": shop.Invoice(amount=1)}
     for name in values:
         subscriber(name)(record)
-    app = App(record)
+    app = App(record, broker="memory://")
     async with app.running():
         for name, value in values.items():
             await app.publish(name, value)

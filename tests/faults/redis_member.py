@@ -24,7 +24,7 @@ def app_of(broker, ledger):
             raise RuntimeError("fails at first")
         ledger.write(*(f"{group} {number} {time.monotonic()}" for number in numbers))
 
-    app = App(broker=broker, lifespan=begin, drain_timeout=30)
+    app = App(name="default", broker=broker, lifespan=begin, drain_timeout=30)
     backoff = Backoff(first=0.05, max=0.2)
 
     @app.subscriber(NAME, group="single", workers=8, backoff=backoff)

@@ -101,7 +101,9 @@ async def test_a_connection_that_breaks_before_the_commit_leaves_no_mark(databas
         if not ends:
             await sql.execute("select pg_terminate_backend($1, 60000)", db.get_server_pid())
 
-    async with App(handle, brokers={"db": on(database)}, middleware=[Inbox(marks, mode)]).running() as app:
+    async with App(
+        handle, broker="memory://", brokers={"db": on(database)}, middleware=[Inbox(marks, mode)]
+    ).running() as app:
         for count in (1, 2):
             await app.publish("orders", 1, message_id="same", broker=source)
             await acked(app, count)
@@ -121,7 +123,7 @@ async def test_apps_share_marks_only_within_a_scope(store, mode):
 @modes
 async def test_one_name_on_two_brokers_with_concurrent_copies(store, mode):
     seen, failing = [], ["default", "east"]
-    app = App(brokers={"east": "memory://", "db": store}, middleware=[Inbox("db", mode)])
+    app = App(broker="memory://", brokers={"east": "memory://", "db": store}, middleware=[Inbox("db", mode)])
     for broker in ("default", "east"):
 
         @app.subscriber("orders", broker=broker, workers=3, transactional="db", backoff=QUICK)

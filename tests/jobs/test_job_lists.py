@@ -52,7 +52,9 @@ async def test_the_list_shows_what_get_shows(kind, request, monkeypatch):
     async def merge(finished: Finished[None]) -> None: ...
 
     jobs = Jobs("a", "b")
-    async with App(work, merge, broker=store_url(kind, request), components=[jobs], drain_timeout=0).running() as app:
+    async with App(
+        work, merge, name="default", broker=store_url(kind, request), components=[jobs], drain_timeout=0
+    ).running() as app:
         connection, ids = app.connection(), []
         assert (await list_jobs(connection)).jobs == []
         for wish in ("done", "running", "dead", "retrying"):

@@ -53,7 +53,7 @@ async def test_the_records_of_a_set_last_as_long_as_its_final_message(url, failu
                 raise DeadLetter("no way") if failure == "dead" else ValueError("not yet")
             sums.append(sum([await jobs.result(one, int) for one in finished.done]))
 
-        return App(page, merge, broker=broker, components=[jobs])
+        return App(page, merge, name="default", broker=broker, components=[jobs])
 
     jobs, broker = Jobs("pages", keep=keep), App(broker=url).broker()
     async with merging(1e-6 if failure == "expired" else 3600).running() as app:
@@ -86,7 +86,7 @@ async def test_a_set_whose_final_message_will_not_come_back_is_removed(url):
         return DeadLetter("no way")
 
     jobs = Jobs("pages", keep=keep)
-    async with App(page, merge, broker=url, components=[jobs]).running() as app:
+    async with App(page, merge, name="default", broker=url, components=[jobs]).running() as app:
         connection, id = app.connection(), await jobs.publish_all("pages", [1, 2], then="merge")
         assert await jobs.cancel(id)
         letters = await connection.dead_letters("merge.dead")
@@ -132,7 +132,7 @@ async def test_the_id_of_a_set_has_one_meaning(url):
         return job
 
     worker_jobs, jobs, broker = Jobs("pages"), Jobs("pages"), App(broker=url).broker()
-    worker = App(page, merge, broker=broker, components=[worker_jobs], drain_timeout=0)
+    worker = App(page, merge, name="default", broker=broker, components=[worker_jobs], drain_timeout=0)
     async with worker.running(), App(broker=broker, components=[jobs]).running():
         assert (await jobs.get(await publish("done", False, delay=3600))).state == "waiting"
 
@@ -174,7 +174,7 @@ async def test_a_timeout_shows_the_last_error(url):
         raise ValueError("no paper")
 
     jobs = Jobs("q")
-    async with App(work, broker=url, components=[jobs]).running() as app:
+    async with App(work, name="default", broker=url, components=[jobs]).running() as app:
         id, parts = await app.publish("q", 1), await jobs.publish_all("q", [2], then="merge")
         for asked, failing in ((id, id), (parts, f"{parts}.0")):
             await reaches(jobs, failing, "retrying")
@@ -215,7 +215,7 @@ async def test_a_cancelled_handler_has_time_to_clean_up(url, monkeypatch, caplog
                 raise
 
     jobs = Jobs("q")
-    async with App(work, broker=url, components=[jobs]).running() as app:
+    async with App(work, name="default", broker=url, components=[jobs]).running() as app:
         assert await jobs.cancel((await reaches(jobs, await app.publish("q", 1), "running")).id)
         await pruned(app, keep)  # several ticks
         clean.set()

@@ -64,7 +64,7 @@ async def test_records_commit_with_the_caller(site):
 
     gone, kept = [await asyncio.to_thread(view, commits) for commits in (False, True)]
     jobs = Jobs("q")
-    async with App(work, merge, components=[jobs], **options).running():
+    async with App(work, merge, name="default", components=[jobs], **options).running():
         assert [await jobs.get(one) for one in gone] == [None] * 6
         for one, state in zip(kept, [*["done"] * 4, "cancelled", "waiting"], strict=True):
             await reaches(jobs, one, state)
@@ -97,7 +97,7 @@ async def test_records_commit_with_the_handler(site):
         return len(finished.done)
 
     jobs = Jobs("documents", "single", "shared", "batched")
-    app = App(document, shared, batched, merge, components=[jobs], **site[0])
+    app = App(document, shared, batched, merge, name="default", components=[jobs], **site[0])
     async with app.running():
         assert await jobs.result(await app.publish("documents", 30), str) == published[-1]
         assert [await jobs.result(one, int) for one in published[4:]] == [30, 30]
@@ -134,7 +134,7 @@ async def test_delayed_and_unique_jobs(site):
         return number
 
     jobs = Jobs("q")
-    app = App(work, components=[jobs], **site[0])
+    app = App(work, name="default", components=[jobs], **site[0])
 
     async def unique(number, mode="keep"):
         return (await app.publish_unique("q", number, "u", if_waiting=mode, delay=3600)).message_id
@@ -177,7 +177,7 @@ async def test_a_transactional_member_cancels_its_own_set(site):
         await jobs.cancel(progress.id.rpartition(".")[0])
 
     jobs = Jobs("q")
-    async with App(work, components=[jobs], **site[0]).running():
+    async with App(work, name="default", components=[jobs], **site[0]).running():
         id = await jobs.publish_all("q", [1], then="merge")
         await reaches(jobs, f"{id}.then", "waiting")
         assert (await jobs.get(id)).members == {"cancelled": 1}
@@ -191,7 +191,7 @@ async def test_a_job_that_committed_in_another_database_is_done(site, tmp_path):
         return number
 
     jobs, brokers = Jobs("q"), {"default": site[0]["broker"], "other": f"sqlite:///{tmp_path}/other.db"}
-    async with App(work, components=[jobs], brokers=brokers).running() as app:
+    async with App(work, name="default", components=[jobs], brokers=brokers).running() as app:
         id = await app.publish("q", 7)
         await reaches(jobs, id, "done")
         assert await jobs.result(id, int) == 7

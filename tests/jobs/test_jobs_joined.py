@@ -90,7 +90,7 @@ async def test_they_join_the_transaction_of_the_caller(kind, request, monkeypatc
             await maybe_await(caller.rollback())
             sets.append(parts)
     monkeypatch.setattr("streamfw.jobs.keeper._SWEEP_INTERVAL", 0.0)
-    async with App(page, merge, broker=url, components=[jobs]).running():
+    async with App(page, merge, name="default", broker=url, components=[jobs]).running():
         for parts in sets:
             await reaches(jobs, f"{parts}.then", "done")
 
@@ -117,7 +117,7 @@ async def test_they_join_the_transaction_of_a_handler(kind, blocks, request):
             raise ValueError("this undoes the cancellation")
 
     jobs = Detailed("q", "later")
-    app = App(work, broker=store_url(kind, request), components=[jobs])
+    app = App(work, name="default", broker=store_url(kind, request), components=[jobs])
     async with app.running():
         victim = await app.publish("later", 1)
         await jobs.result(identity := await app.publish("q", victim), None)

@@ -151,7 +151,7 @@ async def test_firings_are_skipped_while_one_waits_for_its_retry(each_store, clo
         due_or_running, delayed = await unfinished(app)
         return delayed and not due_or_running
 
-    async with App(failing, broker=each_store).running() as app:
+    async with App(failing, name="default", broker=each_store).running() as app:
         for _ in range(2):
             clock[0] += DAY
             await fired(app, clock[0])
@@ -169,11 +169,11 @@ async def test_after_a_long_stop_skip_fires_only_a_time_of_the_last_minute(each_
     async def all_are_handled():
         return await unfinished(app) == (0, 0)
 
-    async with App(report, broker=each_store).running():
+    async with App(report, name="default", broker=each_store).running():
         pass
     last_missed = clock[0] + 5 * DAY
     clock[0] = last_missed + seconds_late
-    async with App(report, broker=each_store).running() as app:
+    async with App(report, name="default", broker=each_store).running() as app:
         await fired(app, last_missed)
         await eventually(all_are_handled)
     assert seen == expected

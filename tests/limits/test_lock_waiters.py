@@ -42,7 +42,7 @@ class Work:
             if name == "again" and not self.free.is_set():
                 await app.publish(message.name, name, key=message.key)
 
-        app = App(work, broker=self.url)
+        app = App(work, name="default", broker=self.url)
         return app.running()
 
     async def begin(self, app, queue, name, **options):
@@ -144,7 +144,7 @@ async def test_a_message_goes_back_if_its_lock_was_taken_while_it_waited_for_a_w
 
     async with second.running() as other:
         await other.publish_many("c", ["busy", "k"], key_of=str)
-        async with App(single, broker=url).running() as app:
+        async with App(single, name="default", broker=url).running() as app:
             pump = pump_of(app, "c")
             await eventually(lambda: pump.counters.fetched == 2)
             await second.begin(other, "a", "hold", key="k")
@@ -226,7 +226,7 @@ async def test_no_turn_is_owed_for_a_waiter_that_has_gone(url, monkeypatch):
         await app.publish(queue, name, **options)
         await eventually(lambda: name in begun)
 
-    async with App(work, broker=url, drain_timeout=0.1).running() as app:
+    async with App(work, name="default", broker=url, drain_timeout=0.1).running() as app:
         limiter = pump_of(app, "b").plan.limiter
         await begin("a", "hold", key="k")
         waiter = await app.publish("b", "cancelled", key="k")

@@ -43,7 +43,7 @@ async def test_a_message_costs_no_request_while_permits_are_left(url, claims, mo
     async def work(number: int) -> None:
         handled.append(number)
 
-    async with App(work, broker=url).running() as app, App(work, broker=url).running():
+    async with App(work, name="default", broker=url).running() as app, App(work, name="default", broker=url).running():
         for number in range(6):
             await app.publish("q", number)
             await eventually(lambda: number in handled)  # noqa: B023, it is awaited within this round
@@ -64,7 +64,7 @@ async def test_a_busy_process_lets_a_waiting_one_take_its_turn(url, limit, monke
             handled[name] += 1
             await first.publish("q", number)  # work never runs out
 
-        return App(work, broker=url)
+        return App(work, name="default", broker=url)
 
     async with process("first").running() as first:
         await first.publish_many("q", range(20))
@@ -83,7 +83,7 @@ async def test_permits_are_renewed_while_a_handler_has_locked_the_file(tmp_path,
         begun.append(number)
         await go_on.wait()
 
-    async with App(work, broker=f"sqlite:///{tmp_path}/q.db?lease=3").running() as app:
+    async with App(work, name="default", broker=f"sqlite:///{tmp_path}/q.db?lease=3").running() as app:
         await app.publish_many("q", [1, 2])
         await eventually(lambda: begun and claims.count(False) >= 2)
         go_on.set()

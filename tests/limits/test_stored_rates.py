@@ -51,11 +51,11 @@ async def test_a_rate_outlives_processes_that_give_nothing_back(broker, by, monk
     monkeypatch.setattr(Reservations, "close", lambda *_: asyncio.sleep(0))
     seen = []
     work = counting(seen, Limit(5, per=3600, by=by), workers=4)
-    async with App(work, broker=broker).running() as app:
+    async with App(work, name="default", broker=broker).running() as app:
         await app.publish_many("q", range(3), key="a")
         await eventually(lambda: len(seen) == 3)
     for _ in range(2):
-        async with App(work, broker=broker).running() as app:
+        async with App(work, name="default", broker=broker).running() as app:
             await app.publish_many("q", range(10), key="a")
             await refused(app)
         assert len(seen) == 5
@@ -64,10 +64,10 @@ async def test_a_rate_outlives_processes_that_give_nothing_back(broker, by, monk
 async def test_unused_reservations_are_given_back(broker):
     seen = []
     work = counting(seen, Limit(100, per=3600))
-    async with App(work, broker=broker).running() as app:
+    async with App(work, name="default", broker=broker).running() as app:
         await app.publish_many("q", range(17))
         await eventually(lambda: len(seen) == 17)
-    async with App(work, broker=broker).running() as app:
+    async with App(work, name="default", broker=broker).running() as app:
         await app.publish_many("q", range(100))
         await refused(app)
     assert len(seen) == 100
@@ -124,7 +124,7 @@ async def test_one_key_does_not_take_the_turns_of_others(broker):
     seen = []
     work = counting(seen, [Limit(3, per=3600), Limit(1, per=3600, by="key")], workers=4)
     for keys, expected in (("aaaaab", "ab"), ("ac", "abc")):
-        async with App(work, broker=broker).running() as app:
+        async with App(work, name="default", broker=broker).running() as app:
             for key in keys:
                 await app.publish("q", 0, key=key)
             await eventually(lambda expected=expected: sorted(seen) == list(expected))

@@ -274,7 +274,7 @@ async def test_each_option_reaches_the_queue(local_url, role):
     if role == "broker":
         for case in cases:
             case.pop("routing_key", None)  # a database refuses it
-    shop = Shop(local_url, role, cases)
+    shop = Shop(local_url, role, cases, name="default")
     delayed = [options for _, options in shop.calls if options.get("delay")]
     async with shop.app.running() as app:
         await shop.publish_on_each_way()
@@ -296,7 +296,7 @@ async def test_each_option_reaches_the_queue(local_url, role):
 
 @roles
 async def test_an_event_that_nobody_hears_leaves_nothing(local_url, role):
-    shop = Shop(local_url, role, [{"allow_unroutable": True}], strict_names=True)
+    shop = Shop(local_url, role, [{"allow_unroutable": True}], name="default", strict_names=True)
     async with shop.app.running() as app:
         await shop.publish_on_each_way()
         queues = [*await shop.queues(), *await app.connection().queues()]

@@ -72,7 +72,7 @@ async def test_the_age_counts_from_the_publish(kind, server, way):
         broker = MySqlBroker(server.url, routes={"own": OWN})
     else:
         broker = SqliteBroker(f"sqlite:///{server}", routes={"own": OWN})
-    app = App(brokers={"default": broker, "away": "memory://"}, outbox="default")
+    app = App(name="default", brokers={"default": broker, "away": "memory://"}, outbox="default")
     sources = {"one": "one", "many": "many", "unique": "unique", "own": OWN}
     if kind == "postgres":
         sources["log"] = Shared(Log("log"))

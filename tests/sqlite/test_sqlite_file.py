@@ -173,7 +173,7 @@ async def test_a_source_that_reopens_registers_its_forgotten_group_at_once(file,
 
 async def test_the_commit_of_another_process_wakes_a_subscriber(file, monkeypatch):
     monkeypatch.setattr("streamfw_sqlite.connection.POLL", 3600)
-    app, seen = App(broker=file.broker()), []
+    app, seen = App(name="default", broker=file.broker()), []
 
     @app.subscriber("orders")
     async def see(number: int):

@@ -19,7 +19,7 @@ async def test_a_suspect_that_waits_for_a_rate_stops_nobody(tmp_path, monkeypatc
             await publisher.publish("orders", 1, key=key)
     with closing(sqlite3.connect(tmp_path / "queues.db", isolation_level=None)) as file:
         file.execute("update streamfw_message set recovered = 2, attempts = 2 where message_key = 'hot'")
-        app = App(brokers=brokers)
+        app = App(name="default", brokers=brokers)
 
         @app.subscriber("orders", limit=Limit(1, per=3600, by="key", each_process=True))
         async def handle(message: Message) -> None:
@@ -51,7 +51,7 @@ def is_blamed(path):
 
 async def test_a_subscriber_that_waits_for_a_suspect_names_it(tmp_path, monkeypatch):
     monkeypatch.setattr(suspects, "ISOLATION_SECONDS", 3600.0)
-    app, begun, go_on = App(brokers=await suspected(tmp_path / "queues.db", 1)), [], asyncio.Event()
+    app, begun, go_on = App(name="default", brokers=await suspected(tmp_path / "queues.db", 1)), [], asyncio.Event()
 
     @app.subscriber("jobs")
     async def job(message: Message) -> None:
@@ -73,7 +73,11 @@ async def test_a_subscriber_that_waits_for_a_suspect_names_it(tmp_path, monkeypa
 
 async def test_long_suspects_stop_the_others_only_once(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(suspects, "ISOLATION_SECONDS", 0.2)
-    app, begun, go_on = App(brokers=await suspected(tmp_path / "queues.db", 1, 2, 3, 4)), [], asyncio.Event()
+    app, begun, go_on = (
+        App(name="default", brokers=await suspected(tmp_path / "queues.db", 1, 2, 3, 4)),
+        [],
+        asyncio.Event(),
+    )
 
     @app.subscriber("jobs", workers=4)
     async def job(number: int) -> None:
@@ -94,7 +98,7 @@ async def test_a_killer_that_can_never_be_alone_is_blamed_in_the_end(tmp_path, m
     monkeypatch.setattr(suspects, "ISOLATION_SECONDS", 0.05)
     path, go_on, verdicts = tmp_path / "queues.db", asyncio.Event(), []
     brokers = await suspected(path, 1, recovered=crashes, attempts=crashes)
-    app, begun = App(brokers=brokers | {"beside": "memory://"}), asyncio.Event()
+    app, begun = App(name="default", brokers=brokers | {"beside": "memory://"}), asyncio.Event()
 
     @app.subscriber("streams", broker="beside")
     async def endless(number: int) -> None:
@@ -120,7 +124,7 @@ async def test_a_suspect_that_never_ends_lets_the_others_continue(tmp_path, monk
     monkeypatch.setattr(suspects, "LONG_ISOLATION_SECONDS", 0.05)
     path, begun, go_on, verdicts = tmp_path / "queues.db", asyncio.Event(), asyncio.Event(), []
     brokers = await suspected(path, 1, recovered=suspects.SURVIVED + crashes, attempts=crashes)
-    app = App(brokers=brokers | {"beside": "memory://"})
+    app = App(name="default", brokers=brokers | {"beside": "memory://"})
 
     @app.subscriber("mails", broker="beside")
     async def mail(number: int) -> None:
@@ -143,7 +147,7 @@ async def test_a_suspect_that_never_ends_lets_the_others_continue(tmp_path, monk
 
 async def test_a_claim_that_hangs_keeps_no_suspect_of_another_subscriber_waiting(tmp_path, monkeypatch):
     monkeypatch.setattr("streamfw.engine.runtime.pump_controller.COMMIT_TIMEOUT_SECONDS", 0.05)
-    app, handled = App(brokers=await suspected(tmp_path / "queues.db", 1)), []
+    app, handled = App(name="default", brokers=await suspected(tmp_path / "queues.db", 1)), []
     claiming, answer = asyncio.Event(), asyncio.Event()
 
     @app.subscriber("mails")

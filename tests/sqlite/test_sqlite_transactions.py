@@ -31,7 +31,7 @@ AT_ONCE = Backoff(first=0.001, max=0.001)
 @pytest.fixture
 def app(file):
     file.script("create table sale (id integer)")
-    return App(broker=file.broker())
+    return App(name="default", broker=file.broker())
 
 
 @pytest.fixture
@@ -99,7 +99,7 @@ async def test_a_long_transaction_costs_no_other_lease(file, commits):
 
 
 async def test_a_handler_that_would_wait_for_itself_is_told(file):
-    app, errors = App(broker=file.broker(busy_timeout=3600)), []
+    app, errors = App(name="default", broker=file.broker(busy_timeout=3600)), []
 
     @app.subscriber("orders", transactional=True)
     async def ask(number: int):
@@ -120,7 +120,7 @@ async def test_a_handler_that_would_wait_for_itself_is_told(file):
 
 
 async def test_another_broker_on_the_file_does_not_wait_for_the_handler(file):
-    app, errors = App(brokers={"default": file.broker(), "db": file.broker(busy_timeout=3600)}), []
+    app, errors = App(name="default", brokers={"default": file.broker(), "db": file.broker(busy_timeout=3600)}), []
 
     @app.subscriber("orders", transactional=True)
     async def sell(number: int):

@@ -73,7 +73,7 @@ async def test_a_pause_beyond_the_lease_is_in_the_table_before_any_crash(file):
     async def fail(message: Message):
         raise Retry(after=600)
 
-    async with App(fail, broker=file.broker()).running() as app:
+    async with App(fail, name="default", broker=file.broker()).running() as app:
         await app.publish_many("q", [1, 2], key="a")
         sql = "select token, attempts, leased_until - created >= 600e6 from streamfw_message order by id"
         await eventually(lambda: file.rows(sql) == [(None, 1, 1), (None, 0, None)])
@@ -93,7 +93,7 @@ async def test_messages_that_went_back_for_their_limit_still_show_in_the_state(f
     async def work(message: Message):
         pass
 
-    async with App(work, broker=file.broker()).running() as app:
+    async with App(work, name="default", broker=file.broker()).running() as app:
         await app.publish_many("q", [1, 2, 3], key="a")
         await eventually(lambda: file.bodies() == [b"2", b"3"])
         await app.publish("q", 4, key="b")  # the next fetch needs the room

@@ -55,7 +55,7 @@ async def cannot_begin():
 async def test_a_transaction_that_cannot_begin_uses_no_attempt(store, where, batch, monkeypatch):
     brokers = {"default": store} if where == "source" else {"default": MemoryBroker(), "db": store}
     handler = noting(attempts := [], batch, transactional=True if where == "source" else "db")
-    async with App(handler, brokers=brokers).running() as app:
+    async with App(handler, name="default", brokers=brokers).running() as app:
         owner = pumps_of(app)[0].source if where == "source" else app.connection("db")
         left = fail_twice(monkeypatch, type(owner), "transaction", cannot_begin)
         await app.publish("q", 1)

@@ -420,7 +420,7 @@ def test_one_database_under_two_names_needs_no_inbox_and_no_outbox(bare):
     options = {"outbox": Outbox(), "middleware": [Inbox()], "publish_middleware": [Tracked(names=["sold"])]}
     for built in (
         bare.app(handler, default=bare.url, **options),
-        App(handler, broker=bare.url, store="default", **options),
+        App(handler, name="default", broker=bare.url, store="default", **options),
     ):
         (one,) = built.build().subscribers
         assert (one.subscription.transactional, one.from_store) == (True, ())
@@ -478,5 +478,5 @@ def test_a_shared_log_and_sessions_need_no_name():
 
     sessions = Sessions(async_sessionmaker(create_async_engine("postgresql+asyncpg://localhost/shop")))
     brokers = {"default": "kafka://localhost", "db": "postgres://localhost/shop"}
-    one = App(job, brokers=brokers, store="db", components=[sessions]).build().subscribers[0]
+    one = App(job, name="default", brokers=brokers, store="db", components=[sessions]).build().subscribers[0]
     assert (one.from_store, one.compiled.components) == (("transaction", "journal"), [sessions])

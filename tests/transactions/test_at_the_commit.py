@@ -65,7 +65,9 @@ async def test_a_deferred_constraint_raises_the_error_of_the_orm(site, kind, opt
     rules = {BrokerRefused: DeadLetter, expected: noting(errors)}
     own_engine = site.name != "sqlite"  # the broker's engine turns SQLite's foreign keys on
     async with site.subscriber(kind, sell_with_line, own_engine, on_error=rules, **options) as (handler, components):
-        await site.handled(App(handler, broker=site.with_options(**broker), components=components), [1, 2, 3])
+        await site.handled(
+            App(handler, name="default", broker=site.with_options(**broker), components=components), [1, 2, 3]
+        )
     assert [type(error) for error in errors] == [expected]
     assert "foreign key" in str(errors[0]).lower()
     assert site.sales() == site.waiting("sold") == [1, 3]
@@ -81,7 +83,7 @@ async def test_a_deferred_constraint_fails_a_batch(site):
     def sell(numbers: list[int]):
         django.db.connections[alias].cursor().execute("insert into line values (404)")
 
-    await site.handled(App(sell, broker=site.url, components=[Database(alias)]), [1, 2])
+    await site.handled(App(sell, name="default", broker=site.url, components=[Database(alias)]), [1, 2])
     assert len(errors) == 3, "of the batch, and then of each message alone"
 
 
@@ -91,7 +93,7 @@ async def test_a_rule_for_the_error_of_earlier_releases_still_applies(site, capl
     errors = []
     rules = {BrokerRefused: noting(errors), Exception: DeadLetter}
     async with site.subscriber("django", sell_with_line, on_error=rules) as (handler, components):
-        await site.handled(App(handler, broker=site.url, components=components), [2, 2])
+        await site.handled(App(handler, name="default", broker=site.url, components=components), [2, 2])
     assert [type(error) for error in errors] == [BrokerRefused] * 2
     (warning,) = (one for one in caplog.records if "on_error" in one.getMessage())
     assert warning.levelno == logging.WARNING
@@ -146,7 +148,9 @@ async def test_hooks_have_the_context_of_their_message(site, kind):
             event.listen(access.db.sync_session, "after_commit", lambda _: await_only(publish()))
 
     async with site.subscriber(kind, work, middleware=[of_tenant], commit=SHARED) as (handler, components):
-        app = App(handler, broker=site.with_options(), components=components, publish_middleware=[stamp])
+        app = App(
+            handler, name="default", broker=site.with_options(), components=components, publish_middleware=[stamp]
+        )
         await site.handled(app, [1, 2, 3])
     tenants = {1: "tenant 1", 2: "set by the handler", 3: "tenant 3"}
     assert seen == {n: (tenant, None) for n, tenant in tenants.items()}
@@ -176,7 +180,9 @@ async def test_hooks_of_the_orm_run_only_after_a_commit(site, kind):
         return outcome
 
     async with site.subscriber(kind, work, attempts=1, middleware=[failing_afterwards]) as (handler, components):
-        await site.handled(App(handler, broker=site.with_options(), components=components), [1, 2, 3, 4])
+        await site.handled(
+            App(handler, name="default", broker=site.with_options(), components=components), [1, 2, 3, 4]
+        )
     assert hooks == site.sales() == [4]
 
 

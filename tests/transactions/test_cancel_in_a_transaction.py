@@ -64,7 +64,7 @@ async def test_only_a_commit_changes_the_deadlines(site, way, caller):
         "memory": {"broker": "memory://"},
     }
     async with maker_of(site, blocking) as maker:
-        app = App(handler, time_out, components=[Sessions(maker, join=True), jobs], **places[way])
+        app = App(handler, time_out, name="default", components=[Sessions(maker, join=True), jobs], **places[way])
         async with app.running():
             names = [f"{kind} {commits}" for commits in (False, True) for kind in ("key", "id", "moved")]
             for name in names:

@@ -85,7 +85,7 @@ async def test_in_a_transactional_handler_without_a_session(site, block, caplog)
             connection.execute(text("select 1"))
             connection.execute(INSERT, {"n": n})  # escapes
 
-    await site.handled(App(handler, broker=site.with_options()), [1])
+    await site.handled(App(handler, name="default", broker=site.with_options()), [1])
     engine.dispose()
     assert_warned(caplog, handler, block)
     assert site.waiting("orders.dead") == []

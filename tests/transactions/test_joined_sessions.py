@@ -48,7 +48,9 @@ async def fails_once(message, call_next):
 def app_of(site, maker, handler, **options):
     options = {"transactional": True, "backoff": AT_ONCE, "attempts": 2, "middleware": [fails_once], **options}
     components = [Sessions(maker, join=True)]
-    return App(subscriber("orders", **options)(handler), broker=site.with_options(), components=components)
+    return App(
+        subscriber("orders", **options)(handler), name="default", broker=site.with_options(), components=components
+    )
 
 
 async def sales(site, maker, handler, numbers=(1,), **options):

@@ -30,7 +30,9 @@ def on(*names):
 
 async def handled(site, kind, work, numbers, broker=None, **options):
     async with site.subscriber(kind, work, **options) as (handler, components):
-        await site.handled(App(handler, broker=site.with_options(**broker or {}), components=components), numbers)
+        await site.handled(
+            App(handler, name="default", broker=site.with_options(**broker or {}), components=components), numbers
+        )
 
 
 @pytest.mark.cases("repetition", site="postgres")

@@ -25,7 +25,7 @@ class Site:
         self.url, self.connect = url, lambda: closing(connect())
 
     def app(self, *parts):
-        return App(*parts, broker=self.url)
+        return App(*parts, name="default", broker=self.url)
 
     def sql(self, *statements):
         with self.connect() as connection:

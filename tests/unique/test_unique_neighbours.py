@@ -83,7 +83,7 @@ async def test_only_a_window_keeps_a_key_whose_message_was_taken(local_url):
     async def is_free(key, **options):
         return (await app.publish_unique("q", key, key, **options)).how == "new"
 
-    async with App(work, broker=local_url, drain_timeout=1).running() as app:
+    async with App(work, name="default", broker=local_url, drain_timeout=1).running() as app:
         for key, window in windows.items():
             assert await is_free(key, window=window, message_id=key)
         await eventually(lambda: len(begun) == len(windows))

@@ -56,7 +56,7 @@ async def test_everything_is_closed(moment, expected, own_tasks, tmp_path):
         await reach("drain")
         seen.append("handled")
 
-    app = App(ship, broker=f"sqlite:///{tmp_path}/q.db", lifespan=lifespan, components=[pool])
+    app = App(ship, name="default", broker=f"sqlite:///{tmp_path}/q.db", lifespan=lifespan, components=[pool])
     with anyio.CancelScope() as scope:
         async with app.running():
             await app.publish("orders", 1)

@@ -172,7 +172,7 @@ async def test_a_backlog_or_an_outage_does_not_use_up_the_drain(letters, is_away
         if is_away:
             raise Retry(after=0, counted=False)
 
-    app = App(broker=LastingBroker(), watchdog=None, drain_timeout=30)
+    app = App(name="default", broker=LastingBroker(), watchdog=None, drain_timeout=30)
 
     @app.subscriber(Template("orders.{tenant}"), on_dead_letter=refund)
     async def ship(order: int) -> None:
@@ -199,7 +199,7 @@ async def refunds_of_a_stop(handler_seconds, refund_seconds, closes_first=False,
         begun[order] = elapsed()
         await asyncio.sleep(refund_seconds)
 
-    app = App(broker=broker or LastingBroker(), watchdog=None, drain_timeout=300)
+    app = App(name="default", broker=broker or LastingBroker(), watchdog=None, drain_timeout=300)
 
     @app.subscriber(Template("orders.{tenant}"), workers=8, on_dead_letter=refund)
     async def ship(order: int) -> None:

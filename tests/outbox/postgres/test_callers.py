@@ -121,7 +121,9 @@ async def test_a_live_test_settles_what_was_committed(url, sql, database, broker
     async def ship(order: int) -> None:
         seen.append(order)
 
-    app = App(sell, ship, brokers=brokers(url, None), outbox=Outbox("db", emit=emit, group=database.database))
+    app = App(
+        sell, ship, name="default", brokers=brokers(url, None), outbox=Outbox("db", emit=emit, group=database.database)
+    )
     async with TestApp(app, live=True, timeout=60) as tb:
         for number, end in enumerate(["rollback", "commit"]):
             await sql.execute("begin")

@@ -107,7 +107,7 @@ async def test_it_is_published_with_the_commit_or_never(url: str, opened: Any) -
     async def ship(message: Message) -> None:
         received.append(message)
 
-    async with App(ship, broker=url).running():
+    async with App(ship, name="default", broker=url).running():
         await eventually(lambda: len(received) == 2)
     first = received[0]
     assert (first.body, first.key, first.message_id) == (b'{"id":2}', "k", identity)
@@ -162,7 +162,7 @@ def test_without_an_event_loop(url: str) -> None:
         received.append(number)
 
     async def receive() -> None:
-        async with App(ship, broker=url).running():
+        async with App(ship, name="default", broker=url).running():
             await eventually(lambda: len(received) == 2)
 
     asyncio.run(receive())

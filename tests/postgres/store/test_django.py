@@ -47,7 +47,7 @@ async def test_rows_marks_and_publishes_commit_together(shop, commit, live):
             cuts.clear()
             connections[alias].cursor().execute("select pg_terminate_backend(pg_backend_pid())")
 
-    app = App(sell, broker=shop.database.dsn, components=[Database(alias)])
+    app = App(sell, name="default", broker=shop.database.dsn, components=[Database(alias)])
     async with TestApp(app, live=live, raise_errors=False, timeout=60) as tb:
         await asyncio.gather(*(app.publish("orders", n, message_id=f"m{n}") for n in [0, *range(8), 6]))
         await tb.advance(0 if live else 5)

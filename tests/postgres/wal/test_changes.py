@@ -638,7 +638,7 @@ async def test_mistakes(server: Postgres, sql: asyncpg.Connection[Any], prepare:
     async def handle(order: Order) -> None: ...
 
     with pytest.raises(BrokerRefused, match=said):
-        async with App(handle, broker=PostgresBroker(server.dsn)).running():
+        async with App(handle, name="default", broker=PostgresBroker(server.dsn)).running():
             pass
 
 
@@ -657,7 +657,7 @@ def test_subscribers_that_cannot_share_a_slot(first: Wal, second: Wal, said: str
     async def another(order: Order) -> None: ...
 
     with pytest.raises(ExceptionGroup) as caught:
-        App(one, another, broker="postgres://localhost/shop").build()
+        App(one, another, name="default", broker="postgres://localhost/shop").build()
     assert said in str(caught.value.exceptions)
 
 

@@ -134,7 +134,7 @@ async def test_forms_of_a_lifespan() -> None:
         async def ship(order: Order, pool: Annotated[Pool, State]) -> None:
             seen.append(pool)
 
-        app = App(ship, lifespan=lifespan)
+        app = App(ship, broker="memory://", lifespan=lifespan)
         async with app.running():
             await app.publish("orders", Order(1))
             await eventually(lambda: seen)
@@ -161,7 +161,7 @@ async def test_several_values() -> None:
         seen.append(both.text)
 
     for handler, lifespan in ((ship, of_tuple), (ship_named, of_named_tuple)):
-        app = App(handler, lifespan=lifespan)
+        app = App(handler, broker="memory://", lifespan=lifespan)
         async with app.running():
             await app.publish("orders", Order(1))
             await eventually(lambda: seen)
@@ -189,14 +189,14 @@ async def test_a_subclass_is_found_by_its_base_and_two_of_a_kind_are_not_guessed
         yield "text"
 
     for lifespan in (one, exact):
-        async with App(ship, lifespan=lifespan).running():
+        async with App(ship, broker="memory://", lifespan=lifespan).running():
             pass
     with pytest.raises(ExceptionGroup) as caught:
-        async with App(ship, lifespan=two).running():
+        async with App(ship, broker="memory://", lifespan=two).running():
             pass
     assert "yielded 2 of" in str(caught.value.exceptions[0])
     with pytest.raises(ExceptionGroup) as caught:
-        async with App(ship, lifespan=none).running():
+        async with App(ship, broker="memory://", lifespan=none).running():
             pass
     assert "yielded no" in str(caught.value.exceptions[0])
 
@@ -209,7 +209,7 @@ async def test_a_protocol_that_cannot_be_looked_for_is_a_clear_error() -> None:
         yield Pool()
 
     with pytest.raises(ExceptionGroup) as caught:
-        async with App(ship, lifespan=lifespan).running():
+        async with App(ship, broker="memory://", lifespan=lifespan).running():
             pass
     assert "runtime_checkable" in str(caught.value.exceptions[0])
 
@@ -223,7 +223,7 @@ async def test_a_lifespan_that_raises(when: str) -> None:
         raise LookupError("cannot close")
 
     broker = FakeBroker()
-    app = App(ordering(), lifespan=lifespan, brokers={"default": broker})
+    app = App(ordering(), name="default", lifespan=lifespan, brokers={"default": broker})
     entered = False
     with pytest.raises(LookupError):
         async with app.running():
@@ -262,7 +262,7 @@ async def test_state_outlives_the_handlers() -> None:
         log.append("handled")
 
     broker = FakeBroker()
-    app = App(ship, lifespan=lifespan, brokers={"default": broker})
+    app = App(ship, name="default", lifespan=lifespan, brokers={"default": broker})
     async with app.running():
         broker.sources["orders"].add(*prepared(1))
         await begun.wait()
@@ -274,7 +274,7 @@ async def test_state_outlives_the_handlers() -> None:
 
 
 async def test_running_twice() -> None:
-    app = App(ordering())
+    app = App(ordering(), broker="memory://")
     async with app.running():
         with pytest.raises(NotRunning, match="runs already"):
             async with app.running():
@@ -361,7 +361,7 @@ async def test_return_values_are_published_and_seen_by_middleware() -> None:
     async def receive(message: Message) -> None:
         receipts.append((message.body, message.key))
 
-    app = App(ship, receive)
+    app = App(ship, receive, broker="memory://")
     async with app.running():
         await app.publish("orders", Order(0))
         await app.publish("orders", Order(5), key="five")
@@ -383,7 +383,7 @@ async def test_a_value_that_cannot_be_published_is_a_dead_letter_after_one_run()
     async def bury(message: Message) -> None:
         letters.append(message)
 
-    app = App(ship, bury)
+    app = App(ship, bury, broker="memory://")
     async with app.running():
         await app.publish("orders", Order(1))
         await eventually(lambda: letters)
@@ -413,7 +413,7 @@ async def test_a_partial_and_an_object_run_as_handlers() -> None:
         seen.append((where, order.id))
 
     one, other = subscriber("a")(Ship()), subscriber("b")(partial(in_a_thread, "partial"))
-    app = App(one, other)
+    app = App(one, other, broker="memory://")
     async with app.running():
         await app.publish("a", Order(1))
         await app.publish("b", Order(2))
@@ -432,7 +432,7 @@ async def test_a_publisher_as_a_parameter() -> None:
     async def receive(message: Message) -> None:
         receipts.append(message.body + message.headers["a"].encode())
 
-    app = App(ship, receive)
+    app = App(ship, receive, broker="memory://")
     async with app.running():
         await app.publish("orders", Order(5))
         await eventually(lambda: receipts)
@@ -452,7 +452,7 @@ async def test_health_in_all_states() -> None:
         yield
         states.append(app.health().ok)
 
-    app = App(ordering(), brokers={"default": broker}, lifespan=lifespan)
+    app = App(ordering(), name="default", brokers={"default": broker}, lifespan=lifespan)
     assert not app.health().ok
     async with app.running():
         health = app.health()
@@ -471,7 +471,7 @@ async def test_health_in_all_states() -> None:
 
 async def test_a_source_may_know_better() -> None:
     broker = FakeBroker()
-    app = App(ordering(), brokers={"default": broker})
+    app = App(ordering(), name="default", brokers={"default": broker})
     async with app.running():
         broker.sources["orders"].health = lambda: Health(False, "standing by")  # type: ignore[method-assign]
         assert not app.health().ok
@@ -481,7 +481,7 @@ async def test_a_source_may_know_better() -> None:
 async def test_a_failed_subscriber_ends_the_body_with_its_error(body: str) -> None:
     refused = BrokerRefused("the table was dropped")
     broker = FakeBroker()
-    app = App(ordering(), ordering("others"), brokers={"default": broker})
+    app = App(ordering(), ordering("others"), name="default", brokers={"default": broker})
     cancelled = False
 
     async def live() -> None:
@@ -515,7 +515,7 @@ async def test_a_failed_subscriber_ends_the_body_with_its_error(body: str) -> No
 async def test_a_failure_during_the_drain_is_raised_and_everything_closed() -> None:
     refused = BrokerRefused("the table was dropped")
     broker = FakeBroker()
-    app = App(ordering(), ordering("others"), brokers={"default": broker})
+    app = App(ordering(), ordering("others"), name="default", brokers={"default": broker})
 
     async def live() -> None:
         gate = asyncio.Event()
@@ -538,7 +538,7 @@ async def test_a_failure_during_the_drain_is_raised_and_everything_closed() -> N
 
 async def test_a_cancellation_from_outside_drains_and_goes_on() -> None:
     broker = FakeBroker()
-    app = App(ordering(), brokers={"default": broker})
+    app = App(ordering(), name="default", brokers={"default": broker})
 
     async def live() -> None:
         async with asyncio.timeout(None) as timeout, app.running():
@@ -556,7 +556,7 @@ async def test_a_cancellation_from_outside_drains_and_goes_on() -> None:
 async def test_a_server_that_is_away_is_waited_for(caplog: pytest.LogCaptureFixture) -> None:
     broker = FakeBroker(away(), away())
     broker.open_faults.append(away("not yet"))
-    app = App(ordering(), brokers={"default": broker})
+    app = App(ordering(), name="default", brokers={"default": broker})
     async with app.running():
         assert app.health().ok
     assert broker.attempts == 3
@@ -567,7 +567,7 @@ async def test_a_server_that_is_away_is_waited_for(caplog: pytest.LogCaptureFixt
 
 async def test_waiting_is_bounded() -> None:
     broker = FakeBroker(*[away() for _ in range(1000)])
-    app = App(ordering(), brokers={"default": broker})
+    app = App(ordering(), name="default", brokers={"default": broker})
     app.settings.wait = 2
     with pytest.raises(BrokerUnavailable, match="the server is away"):
         async with app.running():
@@ -577,7 +577,7 @@ async def test_waiting_is_bounded() -> None:
 
 async def test_an_attempt_that_never_answers_is_bounded_too() -> None:
     broker = FakeBroker(hang=True)
-    app = App(ordering(), brokers={"default": broker})
+    app = App(ordering(), name="default", brokers={"default": broker})
     app.settings.wait = 0.05
     with pytest.raises(BrokerUnavailable, match=r"broker 'default' \(fake://user@host\): no answer within wait=0.05 s"):
         async with app.running():
@@ -599,7 +599,7 @@ async def test_one_bound_for_the_whole_start() -> None:
     """Not one for each broker and subscriber."""
     broker = FakeBroker(away(), away())
     broker.open_faults.extend(away() for _ in range(1000))
-    app = App(ordering(), ordering("others"), brokers={"default": broker})
+    app = App(ordering(), ordering("others"), name="default", brokers={"default": broker})
     app.settings.wait = 0.5
     loop = asyncio.get_running_loop()
     began = loop.time()
@@ -612,7 +612,7 @@ async def test_one_bound_for_the_whole_start() -> None:
 async def test_a_terminal_error_is_not_waited_for() -> None:
     broker = FakeBroker(BrokerRefused("wrong password"))
     with pytest.raises(BrokerRefused):
-        async with App(ordering(), brokers={"default": broker}).running():
+        async with App(ordering(), name="default", brokers={"default": broker}).running():
             pass
     assert broker.attempts == 1
 
@@ -626,7 +626,9 @@ async def test_a_subscriber_that_cannot_be_opened_closes_those_before_it() -> No
 
     second = Second()
     second.open_faults.append(BrokerRefused("no such table"))
-    app = App(ordering(), ordering("others", broker="second"), brokers={"default": broker, "second": second})
+    app = App(
+        ordering(), ordering("others", broker="second"), name="default", brokers={"default": broker, "second": second}
+    )
     with pytest.raises(BrokerRefused):
         async with app.running():
             pass

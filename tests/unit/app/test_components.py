@@ -59,7 +59,7 @@ async def ship(order: int) -> None: ...
 
 async def test_it_lives_with_the_app() -> None:
     recorder = Recorder()
-    app = App(ship, components=[recorder])
+    app = App(ship, broker="memory://", components=[recorder])
     assert not app.snapshot().components
     async with app.running():
         await eventually(lambda: "run" in recorder.log)
@@ -81,7 +81,7 @@ async def test_its_error_ends_the_app() -> None:
             raise LookupError("its table is gone")
 
     with pytest.raises(LookupError, match="its table is gone"):
-        async with App(ship, components=[Broken()]).running():
+        async with App(ship, broker="memory://", components=[Broken()]).running():
             await asyncio.sleep(30)
 
 
@@ -123,7 +123,14 @@ async def test_middleware_may_be_one_and_learns_who_uses_it() -> None:
     @subscriber("letters", middleware=[here])
     async def read(message: Message) -> None: ...
 
-    app = App(ship, read, middleware=[everywhere], publish_middleware=[publishing], components=[everywhere])
+    app = App(
+        ship,
+        read,
+        broker="memory://",
+        middleware=[everywhere],
+        publish_middleware=[publishing],
+        components=[everywhere],
+    )
     built = app.build()
     assert built.components == [everywhere, publishing, here]
     assert everywhere.use is not None and here.use is not None and publishing.use is not None

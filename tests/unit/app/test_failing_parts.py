@@ -54,7 +54,7 @@ async def test_waiting_for_a_result_outlasts_an_outage_but_not_a_refusal(monkeyp
         return order
 
     jobs = Jobs("orders")
-    async with App(ship, components=[jobs]).running() as app:
+    async with App(ship, broker="memory://", components=[jobs]).running() as app:
         id = await app.publish("orders", 1)
         assert await jobs.result(id, int, timeout=None) == 1
         left = failing(monkeypatch, MemoryRecords, "read", BrokerUnavailable("away"))

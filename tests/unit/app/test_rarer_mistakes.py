@@ -23,7 +23,7 @@ POSTGRES, SQLITE = "postgres://127.0.0.1:1/none", "sqlite:///never-opened.db"
 
 def mistakes(*sources, options=None, **of_app):
     """Return the errors of an app with a subscriber of each source."""
-    app = App(**of_app)
+    app = App(name="default", **of_app)
     for source in sources:
 
         async def handle(body: dict) -> None: ...
@@ -85,7 +85,7 @@ def test_of_an_app(of_app, text):
 
 def test_sessions_need_one_engine_of_the_brokers_database():
     engines = {"bind": create_engine(SQLITE), "binds": {dict: create_engine(SQLITE)}}
-    app = App(broker=POSTGRES, components=[Sessions(sessionmaker(**engines))])
+    app = App(name="default", broker=POSTGRES, components=[Sessions(sessionmaker(**engines))])
 
     @app.subscriber("orders", transactional=True)
     def ship(order: int, session: Session) -> None: ...
@@ -128,7 +128,7 @@ async def test_of_calls():
     async def ship(order: int) -> None: ...
 
     jobs = Jobs("orders")
-    app = App(ship, components=[jobs])
+    app = App(ship, broker="memory://", components=[jobs])
     with pytest.raises(TypeError, match="takes functions, not their results"):
         await after_commit(None)
     with pytest.raises(NotRunning, match="nobody reads"):
@@ -160,7 +160,7 @@ async def test_two_requests_with_one_correlation_id():
         begun.set()
         await asyncio.Event().wait()
 
-    async with App(price, drain_timeout=0).running() as app:
+    async with App(price, broker="memory://", drain_timeout=0).running() as app:
         first = asyncio.create_task(app.request("prices", "tea", int, correlation_id="c1", timeout=600))
         await begun.wait()
         with pytest.raises(ValueError, match="a request with it is in flight"):

@@ -166,7 +166,7 @@ async def a_decorator_without_wraps() -> None:
     await start(subscriber("orders")(wrapper))
 
 
-@reported(FASTSTREAM + "issues/1914", "ship", "built already, so it does not run: import it earlier")
+@reported(FASTSTREAM + "issues/1914", "ship", "runs already, so it would never run: import its module before")
 async def a_router_that_gets_its_handler_after_the_start() -> None:
     outer, inner = Router(), Router()
     outer.include(inner)
@@ -480,7 +480,7 @@ async def test_a_timedelta_in_the_place_of_seconds() -> None:
             assert SECONDS in str(refused.value)
 
 
-async def test_a_wrong_handler_that_a_router_gets_after_the_build(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_wrong_handler_that_a_router_gets_after_the_build() -> None:
     router = Router()
     app = app_of(router)
     app.build()
@@ -489,8 +489,8 @@ async def test_a_wrong_handler_that_a_router_gets_after_the_build(caplog: pytest
     @router.subscriber("orders", workers=0)
     async def ship(order: Order) -> None: ...
 
-    async with app.running():
-        assert "built already, so it does not run" in caplog.text
+    with pytest.raises(ExceptionGroup, match="workers"):
+        app.build()
 
 
 def test_a_mark_above_classmethod() -> None:

@@ -188,7 +188,7 @@ async def test_middleware_removes_messages_from_a_batch(result: Any, outcomes: d
             raise result
         return result
 
-    app = App(ship)
+    app = App(ship, broker="memory://")
     async with app.running():
         await app.forward([outgoing(number, None) for number in range(4)])
         await eventually(lambda: app.snapshot().subscribers[0].counters["retried"] == len(outcomes))
@@ -208,7 +208,7 @@ async def test_a_batch_without_messages_calls_nobody() -> None:
     async def ship(orders: list[int]) -> None:
         given.append(orders)
 
-    app = App(ship)
+    app = App(ship, broker="memory://")
     async with app.running():
         await app.publish("orders", 1)
         await eventually(lambda: app.snapshot().subscribers[0].counters["acked"] == 1)

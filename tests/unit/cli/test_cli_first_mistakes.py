@@ -31,7 +31,7 @@ async def test_the_name_of_a_queue_leads_to_its_dead_letters(url, run, command):
     async def ship(order: int) -> None:
         raise ValueError("no tea")
 
-    async with App(ship, broker=url).running() as app:
+    async with App(ship, name="default", broker=url).running() as app:
         await app.publish("orders", 1)
         await eventually(lambda: app.snapshot().subscribers[0].counters["dead"])
     verb, *options = command.split()
@@ -93,7 +93,7 @@ async def test_json_in_another_encoding_is_published_unchanged_with_a_warning(ur
         received.append(body)
 
     (tmp_path / "order.json").write_bytes(content)
-    async with App(ship, broker=url).running():
+    async with App(ship, name="default", broker=url).running():
         answer = await run("publish", "orders", f"@{tmp_path}/order.json")
         await eventually(lambda: received)
     assert received == [content]
@@ -108,7 +108,7 @@ async def test_status_does_not_offer_to_discard_what_a_pattern_was_meant_to_get(
     @subscriber(pattern)
     async def ship(order: int) -> None: ...
 
-    async with App(ship, broker=url).running() as app:
+    async with App(ship, name="default", broker=url).running() as app:
         await app.publish("orders.created", 1)
     shown = " ".join((await run("status")).stdout.split())
     assert f"The subscriber of {pattern} does not get them" in shown

@@ -30,7 +30,7 @@ def url(tmp_path_factory):
 
     async def fill():
         jobs = Detailed("q", "idle")
-        async with App(work, broker=made, components=[jobs]).running() as app:
+        async with App(work, name="default", broker=made, components=[jobs]).running() as app:
             ends = {f"done {kind}": body for kind, body in (BODIES | LARGE).items()}
             for id, body in (ends | {"dead": DEEP, TEXT: BODIES["text"], "retrying": BODIES["text"]}).items():
                 await app.publish("q", body, message_id=id, key=id + TEXT, headers={"note": TEXT})

@@ -85,7 +85,7 @@ def test_the_purge_of_a_final_message_releases_its_set(url, requeued):
 
     async def fail():
         jobs = Jobs("pages")
-        async with App(merge, broker=url, components=[jobs]).running():
+        async with App(merge, name="default", broker=url, components=[jobs]).running():
             await reaches(jobs, await jobs.publish_all("pages", [], then="merge", unique_key="k"), "dead")
 
     asyncio.run(fail())

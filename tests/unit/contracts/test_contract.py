@@ -62,7 +62,7 @@ def test_the_released_flags_can_be_set_read_and_cleared():
 
     old, memory = PlainBroker("plain://"), MemoryBroker()
     old.capabilities = Capabilities(schedules=True)
-    App(clean, brokers={"default": old}).build()
+    App(clean, name="default", brokers={"default": old}).build()
     assert (old.capabilities.store, memory.capabilities.store) == (False, True)
     memory.capabilities = msgspec.structs.replace(memory.capabilities, schedules=False)
     with pytest.raises(ExceptionGroup, match="stores no schedules"):

@@ -33,7 +33,7 @@ async def test_a_step_that_fails_or_times_out_repeats_nothing(step, caplog):
         await after_commit(step)
         await after_commit(lambda: units.append(current_unit()))
 
-    async with App(handle, brokers=DB).running() as app:
+    async with App(handle, broker="memory://", brokers=DB).running() as app:
         await app.publish_many("orders", [1, 2])
         await acked(app, 2)
     assert units == [None, None]
@@ -71,7 +71,7 @@ async def test_a_publish_in_memory_is_rolled_back():
         await app.publish("sold", order)
         assert order == 2
 
-    async with App(handle).running() as app:
+    async with App(handle, broker="memory://").running() as app:
         await app.publish_many("orders", [1, 2])
         await acked(app, 1)
         assert [one.waiting for one in await app.connection().queues() if one.name == "sold"] == [1]
@@ -104,7 +104,7 @@ async def test_a_claim_is_renewed_during_a_drain():
         until = mark.claimed_until
         renewed.append(await eventually(lambda: mark.claimed_until > until + 0.1))
 
-    async with App(handle, brokers={"db": db}, middleware=[inbox]).running() as app:
+    async with App(handle, broker="memory://", brokers={"db": db}, middleware=[inbox]).running() as app:
         await app.publish("orders", 1)
         await began.wait()
     assert renewed
@@ -118,7 +118,9 @@ async def test_the_relay_has_no_middleware_of_the_app():
     async def handle(name: str) -> None:
         seen.append(name)
 
-    async with App(handle, brokers=DB, outbox=Outbox("db", always=True), middleware=[Inbox("db")]).running() as app:
+    async with App(
+        handle, broker="memory://", brokers=DB, outbox=Outbox("db", always=True), middleware=[Inbox("db")]
+    ).running() as app:
         for name in ("sold", "paid"):
             await app.publish(name, name, message_id="same")
         await eventually(lambda: sorted(seen) == ["paid", "sold"])
@@ -130,7 +132,7 @@ async def test_a_duplicate_ends_its_tracking():
     @subscriber("orders", middleware=[tracked])
     async def handle(order: int) -> None: ...
 
-    app = App(handle, brokers={"db": db}, middleware=[Inbox("db")], publish_middleware=[tracked])
+    app = App(handle, broker="memory://", brokers={"db": db}, middleware=[Inbox("db")], publish_middleware=[tracked])
     async with app.running():
         for count in (1, 2):
             await app.publish("orders", 1, message_id="same")
@@ -146,7 +148,7 @@ async def test_an_inbox_on_the_app_and_on_the_subscriber(same):
     async def handle(order: int) -> None:
         seen.append(order)
 
-    async with App(handle, middleware=[inbox]).running() as app:
+    async with App(handle, broker="memory://", middleware=[inbox]).running() as app:
         for order in (1, 2):
             await app.publish("orders", order, message_id="same")
         await acked(app, 2)

@@ -60,7 +60,7 @@ def shop() -> tuple[App, list[str]]:
     async def ship(item: str) -> None:
         shipped.append(item)
 
-    return App(ship, name="shop"), shipped
+    return App(ship, broker="memory://", name="shop"), shipped
 
 
 # -- the life
@@ -108,7 +108,7 @@ async def test_the_web_applications_own_lifespan_is_around_it() -> None:
         assert request.state.streamfw is stream
         return JSONResponse(request.state.pool is pool)
 
-    stream = App(ship, lifespan=life)
+    stream = App(ship, broker="memory://", lifespan=life)
     web = Starlette(routes=[Route("/", look)], lifespan=lifespan(stream, own))
     async with serving(web) as client:
         assert (await client.get("/")).json() is True
@@ -175,7 +175,7 @@ def taking_shipments() -> tuple[App, list[Shipment]]:
     async def ship(shipment: Shipment) -> None:
         shipped.append(shipment)
 
-    return App(ship), shipped
+    return App(ship, broker="memory://"), shipped
 
 
 async def test_endpoints_of_fastapi_take_the_app() -> None:
@@ -318,7 +318,7 @@ async def test_one_handler_in_two_groups_is_two_subscribers() -> None:
     @subscriber("orders", group="b")
     async def ship(item: str) -> None: ...
 
-    stream = App(ship)
+    stream = App(ship, broker="memory://")
     async with stream.running():
         where = f"{ship.__qualname__}('orders') in group "
         assert set(stream.health().subscribers) == {where + "'a'", where + "'b'"}
@@ -338,7 +338,7 @@ async def test_a_subscriber_that_ends_shows_in_health_and_the_rest_goes_on(caplo
     @subscriber("bills", broker="fake")
     async def bill(item: str) -> None: ...
 
-    stream = App(ship, bill, brokers={"fake": broker})
+    stream = App(ship, bill, broker="memory://", name="default", brokers={"fake": broker})
 
     async def order(request: Request) -> Response:
         return JSONResponse(await stream.publish("orders", "tea"))
@@ -381,7 +381,7 @@ async def test_exit_on_failure_in_a_thread_only_says_so(caplog: pytest.LogCaptur
     @subscriber("orders")
     async def ship(item: str) -> None: ...
 
-    stream = App(ship, brokers={"default": broker})
+    stream = App(ship, name="default", brokers={"default": broker})
     ends: list[BaseException] = []
 
     async def main() -> None:
@@ -517,7 +517,7 @@ async def test_an_outage_fails_readiness_and_an_ended_subscriber_liveness(error,
         return await codes(client) == expected
 
     with suppress(BrokerRefused):
-        async with serving(with_probes(App(ship, broker=broker))) as client:
+        async with serving(with_probes(App(ship, name="default", broker=broker))) as client:
             assert await codes(client) == [200, 200, 200]
             broker.sources["orders"].fail_fetch(*[error] * 1000)
             await eventually(has_failed)

@@ -36,7 +36,7 @@ def app_with(provider: Any, batch: bool, seen: list[Any], depends: Any = fastapi
         seen.append(value)
 
     handle.__annotations__ = {"body": list[Order] if batch else Order}
-    return App(subscriber("orders", batch=PAIR if batch else None)(handle), brokers=KAFKA)
+    return App(subscriber("orders", batch=PAIR if batch else None)(handle), name="default", brokers=KAFKA)
 
 
 async def send_two(app: App) -> None:

@@ -274,7 +274,9 @@ async def test_cleanups_are_inside_the_transaction(tmp_path: Path) -> None:
     @subscriber("b", transactional=True, attempts=1, dependencies=[Depends(awaited)])
     async def second(order: int) -> None: ...
 
-    async with TestApp(App(first, second, broker=f"sqlite:///{tmp_path}/db"), live=True, raise_errors=False) as tb:
+    async with TestApp(
+        App(first, second, name="default", broker=f"sqlite:///{tmp_path}/db"), live=True, raise_errors=False
+    ) as tb:
         for name, order in (("a", 1), ("a", -1), ("b", 2), ("b", -2)):
             await tb.publish(name, order)
         await tb.settle()
@@ -373,7 +375,7 @@ async def test_released_handlers_with_such_a_default_get_what_they_got(tmp_path:
     ) -> None:
         seen.extend([order, pool, isinstance(session, AsyncSession)])
 
-    app = App(ship, broker=f"sqlite:///{tmp_path}/db")
+    app = App(ship, name="default", broker=f"sqlite:///{tmp_path}/db")
     async with TestApp(app, live=True, state=[{}]) as tb:
         await tb.publish("orders", Order(id=1))
         await tb.settle()

@@ -72,7 +72,7 @@ class Batches(Provider):
 
 def with_shop(*handlers: Any, **options: Any) -> tuple[App, Shop]:
     shop = Shop()
-    app = App(*handlers, **options)
+    app = App(*handlers, broker="memory://", **options)
     setup_dishka(make_async_container(shop, MessageProvider()), app)
     return app, shop
 
@@ -166,7 +166,7 @@ async def test_a_scope_for_a_batch() -> None:
     async def ship(orders: list[int], tenant: FromDishka[Tenant]) -> None:
         found.append((orders, tenant))
 
-    app = App(ship)
+    app = App(ship, broker="memory://")
     setup_dishka(make_async_container(Batches(), MessageProvider()), app)
     async with app.running():
         for order in range(3):
@@ -225,7 +225,7 @@ async def test_within_the_transaction_and_beside_state_and_components() -> None:
         ends.append("finished" if unit.finished else "open")
 
     broker = FakeBroker()
-    app = App(ship, brokers={"default": broker}, lifespan=lifespan)
+    app = App(ship, name="default", brokers={"default": broker}, lifespan=lifespan)
     setup_dishka(make_async_container(Unit(), MessageProvider()), app)
     async with app.running():
         (message,) = prepared(1)

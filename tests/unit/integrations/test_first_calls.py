@@ -153,14 +153,15 @@ def test_a_call_that_needs_no_running_app_does_not_meet_a_half_started_one(first
 
 def test_a_subscriber_that_is_imported_late_leaves_publishing_alone_and_runs_after_the_next_start(events):
     handled = threading.Event()
-    events.publish("orders", 1)
+    publisher = SyncApp(events.app, subscribe=False)
+    publisher.publish("orders", 1)
 
     @events.app.subscriber("late")
     async def late(number: int):
         handled.set()
 
-    events.publish("orders", 2)
-    events.close()
+    publisher.publish("orders", 2)
+    publisher.close()
     events.publish("late", 3)
     assert handled.wait(60)
 

@@ -103,7 +103,7 @@ async def test_a_prefetched_job_does_not_begin_after_its_cancellation(url):
     web, jobs = asker(url, "q")
     async with web.running():
         ids = await web.publish_many("q", range(3))
-        async with App(work, broker=url, components=[Jobs("q")]).running():
+        async with App(work, name="default", broker=url, components=[Jobs("q")]).running():
             await eventually(lambda: seen)
             assert await jobs.cancel(ids[1])
             go_on.set()
@@ -132,7 +132,7 @@ async def test_a_stored_cancellation_ends_a_handler_in_a_drain(url, reaction, mo
                 await for_ever()
             raise
 
-    worker, stop = App(work, broker=url, components=[Jobs("q")], drain_timeout=3600), asyncio.Event()
+    worker, stop = App(work, name="default", broker=url, components=[Jobs("q")], drain_timeout=3600), asyncio.Event()
 
     async def run():
         async with worker.running():
@@ -399,7 +399,7 @@ async def test_a_handler_that_is_not_reported_again_does_not_stay_running(url, m
 
     web, jobs = asker(url, "q")
     async with web.running():
-        async with App(work, broker=url, components=[Jobs("q")], drain_timeout=0.01).running():
+        async with App(work, name="default", broker=url, components=[Jobs("q")], drain_timeout=0.01).running():
             one = await web.publish("q", 1)
             await reaches(jobs, one, "running")
             with monkeypatch.context() as patch:
@@ -484,7 +484,7 @@ def test_mistakes(url, handler, source, options, components, error):
     work.__annotations__ = handler.__annotations__
     brokers = {"default": url, "db": "memory://", "cache": "redis://127.0.0.1:1"}
     with pytest.raises(ExceptionGroup, match=error):
-        App(subscriber(source, **options)(work), brokers=brokers, components=components).build()
+        App(subscriber(source, **options)(work), name="default", brokers=brokers, components=components).build()
 
 
 @pytest.mark.parametrize(("workers", "kind"), [(1, Jobs), (10, Jobs), (1, Detailed)])
@@ -505,7 +505,7 @@ async def test_quick_jobs_share_their_reads_and_writes(url, monkeypatch, workers
     async def work(number: int) -> int:
         return number
 
-    app = App(work, broker=url, components=[kind("q")])
+    app = App(work, name="default", broker=url, components=[kind("q")])
     async with app.running():
         await app.publish_many("q", range(1000))
         await eventually(lambda: pumps_of(app)[0].counters.acked == 1000)

@@ -31,7 +31,7 @@ async def test_all_times_of_a_job_are_those_of_the_store(kind, apart, request, m
     async def work(number: int) -> None: ...
 
     jobs, url = Detailed("q"), store_url(kind, request)
-    async with App(work, broker=url, components=[jobs]).running() as app:
+    async with App(work, name="default", broker=url, components=[jobs]).running() as app:
         ids = [await app.publish("q", 1)]
         if kind != "memory":
             async with App(broker=url).running() as without_jobs:
@@ -82,7 +82,9 @@ async def test_a_job_whose_result_was_passed_on_is_done(kind, transactional, fla
         published.put_nowait(value)
 
     jobs, codec = Jobs("publishing", "plain"), JsonCodec() if flaw == "large" else MsgpackCodec()
-    async with App(work, follow, broker=store_url(kind, request), components=[jobs], codec=codec).running() as app:
+    async with App(
+        work, follow, name="default", broker=store_url(kind, request), components=[jobs], codec=codec
+    ).running() as app:
         ids = [await app.publish("publishing", 1)]
         assert await published.get() == result
         if app.broker().capabilities.replies:

@@ -11,7 +11,7 @@ async def test_a_unique_key_that_waits_outlasts_a_flood_of_finished_ones():
     async def ship(order: int) -> None:
         handled.append(order)
 
-    async with App(ship).running() as app:
+    async with App(ship, broker="memory://").running() as app:
         await app.publish_unique("orders", -1, "delayed", delay=600)
         await app.publish_unique("orders", -2, "in its window", window=600)
         for first in range(0, 1300, 100):
@@ -31,7 +31,7 @@ async def test_keys_that_wait_for_a_retry_leave_room_for_others():
             raise ValueError(message.key)
         handled.append(message.key)
 
-    async with App(ship).running() as app:
+    async with App(ship, broker="memory://").running() as app:
         for number in range(40):
             await app.publish("orders", number, key=f"bad{number % 10}")
         await app.publish("orders", 0, key="good")

@@ -28,7 +28,7 @@ async def test_the_backlog_is_measured_once_for_many_readings(tmp_path: Path, mo
     def gauges() -> dict[str, object]:
         return {one.name.removeprefix("streamfw_source_"): one.value for one in app.metrics()}
 
-    async with App(ship, broker=f"sqlite:///{tmp_path}/a.db").running() as app:
+    async with App(ship, name="default", broker=f"sqlite:///{tmp_path}/a.db").running() as app:
         administration = Administration.of(app.connection())
         queues = administration.queues
         monkeypatch.setattr(administration, "queues", lambda of: calls.append(of) or queues(of))  # type: ignore[func-returns-value]
@@ -121,7 +121,7 @@ async def test_a_retry_that_one_list_has_missed_is_known_again(tmp_path, monkeyp
         raise KeyError("tea")
 
     monkeypatch.setattr("streamfw.app.backlog_monitor.MIN_INTERVAL_SECONDS", 0.01)
-    async with App(ship, broker=f"sqlite:///{tmp_path}/shop.db").running() as app:
+    async with App(ship, name="default", broker=f"sqlite:///{tmp_path}/shop.db").running() as app:
         await app.publish("orders", 1)
         retries, stored = pumps_of(app)[0].known_retries, app.connection().retries
         await eventually(lambda: retries.by_id and not pumps_of(app)[0].settler.is_busy)

@@ -16,7 +16,7 @@ log = logging.getLogger("shop")
 
 
 async def run(handler, count=2, broker="memory://"):
-    async with App(handler, broker=broker).running() as app:
+    async with App(handler, name="default", broker=broker).running() as app:
         await asyncio.gather(*(app.publish("orders", order, message_id=f"m{order}") for order in range(count)))
         await eventually(lambda: pumps_of(app)[0].counters.acked == count)
 

@@ -90,7 +90,7 @@ async def test_the_setting_leaves_the_traceback_out_and_a_requeue_removes_it(kep
         seen.append(dict(message.headers))
         price("tea")
 
-    async with App(ship, broker=f"sqlite:///{tmp_path}/shop.db").running() as app:
+    async with App(ship, name="default", broker=f"sqlite:///{tmp_path}/shop.db").running() as app:
         letters, letter = await letter_of(app)
         await letters.requeue()
         await eventually(lambda: len(seen) == 2)

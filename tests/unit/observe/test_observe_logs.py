@@ -81,7 +81,11 @@ async def test_a_failure_says_who_what_and_when(caplog: pytest.LogCaptureFixture
         failed.append(order)
         raise ValueError(f"no such item {len(failed)}")
 
-    await ran(App(ship), "orders", until=lambda: any("goes to" in one.getMessage() for one in caplog.records))
+    await ran(
+        App(ship, broker="memory://"),
+        "orders",
+        until=lambda: any("goes to" in one.getMessage() for one in caplog.records),
+    )
     again, dead = [record for record in caplog.records if hasattr(record, "error_type")]
     about = "subscriber", "source", "group", "message_id", "key", "error_type"
     where = ship.__qualname__ + "('orders')"
@@ -118,7 +122,7 @@ async def test_level_debug_has_a_record_per_message_and_every_traceback(caplog: 
         return [one.getMessage() for one in caplog.records if "handled in" in one.getMessage()]
 
     with caplog.at_level(logging.DEBUG, "streamfw"):
-        await ran(App(ship, count), "orders", "many", until=lambda: len(told()) == 2)
+        await ran(App(ship, count, broker="memory://"), "orders", "many", until=lambda: len(told()) == 2)
     one, many = sorted(told(), key=lambda text: "messages were" in text)
     assert re.search(r"message id-orders was handled in \d+\.\d ms$", one)
     assert re.search(r"1 messages were handled in \d+\.\d ms$", many)
@@ -130,7 +134,9 @@ async def test_a_body_that_cannot_be_decoded_needs_no_traceback(caplog: pytest.L
     @subscriber("orders")
     async def ship(order: dict[str, int]) -> None: ...
 
-    await ran(App(ship), "orders", until=lambda: any(hasattr(one, "error_type") for one in caplog.records))
+    await ran(
+        App(ship, broker="memory://"), "orders", until=lambda: any(hasattr(one, "error_type") for one in caplog.records)
+    )
     (record,) = [record for record in caplog.records if hasattr(record, "error_type")]
     assert facts(record, "error_type", "exc_info") == ("DecodeError", None)
     assert "the body cannot be decoded" in record.getMessage()
@@ -167,7 +173,7 @@ async def test_what_a_rule_expects_needs_none_either_and_what_a_handler_asks_for
         calls.append("aside")
         raise DeadLetter("not today")
 
-    app = App(expected, asked, fine, aside)
+    app = App(expected, asked, fine, aside, broker="memory://")
     wanted = ["aside", "asked", "asked", "expected", "expected", "fine"]
     await ran(app, "expected", "asked", "fine", "aside", until=lambda: sorted(calls) == wanted)
     records = {getattr(one, "source", ""): one for one in caplog.records if hasattr(one, "message_id")}
@@ -182,7 +188,7 @@ async def test_a_batch_that_fails_shows_its_traceback_once(caplog: pytest.LogCap
     async def ship(orders: list[int]) -> None:
         raise ValueError("all of them")
 
-    app = App(ship)
+    app = App(ship, broker="memory://")
     async with app.running():
         await asyncio.gather(*(app.publish("orders", number) for number in range(3)))
         await eventually(lambda: sum(hasattr(one, "error_type") for one in caplog.records) == 3)
@@ -196,7 +202,9 @@ async def test_a_discarded_message_is_an_error(caplog: pytest.LogCaptureFixture)
     async def ship(order: int) -> None:
         raise ValueError("no")
 
-    await ran(App(ship), "orders", until=lambda: any(hasattr(one, "error_type") for one in caplog.records))
+    await ran(
+        App(ship, broker="memory://"), "orders", until=lambda: any(hasattr(one, "error_type") for one in caplog.records)
+    )
     (record,) = [record for record in caplog.records if hasattr(record, "error_type")]
     assert record.levelname == "ERROR"
     assert "message id-orders failed (attempt 1 of 1), and is discarded: ValueError: no (at " in record.getMessage()
@@ -358,7 +366,7 @@ async def test_what_a_record_quotes_does_not_look_like_another_record() -> None:
     stream = io.StringIO()
     with bare_root():
         configure_logging(stream=stream)
-        app = App(ship)
+        app = App(ship, broker="memory://")
         async with app.running():
             await app.publish("orders", 1, message_id=f"m1\n{forged}\x1b[31m\u2028\udcff", key=f"k\n{forged}")
             await eventually(lambda: pumps_of(app)[0].counters.dead == 1)
@@ -423,7 +431,11 @@ async def test_an_error_of_many_megabytes_makes_a_short_record(caplog: pytest.Lo
     async def ship(number: int) -> None:
         raise ValueError("x" * 5_000_000)
 
-    await ran(App(ship), "orders", until=lambda: any("goes to" in one.getMessage() for one in caplog.records))
+    await ran(
+        App(ship, broker="memory://"),
+        "orders",
+        until=lambda: any("goes to" in one.getMessage() for one in caplog.records),
+    )
     assert len(caplog.text) < 20_000
     assert "(5000000 characters)" in caplog.text
     assert 'raise ValueError("x" * 5_000_000)' in caplog.text, "the traceback is there"

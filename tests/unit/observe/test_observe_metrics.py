@@ -56,7 +56,7 @@ async def test_each_outcome_is_counted() -> None:
         if order == "again" and tried[order] == 1:
             raise Retry(after=0)
 
-    app = App(ship, name="shop")
+    app = App(ship, broker="memory://", name="shop")
     async with app.running():
         for order in ("fine", "drop", "dead", "again"):
             await app.publish("orders", order)
@@ -95,7 +95,7 @@ async def test_gauges_and_timeouts() -> None:
     async def held(order: int) -> None:
         raise ValueError
 
-    app = App(slow, late, held)
+    app = App(slow, late, held, broker="memory://")
     async with app.running():
         for number in range(3):
             await app.publish("slow", number)
@@ -116,7 +116,7 @@ async def test_a_source_that_breaks() -> None:
     @subscriber("orders")
     async def ship(order: int) -> None: ...
 
-    app = App(ship, brokers={"default": broker})
+    app = App(ship, name="default", brokers={"default": broker})
     async with app.running():
         assert read(app, "source_live") == 1
         source = broker.sources["orders"]
@@ -134,7 +134,7 @@ async def test_the_gauges_of_a_source_of_its_own(monkeypatch: pytest.MonkeyPatch
     @subscriber("orders")
     async def ship(order: int) -> None: ...
 
-    app = App(ship, brokers={"default": broker})
+    app = App(ship, name="default", brokers={"default": broker})
     async with app.running():
         assert "source_lag" not in values(app, name="orders")
         monkeypatch.setattr(broker.sources["orders"], "gauges", lambda: {"lag": 12, "cousins": 3.5}, raising=False)
@@ -179,7 +179,7 @@ async def test_durations_only_where_asked() -> None:
         if order == 2:
             raise Drop
 
-    app = App(plain, measured)
+    app = App(plain, measured, broker="memory://")
     built = {one.declaration.name: one for one in app.build().subscribers}
     assert built["a"].make_plan(built["a"].source).call is built["a"].compiled.call, "nothing is around it"
     async with app.running():
@@ -248,7 +248,7 @@ async def test_prometheus_reads_what_there_is() -> None:
     @subscriber("bills")
     async def bill(order: int) -> None: ...
 
-    app = App(ship, bill, durations=True)
+    app = App(ship, bill, broker="memory://", durations=True)
     registry = CollectorRegistry()
     registry.register(collector(app))
     before = scraped(registry)
@@ -286,7 +286,7 @@ async def test_reading_from_other_threads_while_messages_flow(quick_thread_switc
     async def ship(order: int) -> None:
         await asyncio.sleep(60)
 
-    app = App(ship)
+    app = App(ship, broker="memory://")
     errors: list[BaseException] = []
     stop = threading.Event()
 
@@ -346,7 +346,7 @@ async def test_opentelemetry_reads_the_same_values() -> None:
     @subscriber("orders")
     async def ship(order: int) -> None: ...
 
-    app, reader = App(ship, durations=True), InMemoryMetricReader()
+    app, reader = App(ship, broker="memory://", durations=True), InMemoryMetricReader()
     provider = MeterProvider([reader], shutdown_on_exit=False)
     export_metrics(app, provider)
     async with app.running():
@@ -371,7 +371,7 @@ async def test_every_metric_with_one_value_is_known() -> None:
     async def double(order: int) -> int:
         return 2 * order
 
-    app = App(double)
+    app = App(double, broker="memory://")
     async with app.running():
         assert await app.request("orders", 1, int) == 2
         assert {metric.name for metric in app.metrics()} <= KNOWN.keys()

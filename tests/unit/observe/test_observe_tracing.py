@@ -93,7 +93,7 @@ async def test_it_sees_begin_and_end_and_what_is_current_reaches_the_handler() -
     async def file(receipt: str, message: Message) -> None:
         seen.append((CURRENT.get(), message.headers["traceparent"]))
 
-    app = App(ship, file, name="shop", tracer=notes)
+    app = App(ship, file, broker="memory://", name="shop", tracer=notes)
     async with app.running():
         await app.publish("orders", "tea", message_id="a")
         await eventually(lambda: len(seen) == 3 and len(notes.ended) == 5)
@@ -117,7 +117,7 @@ async def test_workers_are_not_replaced_for_it() -> None:
     async def ship(order: int) -> None:
         handled.append(order)
 
-    app = App(ship, tracer=Notes())
+    app = App(ship, broker="memory://", tracer=Notes())
     async with app.running():
         for order in range(20):
             await app.publish("orders", order)
@@ -140,7 +140,7 @@ async def test_middleware_is_within_the_span_and_sees_the_headers() -> None:
     @subscriber("orders")
     async def ship(order: int) -> None: ...
 
-    app = App(ship, tracer=notes, middleware=[around], publish_middleware=[before])
+    app = App(ship, broker="memory://", tracer=notes, middleware=[around], publish_middleware=[before])
     async with app.running():
         await app.publish("orders", 1, message_id="a")
         await eventually(lambda: len(seen) == 2)
@@ -230,7 +230,7 @@ async def test_a_broken_tracer_does_no_harm_and_is_told_once(tracer: Any, caplog
     async def ship(order: int) -> None:
         handled.append(order)
 
-    app = App(ship, tracer=tracer)
+    app = App(ship, broker="memory://", tracer=tracer)
     async with app.running():
         for order in range(3):
             await app.publish("orders", order)
@@ -263,7 +263,7 @@ class Spans(InMemorySpanExporter):
 async def otel(*handlers: Any, **options: Any) -> AsyncIterator[tuple[App, Spans]]:
     spans, provider = Spans(), TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(spans))
-    app = App(*handlers, name="shop", tracer=OtelTracer(provider), **options)
+    app = App(*handlers, broker="memory://", name="shop", tracer=OtelTracer(provider), **options)
     async with app.running():
         yield app, spans
     provider.shutdown()
@@ -421,7 +421,7 @@ async def test_without_a_provider_nothing_is_exported_and_a_context_goes_on() ->
         seen.append(message.headers.get("traceparent"))
 
     parent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
-    app = App(ship, tracer=OtelTracer(trace.NoOpTracerProvider()))
+    app = App(ship, broker="memory://", tracer=OtelTracer(trace.NoOpTracerProvider()))
     async with app.running():
         await app.publish("orders", 1)
         await app.publish("orders", 2, headers={"traceparent": parent})

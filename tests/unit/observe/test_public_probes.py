@@ -25,7 +25,7 @@ async def test_a_crowded_subscriber_shows_only_its_state(monkeypatch):
         async def reports(self):
             return {"": Report(1, True, app.health(), [])}
 
-    async with App(ship, broker=PositionalBroker(), drain_timeout=0).running() as app:
+    async with App(ship, name="default", broker=PositionalBroker(), drain_timeout=0).running() as app:
         for number in range(200):
             await app.publish("orders", "tea", key="private key", message_id=f"private {number}")
         await eventually(lambda: not app.health().ok)

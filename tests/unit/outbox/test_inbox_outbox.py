@@ -167,7 +167,7 @@ async def test_a_claim_of_a_handler_here_defers_the_message_too() -> None:
         running.clear()
 
     inbox = Inbox(mode="claim")
-    async with App(handle, middleware=[inbox]).running() as app:
+    async with App(handle, broker="memory://", middleware=[inbox]).running() as app:
         for _ in range(3):
             await app.publish("orders", 1, message_id="1")
         await eventually(lambda: inbox.gauges()["duplicates"] == 2)
@@ -207,7 +207,7 @@ async def test_an_identity_of_the_users_own() -> None:
         seen.append(order)
 
     inbox = Inbox(mode="done", key=lambda message: message.headers.get("x-delivery"))
-    app = App(handle, middleware=[inbox])
+    app = App(handle, broker="memory://", middleware=[inbox])
     async with app.running():
         for number, delivery in enumerate(["a", "a", "b", None, None]):
             await app.publish("hooks", number, headers={} if delivery is None else {"x-delivery": delivery})

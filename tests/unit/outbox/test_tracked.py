@@ -213,7 +213,9 @@ def test_check_says_that_a_lost_message_comes_late() -> None:
     @subscriber("orders", ordered_by="key", middleware=[Tracked("db")])
     async def handle(order: int) -> None: ...
 
-    built = App(handle, brokers={"default": "redis://localhost", "db": "postgres://localhost/shop"}).build()
+    built = App(
+        handle, name="default", brokers={"default": "redis://localhost", "db": "postgres://localhost/shop"}
+    ).build()
     order = notable_guarantees(built.subscribers[0], built.brokers["default"], None)["order"]
     assert "its copy comes after later messages" in order
 

@@ -219,7 +219,7 @@ def test_live_handlers_wait_for_settle_too(tmp_path: Path) -> None:
     path = tmp_path / "shop.db"
     with closing(sqlite3.connect(path, isolation_level=None)) as own:
         own.execute("create table shipped (number)")
-        with SyncTestApp(App(ship, broker=f"sqlite:///{path}"), live=True) as tb:
+        with SyncTestApp(App(ship, name="default", broker=f"sqlite:///{path}"), live=True) as tb:
             tb.publish("orders", 1)
             for number, end in ((2, "commit"), (3, "rollback")):
                 own.execute("begin")

@@ -212,6 +212,6 @@ def test_where_handlers_run() -> None:
 async def test_handlers_in_the_loop_need_neither_threads_nor_processes() -> None:
     router = Router()
     router.subscriber("orders")(asynchronous)
-    async with App(router).running() as app:
+    async with App(router, broker="memory://").running() as app:
         assert app.build().offload.processes is None
         assert app.build().offload._threads is None

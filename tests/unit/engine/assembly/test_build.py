@@ -473,7 +473,7 @@ def test_pauses_in_the_process_are_not_longer_than_the_broker_allows(
             return Capabilities(ordered_by=frozenset({"key"}), retry=subscription.name != "bare", longest_pause=60.0)
 
     def app(source: str, **more: Any) -> App:
-        return App(marked(source=source, **options, **more), brokers={"default": Impatient("fussy://")})
+        return App(marked(source=source, **options, **more), name="default", brokers={"default": Impatient("fussy://")})
 
     app("orders").build()  # the broker waits, for as long as one likes
     for waiting in (app("orders", ordered_by="key"), app("bare")):

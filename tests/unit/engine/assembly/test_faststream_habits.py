@@ -20,7 +20,7 @@ async def plain(body: bytes) -> None: ...
 def app_of(handler=plain, source="logs", broker="memory://", **options) -> App:
     router = Router()
     router.subscriber(source, **options)(handler)
-    return App(router, broker=broker)
+    return App(router, name="default", broker=broker)
 
 
 def bound(key: str, kind: str = "topic", queue=RabbitQueue, **options):

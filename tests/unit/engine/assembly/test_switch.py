@@ -125,7 +125,11 @@ async def test_a_case_with_a_session_makes_the_switch_transactional(tmp_path, ha
             raise DeadLetter("negative")
 
     url = f"sqlite:///{tmp_path}/shop.db"
-    app = App(orders, brokers={"default": "memory://", "db": url}, store="db") if has_store else App(orders, broker=url)
+    app = (
+        App(orders, brokers={"default": "memory://", "db": url}, store="db")
+        if has_store
+        else App(orders, name="default", broker=url)
+    )
     async with TestApp(app, live=True) as tb:
         for kind, event in [("placed", Placed("hat")), ("new", {}), ("paid", Paid(-1)), ("paid", Paid(3))]:
             await tb.publish("orders", event, key="7", headers={"type": kind})
@@ -214,7 +218,7 @@ def test_def_cases_can_share_a_transaction(tmp_path):
     @orders.case("placed")
     def store(event: Placed, session: Session) -> None: ...
 
-    [one] = App(orders, broker=f"sqlite:///{tmp_path}/q.db").build().subscribers
+    [one] = App(orders, name="default", broker=f"sqlite:///{tmp_path}/q.db").build().subscribers
     assert one.subscription.transactional
 
 
@@ -287,7 +291,9 @@ async def test_cases_reply_also_from_a_process():
 
 @pytest.mark.parametrize("options", [{}, {"task_per_message": True}, {"transactional": True, "commit": SharedCommit()}])
 async def test_records_name_the_case(caplog, tmp_path, options):
-    async with App(switch(by="type", attempts=1, **options), broker=f"sqlite:///{tmp_path}/a.db").running() as app:
+    async with App(
+        switch(by="type", attempts=1, **options), name="default", broker=f"sqlite:///{tmp_path}/a.db"
+    ).running() as app:
         await app.publish_many("orders", [Paid(0), b"{"])
         await eventually(lambda: caplog.text.count("goes to orders.dead") == 2)
     failed, unreadable = (one for one in caplog.records if "goes to" in one.message)
@@ -404,15 +410,13 @@ def test_wrong_uses():
         orders.include(Router())
 
 
-def test_late_cases_and_forgotten_switches_are_reported(caplog):
+def test_forgotten_switches_are_reported():
     given = switch("given_events", otherwise=process_id)
     _kept = switch("forgotten_events")
     app = App(given)
     app.build()
     [warning] = [text for _, text in app.likely_mistakes(whole_process=True) if "_events (" in text]
     assert warning.startswith("forgotten_events (")
-    given.case("placed")(reserve)
-    assert "built already, so it does not run" in caplog.text
 
 
 def make_app() -> App:

@@ -119,7 +119,12 @@ async def test_the_name_of_the_store_with_the_setting_writes_there_once(tmp_path
         await transaction.execute("insert into shipped values (1)")
 
     monkeypatch.setenv(SETTING, "true")
-    app = App(ship, brokers={name: f"sqlite:///{tmp_path}/{name}.db" for name in ("default", "db")}, store="db")
+    app = App(
+        ship,
+        name="default",
+        brokers={name: f"sqlite:///{tmp_path}/{name}.db" for name in ("default", "db")},
+        store="db",
+    )
     async with app.running():
         for _ in range(2):
             await app.publish("orders", 1, message_id="a")

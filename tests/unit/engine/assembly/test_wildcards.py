@@ -14,7 +14,7 @@ from tests.unit.app.test_first_steps import mistakes
 def app_of(source, broker="memory://"):
     async def ship(order: int): ...
 
-    return App(subscriber(source)(ship), broker=broker)
+    return App(subscriber(source)(ship), name="default", broker=broker)
 
 
 def is_warned(source, broker="memory://"):

@@ -51,7 +51,7 @@ async def of_batch(numbers: list[int]) -> None:
 async def test_it_fails_only_its_message(handler, options, tmp_path) -> None:
     router = Router()
     router.subscriber("orders", attempts=1, on_error={Abort: Drop}, **options)(handler)
-    app = App(router, broker=f"sqlite:///{tmp_path}/queues.db")
+    app = App(router, name="default", broker=f"sqlite:///{tmp_path}/queues.db")
     async with TestApp(app, live=True, raise_errors=False, timeout=60) as tb:
         await app.publish_many("orders", [3, 0, 1, 2, 4, 5])
         await tb.settle()

@@ -95,7 +95,7 @@ def blocks(order: int):
 async def handled(handler, middleware, caplog, broker="memory://", **options):
     """Handle three messages. Return how many were acknowledged, and the warnings about middleware."""
     marked = subscriber("orders", attempts=1, middleware=middleware, **options)(partial(handler))
-    async with App(marked, broker=broker).running() as app:
+    async with App(marked, name="default", broker=broker).running() as app:
         await app.publish_many("orders", [0, 1, 2])
         counters = pumps_of(app)[0].counters
         await eventually(lambda: counters.acked + counters.dead + counters.dropped == 3)

@@ -25,7 +25,7 @@ async def test_a_gap_of_several_batches_of_one_key_is_closed(batch_size: int, ha
         handled.extend(jobs)
 
     broker = PositionalBroker(partitions=1, drain=2 * SLOW_SECONDS)
-    async with App(work, broker=broker, watchdog=None).running() as app:
+    async with App(work, name="default", broker=broker, watchdog=None).running() as app:
         await app.publish("jobs", "a1", key="a")
         await asyncio.sleep(1)
         await app.publish_many("jobs", [*GAP, "b1", "a6"], key_of=lambda job: job[0])

@@ -83,7 +83,7 @@ async def test_handlers_that_a_loss_does_not_cancel(why, tmp_path):
     async def handle(job: str):
         await (after_commit(wait) if why == "after commit" else wait())
 
-    async with App(handle, broker=f"sqlite:///{tmp_path}/queues.db", watchdog=None).running() as app:
+    async with App(handle, name="default", broker=f"sqlite:///{tmp_path}/queues.db", watchdog=None).running() as app:
         pump = app.build().subscribers[0].pump
         await app.publish("jobs", "a1", key="a")
         await eventually(lambda: steps)

@@ -54,7 +54,7 @@ async def test_it_names_the_handler_the_message_and_the_line(
     async def blocks(order: Order) -> None:
         hold_up(reports)
 
-    async with App(blocks, watchdog=THRESHOLD).running() as app:
+    async with App(blocks, broker="memory://", watchdog=THRESHOLD).running() as app:
         await app.publish("orders", Order(1), message_id="m1")
         await eventually(lambda: len(said(caplog)) == 2)
     begins, ends = said(caplog)
@@ -96,7 +96,7 @@ async def test_a_batch_is_named_by_the_first_of_its_messages(
     async def blocks(orders: list[Order]) -> None:
         hold_up(reports)
 
-    async with App(blocks, watchdog=THRESHOLD).running() as app:
+    async with App(blocks, broker="memory://", watchdog=THRESHOLD).running() as app:
         for number in range(7):
             await app.publish("orders", Order(number), message_id=f"m{number}")
         await eventually(lambda: len(said(caplog)) == 2)
@@ -165,7 +165,7 @@ async def test_handlers_that_wait_block_nothing(caplog: pytest.LogCaptureFixture
         return all(pump.counters.acked == 1 for pump in pumps_of(app))
 
     turns = [time.monotonic()]
-    async with App(waits, waits_in_a_thread, watchdog=THRESHOLD).running() as app:
+    async with App(waits, waits_in_a_thread, broker="memory://", watchdog=THRESHOLD).running() as app:
         for name in ("orders", "threads"):
             await app.publish(name, Order(1))
         await eventually(have_ended)

@@ -114,7 +114,7 @@ async def test_the_earlier_of_both_deadlines_counts_and_a_batch_keeps_the_rest()
 @pytest.mark.parametrize("options", [{"commit": SharedCommit()}, {}, {"batch": Batch(10)}])
 async def test_transactions_leave_expired_messages_out(tmp_path, options):
     seen = []
-    app = App(service(seen, transactional=True, **options), broker=f"sqlite:///{tmp_path}/queues.db")
+    app = App(service(seen, transactional=True, **options), name="default", broker=f"sqlite:///{tmp_path}/queues.db")
     await app.pause("many" if "batch" in options else "one")
     async with app.running():
         for number in range(12):

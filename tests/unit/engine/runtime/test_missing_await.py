@@ -95,7 +95,7 @@ HANDLER, MIDDLEWARE = "the coroutine of send() without awaiting", "called call_n
 async def test_the_message_fails(handler, options, text, caplog, tmp_path):
     broker = f"sqlite:///{tmp_path}/queue.db" if "transactional" in options else "memory://"
     marked = subscriber("orders", attempts=1, **options)(partial(handler))  # The function itself stays unmarked.
-    async with App(marked, broker=broker).running() as app:
+    async with App(marked, name="default", broker=broker).running() as app:
         await app.publish("orders", 1)
         await eventually(lambda: (counters := pumps_of(app)[0].counters).dead or counters.acked)
         assert pumps_of(app)[0].counters.acked == 0

@@ -123,10 +123,10 @@ async def test_the_state_follows_the_retries_in_the_broker(tmp_path, monkeypatch
         return [one.labels["state"] for one in app.metrics() if one.name == "streamfw_subscriber_state"]
 
     url = f"sqlite:///{tmp_path}/shop.db"
-    async with App(fails, broker=url).running() as app:
+    async with App(fails, name="default", broker=url).running() as app:
         await app.publish("jobs", 1, key="k")
         await eventually(lambda: state(app) == ["held"])
-    async with App(fails, broker=url).running() as app:
+    async with App(fails, name="default", broker=url).running() as app:
         await eventually(lambda: state(app) == ["held"])
         assert "KeyError: 'tea'" in reason(app, "held")
         await app.connection().withdraw("jobs", "default")
@@ -144,7 +144,7 @@ async def test_a_retry_that_is_newer_than_the_brokers_list_is_still_named(tmp_pa
     async def handle(number: int):
         raise KeyError("tea")
 
-    async with App(handle, broker=f"sqlite:///{tmp_path}/shop.db", drain_timeout=0).running() as app:
+    async with App(handle, name="default", broker=f"sqlite:///{tmp_path}/shop.db", drain_timeout=0).running() as app:
         (pump,) = pumps_of(app)
         connection = app.connection()
         settle, retries = type(pump.source).settle, type(connection).retries

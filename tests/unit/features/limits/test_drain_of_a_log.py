@@ -29,7 +29,9 @@ async def drain_with_a_gap(limit, before_drain=lambda: None):
         handled.append(message.message_id)
 
     brokers = {"default": PositionalBroker(partitions=1), "db": "memory://"}
-    async with App(work, brokers=brokers, store="db", drain_timeout=DRAIN_TIMEOUT, watchdog=None).running() as app:
+    async with App(
+        work, name="default", brokers=brokers, store="db", drain_timeout=DRAIN_TIMEOUT, watchdog=None
+    ).running() as app:
         for message_id, key in [("slow", "a"), ("gap", "a"), ("quick", "b")]:
             await app.publish("jobs", 1, message_id=message_id, key=key)
         await asyncio.sleep(HANDLER_SECONDS / 2)

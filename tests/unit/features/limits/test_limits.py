@@ -199,7 +199,7 @@ def test_which_broker_can_keep_it(url: str, limit: Limit, refused: bool) -> None
     @subscriber("jobs", limit=limit)
     async def work(number: int) -> None: ...
 
-    app = App(work, broker=url)
+    app = App(work, name="default", broker=url)
     if not refused:
         app.build()
         return
@@ -228,7 +228,7 @@ async def test_a_used_rate_outlasts_a_flood_of_other_keys(each_process: bool) ->
     async def work(message: Message) -> None:
         begun[message.key] += 1
 
-    async with App(work).running() as app:
+    async with App(work, broker="memory://").running() as app:
         await _send(app, 1, "first", *map(str, range(1100)))
         await eventually(lambda: len(begun) == 1101)
         await _send(app, 1, "first", "last")

@@ -103,7 +103,7 @@ def test_without_a_database_the_build_warns() -> None:
     @subscriber("b", limit=one)
     async def work(number: int) -> None: ...
 
-    (warning,) = App(work, broker="kafka://127.0.0.1:1").build().warnings
+    (warning,) = App(work, name="default", broker="kafka://127.0.0.1:1").build().warnings
     assert "only within each process" in warning
 
 

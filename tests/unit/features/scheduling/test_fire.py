@@ -38,7 +38,9 @@ async def test_a_firing_keeps_the_limit_and_the_regular_times():
 
 async def test_one_of_many_processes_fires_what_must_not_overlap(tmp_path):
     def app() -> App:
-        return App(report, brokers={"default": "memory://", "db": f"sqlite:///{tmp_path}/store.db"}, store="db")
+        return App(
+            report, name="default", brokers={"default": "memory://", "db": f"sqlite:///{tmp_path}/store.db"}, store="db"
+        )
 
     worker, others = app(), [app() for _ in range(5)]
     others[0].settings.only = []
@@ -53,7 +55,7 @@ async def test_one_of_many_processes_fires_what_must_not_overlap(tmp_path):
 
 
 def test_blocking_code_and_the_command_fire_without_running_the_app(tmp_path, monkeypatch):
-    app = App(report, broker=f"sqlite:///{tmp_path}/queues.db")
+    app = App(report, name="default", broker=f"sqlite:///{tmp_path}/queues.db")
     monkeypatch.setattr(sys.modules[__name__], "app", app, raising=False)
     assert ".nightly@" in SyncApp(app).fire(report)
     assert not app.snapshot().subscribers[0].running
@@ -64,6 +66,8 @@ def test_blocking_code_and_the_command_fire_without_running_the_app(tmp_path, mo
     @every(hours=1)
     async def clean() -> None: ...
 
-    monkeypatch.setattr(sys.modules[__name__], "app", App(clean, broker=f"sqlite:///{tmp_path}/queues.db"))
+    monkeypatch.setattr(
+        sys.modules[__name__], "app", App(clean, name="default", broker=f"sqlite:///{tmp_path}/queues.db")
+    )
     fired = CliRunner().invoke(make_program(), ["fire", "clean", "--app", f"{__name__}:app"])
     assert (fired.exit_code, ".clean@" in fired.output) == (0, True)

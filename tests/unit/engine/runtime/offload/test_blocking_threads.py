@@ -89,7 +89,7 @@ async def test_it_takes_what_any_handler_takes_and_runs_in_a_thread() -> None:
     def receive(order: Order) -> None:
         receipts.append(order.id)
 
-    async with App(handle, receive, lifespan=lifespan).running() as app:
+    async with App(handle, receive, broker="memory://", lifespan=lifespan).running() as app:
         await app.publish("orders", Order(1), key="k", headers={"tenant": "acme"})
         await eventually(lambda: receipts)
     ((*arguments, thread),) = seen
@@ -119,7 +119,7 @@ async def test_outcomes_returned_and_raised() -> None:
                 raise StopIteration
         return Ack()
 
-    async with App(handle).running() as app:
+    async with App(handle, broker="memory://").running() as app:
         for number in range(7):
             await app.publish("orders", Order(number))
         await eventually(lambda: pumps_of(app)[0].counters.settled == 10)
@@ -137,7 +137,7 @@ async def test_a_batch_and_its_partial_failure() -> None:
         sizes.append(len(orders))
         raise PartialFailure({1: ValueError("the second")})
 
-    async with App(handle).running() as app:
+    async with App(handle, broker="memory://").running() as app:
         for number in range(3):
             await app.publish("orders", Order(number))
         await eventually(lambda: pumps_of(app)[0].counters.settled == 3)
@@ -201,7 +201,7 @@ async def test_middleware_is_around_it_and_gives_it_its_context() -> None:
         seen.append(tenant.get())
         tenant.set("set in the thread")
 
-    async with App(handle, middleware=[around]).running() as app:
+    async with App(handle, broker="memory://", middleware=[around]).running() as app:
         for number in range(3):
             await app.publish("orders", Order(number), message_id=f"m{number}")
         await eventually(lambda: len(seen) == 6)
@@ -216,7 +216,7 @@ async def test_a_function_that_returned_a_coroutine_has_failed() -> None:
     def handle(order: Order) -> Any:
         return inner()
 
-    async with App(handle).running() as app:
+    async with App(handle, broker="memory://").running() as app:
         await app.publish("orders", Order(1))
         await eventually(lambda: pumps_of(app)[0].counters.dead == 1)
         (reason,) = await letters(app, "orders.dead")
@@ -235,7 +235,7 @@ async def test_eight_workers_run_at_the_same_time() -> None:
         together.wait()  # passes only where eight are here
         done.append(order.id)
 
-    async with App(handle).running() as app:
+    async with App(handle, broker="memory://").running() as app:
         for number in range(32):
             await app.publish("orders", Order(number))
         await eventually(lambda: len(done) == 32, PATIENCE)
@@ -264,7 +264,7 @@ async def test_the_app_has_so_many_threads_and_no_more() -> None:
     def other(order: Order) -> None:
         count(order)
 
-    async with App(one, other, threads=3).running() as app:
+    async with App(one, other, broker="memory://", threads=3).running() as app:
         for number in range(12):
             await app.publish("a" if number % 2 else "b", Order(number))
         await eventually(lambda: done[0] == 12, PATIENCE)
@@ -292,7 +292,7 @@ async def test_it_publishes_and_asks_by_a_publisher_that_blocks() -> None:
         seen.append(("received", order.id, message.message_id, message.key))
         return Order(order.id * 2)
 
-    async with App(handle, receive).running() as app:
+    async with App(handle, receive, broker="memory://").running() as app:
         await app.publish("orders", Order(1))
         await eventually(lambda: any(one[0] == "answered" for one in seen), PATIENCE)
     assert ("answered", [Order(14)]) in seen
@@ -307,7 +307,7 @@ async def test_a_publisher_that_blocks_does_so_nowhere_else() -> None:
     def handle(order: Order, out: Annotated[SyncPublisher[Order], "out"]) -> None:
         kept.append(out)
 
-    async with App(handle).running() as app:
+    async with App(handle, broker="memory://").running() as app:
         await app.publish("orders", Order(1))
         await eventually(lambda: kept)
         with pytest.raises(RuntimeError, match="would block the event loop"):
@@ -327,7 +327,7 @@ async def test_a_timeout_counts_when_the_thread_has_ended(caplog: pytest.LogCapt
         runs.set()
         assert go.wait(PATIENCE)  # and returns well: too late
 
-    async with App(handle).running() as app:
+    async with App(handle, broker="memory://").running() as app:
         await app.publish("orders", Order(1), message_id="m1")
         await eventually(lambda: "message m1 was cancelled" in caplog.text)
         assert runs.is_set()
@@ -356,7 +356,7 @@ async def test_waiting_for_a_thread_is_not_the_handlers_time() -> None:
     async def clock(order: Order) -> None:
         await asyncio.sleep(PATIENCE)
 
-    async with App(slow, handle, clock, threads=1).running() as app:
+    async with App(slow, handle, clock, broker="memory://", threads=1).running() as app:
         await app.publish("slow", Order(1))
         await eventually(first.is_set)
         await app.publish("quick", Order(1))
