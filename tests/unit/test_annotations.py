@@ -79,7 +79,7 @@ app = App(orders)
 """,
     "password": """
 def password() -> Awaitable[str]: ...
-app = App(ship, broker=RedisBroker("redis://127.0.0.1:1", password=password))
+app = App(ship, name="shop", broker=RedisBroker("redis://127.0.0.1:1", password=password))
 """,
     "recursive alias": """
 from typing import Union

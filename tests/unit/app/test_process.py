@@ -116,7 +116,7 @@ async def test_a_signal_drains(tmp_path: Path, uvloop: str, number: signal.Signa
         await asyncio.sleep(0.3)
         say("handled")
 
-    App(ship, lifespan=publishing).run()
+    App(ship, broker="memory://", lifespan=publishing).run()
     """
     async with program(tmp_path, source, STREAMFW_UVLOOP=uvloop) as running:
         await running.until("begun")
@@ -139,7 +139,7 @@ async def test_the_drain_has_a_deadline(tmp_path: Path) -> None:
         finally:
             say("cancelled")
 
-    App(ship, lifespan=publishing, drain_timeout=0.1).run()
+    App(ship, broker="memory://", lifespan=publishing, drain_timeout=0.1).run()
     """
     async with program(tmp_path, source) as running:
         await running.until("begun")
@@ -159,7 +159,7 @@ async def test_a_second_signal_ends_at_once(tmp_path: Path, uvloop: str) -> None
 
     import logging
     logging.basicConfig(stream=sys.stdout, level=logging.INFO)
-    App(ship, lifespan=publishing).run()
+    App(ship, broker="memory://", lifespan=publishing).run()
     """
     async with program(tmp_path, source, STREAMFW_UVLOOP=uvloop, PYTHONUNBUFFERED="1") as running:
         await running.until("printed")
@@ -218,7 +218,7 @@ FAILURES = {
         async def ship(order: int, state: Annotated[dict, State]) -> None: ...
         async def lifespan():
             yield "text"
-        App(ship, lifespan=lifespan).run()
+        App(ship, broker="memory://", lifespan=lifespan).run()
         """,
         "the lifespan yielded no <class 'dict'>",
     ),
@@ -230,7 +230,7 @@ FAILURES = {
         MemorySource.fetch = fails
         @subscriber("orders")
         async def ship(order: int) -> None: ...
-        App(ship).run()
+        App(ship, broker="memory://").run()
         """,
         "the table was dropped",
     ),
@@ -271,7 +271,7 @@ async def test_an_interrupt_in_a_handler_ends_the_process_as_one(tmp_path: Path)
     async def ship(order: int) -> None:
         raise KeyboardInterrupt
 
-    App(ship, lifespan=publishing).run()
+    App(ship, broker="memory://", lifespan=publishing).run()
     """
     async with program(tmp_path, source) as running:
         code, out, _ = await running.end()
@@ -286,7 +286,7 @@ async def test_a_handler_that_exits_ends_the_process_with_its_code(tmp_path: Pat
     async def ship(order: int) -> None:
         sys.exit(3)
 
-    App(ship, lifespan=publishing).run()
+    App(ship, broker="memory://", lifespan=publishing).run()
     """
     async with program(tmp_path, source) as running:
         code, out, errors = await running.end()

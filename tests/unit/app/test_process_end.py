@@ -112,7 +112,7 @@ async def test_signal_handlers_of_the_application_hold(tmp_path: Path, uvloop: s
         await app.publish("orders", 1)
         yield
 
-    App(ship, lifespan=lifespan).run()
+    App(ship, broker="memory://", lifespan=lifespan).run()
     """
     async with program(tmp_path, source, STREAMFW_UVLOOP=uvloop) as running:
         await running.until("begun")
@@ -142,7 +142,7 @@ async def test_a_signal_reaches_a_blocked_loop_although_the_lifespan_has_added_a
         await app.publish("orders", 1)
         yield
 
-    App(ship, lifespan=lifespan, drain_timeout=0.1).run()
+    App(ship, broker="memory://", lifespan=lifespan, drain_timeout=0.1).run()
     """
     async with program(tmp_path, source, STREAMFW_UVLOOP="0", STREAMFW_WATCHDOG="0") as running:
         await running.until("begun")
@@ -169,7 +169,7 @@ async def test_a_hangup_is_no_second_signal(tmp_path: Path) -> None:
         await app.publish("orders", 1)
         yield
 
-    App(ship, lifespan=lifespan).run()
+    App(ship, broker="memory://", lifespan=lifespan).run()
     """
     async with program(tmp_path, source) as running:
         await running.until("begun")
@@ -200,7 +200,7 @@ def ship(order: int) -> None:
     say("handled")
 
 if __name__ == "__main__":
-    App(ship, lifespan=publishing).run()
+    App(ship, broker="memory://", lifespan=publishing).run()
 """
 
 

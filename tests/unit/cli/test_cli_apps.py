@@ -376,8 +376,8 @@ async def web():
     await app.cancel("reminders", unique_key="a")
 
 brokers = {"default": "postgres://localhost/x"}
-app = App(mail, bill, brokers=brokers)
-stored = App(mail, bill, pay, tick, brokers=brokers | {"db": "postgres://localhost/x"}, store="db")
+app = App(mail, bill, name="default", brokers=brokers)
+stored = App(mail, bill, pay, tick, name="default", brokers=brokers | {"db": "postgres://localhost/x"}, store="db")
 """
 
 
@@ -428,9 +428,9 @@ async def poll(number: int) -> None:
     await app.publish_unique("mails", number, "a")
     await app.publish_unique("mails", number, "b", delay=5)
 
-app = App(poll, brokers={"default": "postgres://localhost/x", "db": "postgres://localhost/x"}, store="db")
-moved = App(poll, brokers={"default": "kafka://there", "db": "postgres://localhost/x"}, store="db")
-alone = App(poll, broker="postgres://localhost/x")
+app = App(poll, name="default", brokers={"default": "postgres://localhost/x", "db": "postgres://localhost/x"}, store="db")
+moved = App(poll, name="default", brokers={"default": "kafka://there", "db": "postgres://localhost/x"}, store="db")
+alone = App(poll, name="default", broker="postgres://localhost/x")
 """
 
 

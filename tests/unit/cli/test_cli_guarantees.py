@@ -12,7 +12,7 @@ APP = """
 from streamfw import *
 from streamfw_sqlite import QueueTable
 
-app = App(broker="sqlite:///shop.db")
+app = App(name="default", broker="sqlite:///shop.db")
 LEASED = dict(id="id", leased_until="until")
 
 @app.subscriber({})
@@ -59,7 +59,7 @@ def test_options_have_their_sentences(module, declaration, texts):
 ON_KAFKA = """
 from streamfw import App
 
-app = App(brokers=dict(default="kafka://127.0.0.1:1", db="sqlite:///shop.db"), store={store!r})
+app = App(name="default", brokers=dict(default="kafka://127.0.0.1:1", db="sqlite:///shop.db"), store={store!r})
 
 @app.subscriber("orders", transactional={transactional!r})
 async def handle(row: dict) -> None: ...
