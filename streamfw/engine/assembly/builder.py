@@ -93,6 +93,11 @@ class AppBuilder:
         for publisher in publishers:
             publisher_builder.add_from_app(publisher)
         publisher_builder.bind_all()
+        # The publishers of a handler that runs only in other processes are not known here.
+        if selection.running_here(services.declared, always=()) == list(services.declared):
+            published = {publisher.name for publisher in publisher_builder.publishers}
+            for refusal in services.jobs.refusals(services.declared, published):
+                findings.refuse("Jobs", refusal)
         _record_routes(services, subscribers, findings)
 
         self._tables_in_doubt = services.tables.in_doubt
