@@ -28,6 +28,7 @@ from streamfw.contracts.broker import (
     UnitOfWork,
     Waiting,
 )
+from streamfw.contracts.preflight import Preflight
 from streamfw.deprecated.imports import keep_names
 
 __all__ = [
@@ -43,6 +44,7 @@ __all__ = [
     "NamesQueue",
     "Order",
     "Position",
+    "Preflight",
     "PumpControl",
     "QueueStatus",
     "Route",

@@ -29,6 +29,7 @@ import msgspec
 from streamfw.vocabulary.middleware import Middleware, PublishMiddleware
 
 from .broker import Broker, Capabilities, Connection, Health, Subscription
+from .contracts.optional import Contract
 from .errors import PublishError
 from .message import Message, Outgoing
 from .outcome import Outcome
@@ -102,6 +103,10 @@ class Component:
 
         After a transient `BrokerError`, `close` and then `begin` are called again, after a delay.
         """
+
+    def _stored_features(self) -> Iterable[tuple[str, type[Contract]]]:
+        """Return each broker's name with a contract whose tables `begin` requires there; see `Preflight`."""
+        return ()
 
     async def run(self) -> None:
         """Work beside the subscribers. If this method raises an error, the app ends."""

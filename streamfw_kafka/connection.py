@@ -28,6 +28,7 @@ from streamfw.contracts.administration import (
     RetryingMessage,
 )
 from streamfw.contracts.broadcasts import is_broadcast
+from streamfw.contracts.preflight import Preflight
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, PublishError
 from streamfw.features.shared.options import Shared
@@ -60,7 +61,7 @@ from .topic import topic_of
 CLOSE_TIMEOUT_SECONDS = 5.0  # time for pending publishes to finish
 
 
-class KafkaConnection(Administration, Details, Retrying, Discarding, SharedTopics, Connection):
+class KafkaConnection(Administration, Details, Retrying, Discarding, Preflight, SharedTopics, Connection):
     """Created by `KafkaBroker.connect`. Has one producer, one client for administration, and one consumer per
     source."""
 
@@ -76,6 +77,33 @@ class KafkaConnection(Administration, Details, Retrying, Discarding, SharedTopic
         CONNECTING.require()  # raises if aiokafka lacks a private name that this package uses
         await self.cluster.topic_names()
 
+    async def begin_read_only(self) -> None:
+        """See `Preflight.begin_read_only`."""
+        await self.begin()
+
+    async def expect(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
+        """See `Connection.expect`."""
+        return await self.check_server(subscriptions)
+
+    async def check_subscription(self, subscription: Subscription) -> None:
+        """See `Preflight.check_subscription`. It does not join the group, which would pause the members."""
+        self._require_supported(subscription)
+        if is_broadcast(subscription.name):
+            await self.cluster.check_topics([subscription.name], repr(subscription))
+        elif isinstance(subscription.source, Shared):
+            topics = [subscription.name, *filter(None, [subscription.dead_letter])]
+            await self.cluster.check_topics(topics, repr(subscription))
+        else:
+            await GroupJoiner(subscription, self.settings, self.cluster, self.publisher.publish).check_topics()
+
+    def _require_supported(self, subscription: Subscription) -> None:
+        self.check_open()
+        if mistakes := list(subscription_mistakes(subscription)):
+            raise BrokerRefused(f"{subscription!r}: {'; '.join(mistakes)}")
+        CONSUMING.require()  # as `CONNECTING` in `begin`, for other private names
+        if subscription.transactional:
+            TRANSACTIONS.require()
+
     def check_open(self) -> None:
         """Raise `BrokerClosed` after `close`."""
         if self.closed:
@@ -83,12 +111,7 @@ class KafkaConnection(Administration, Details, Retrying, Discarding, SharedTopic
 
     async def open(self, subscription: Subscription) -> Source:
         """Open the source of a subscription. Raises `BrokerRefused` if Kafka cannot serve the subscription."""
-        self.check_open()
-        if mistakes := list(subscription_mistakes(subscription)):
-            raise BrokerRefused(f"{subscription!r}: {'; '.join(mistakes)}")
-        CONSUMING.require()  # as `CONNECTING` in `begin`, for other private names
-        if subscription.transactional:
-            TRANSACTIONS.require()
+        self._require_supported(subscription)
         if isinstance(subscription.source, Shared):
             return await self.open_shared(subscription)
         source = self._create_source(subscription)

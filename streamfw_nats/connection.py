@@ -15,7 +15,7 @@ from contextlib import aclosing
 from typing import Final
 
 from streamfw.administration import Administration, DeadLetters, Discarding, Portion, Removal, Retrying, RetryingMessage
-from streamfw.broker import REPLY_PREFIX, Connection, Health, QueueStatus, Source, Subscription
+from streamfw.broker import REPLY_PREFIX, Connection, Health, Preflight, QueueStatus, Source, Subscription
 from streamfw.brokerkit import (
     BrokerError,
     BrokerRefused,
@@ -48,7 +48,11 @@ _OLD_CLUSTER_WARNING: Final = (
 )
 
 
-class NatsConnection(Administration, Retrying, Discarding, Connection):
+def _has_stream(subscription: Subscription) -> bool:
+    return not subscription.elsewhere and not subscription.name.startswith(INBOX_PREFIXES)
+
+
+class NatsConnection(Administration, Retrying, Discarding, Preflight, Connection):
     """The `Connection` of NATS. It passes the work on to `NatsPublisher`, `Topology`, the sources and `admin`."""
 
     def __init__(self, settings: Settings) -> None:
@@ -72,6 +76,10 @@ class NatsConnection(Administration, Retrying, Discarding, Connection):
             raise BrokerRefused(
                 f"{self._client.server} has no JetStream: {ENABLE_JETSTREAM}; on a leaf node, set domain="
             ) from None
+
+    async def begin_read_only(self) -> None:
+        """See `Preflight.begin_read_only`."""
+        await self.begin()
 
     async def close(self) -> None:
         """See `Connection.close`."""
@@ -109,20 +117,29 @@ class NatsConnection(Administration, Retrying, Discarding, Connection):
         The first groups of a subject are created together, so that each of them gets the messages that the stream
         already has.
         """
-        with_streams = [
-            subscription
-            for subscription in subscriptions
-            if not subscription.elsewhere and not subscription.name.startswith(INBOX_PREFIXES)
-        ]
-        warnings: list[str] = []
-        if with_streams and self._client.settings.replicas > 1 and (await self._client.wire()).version < (2, 10):
-            warnings.append(_OLD_CLUSTER_WARNING)
+        warnings = [*await self.check_server(subscriptions)]
+        with_streams = list(filter(_has_stream, subscriptions))
         for subscription in with_streams:
             self._check_subscription(subscription)
             warnings += await self._topology.warnings(
                 subscription, *await self._topology.ensure_group(subscription, with_streams)
             )
         return list(dict.fromkeys(warnings))
+
+    async def check_server(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
+        """See `Preflight.check_server`."""
+        if not any(map(_has_stream, subscriptions)):
+            return ()
+        await self._topology.must_create_bucket()  # raises if it must, and cannot
+        if self._client.settings.replicas > 1 and (await self._client.wire()).version < (2, 10):
+            return [_OLD_CLUSTER_WARNING]
+        return ()
+
+    async def check_subscription(self, subscription: Subscription) -> None:
+        """See `Preflight.check_subscription`."""
+        self._check_subscription(subscription)
+        if _has_stream(subscription):
+            await self._topology.check_group(subscription)
 
     async def create_group(self, subscription: Subscription, among: Sequence[Subscription]) -> str | None:
         """See `Connection.create_group`.

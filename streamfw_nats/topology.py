@@ -194,17 +194,9 @@ class Topology:
 
     async def require_bucket(self, subscriptions: Sequence[Subscription] = (), timeout: float | None = None) -> None:
         """Create the key-value bucket if it is missing. It has the settings of ``nats kv add``."""
-        bucket = self._settings.bucket
-        if not bucket or await self._jetstream.stream(f"KV_{bucket}", timeout) is not None:
+        if not await self.must_create_bucket(timeout):
             return
-        if not self._may_create:
-            raise BrokerRefused(
-                f"{self._server} has no bucket {bucket!r}, {_PASSIVE_ADVICE}, or set bucket='' to do without"
-            )
-        if (covering_stream := await self.find_stream(f"$KV.{bucket}.lock")) not in (None, f"KV_{bucket}"):
-            raise BrokerRefused(
-                f"the stream {covering_stream!r} covers the keys of the bucket {bucket!r}: narrow its subjects"
-            )
+        bucket = self._settings.bucket
         config: dict[str, object] = {
             "name": f"KV_{bucket}", "subjects": [f"$KV.{bucket}.>"], "max_msgs_per_subject": 1, "discard": "new",
             "storage": "file", "allow_rollup_hdrs": True, "deny_delete": True,
@@ -214,6 +206,21 @@ class Topology:
                 await self._create_with_limit(config, await self._replicas_for(subscriptions), _MAX_BUCKET_BYTES)
         except Full as error:
             raise Full(f"{error}; to consume without a bucket, set bucket=''") from None
+
+    async def must_create_bucket(self, timeout: float | None = None) -> bool:
+        """Return whether the bucket is missing. Raises `BrokerRefused` if it is, and cannot be created."""
+        bucket = self._settings.bucket
+        if not bucket or await self._jetstream.stream(f"KV_{bucket}", timeout) is not None:
+            return False
+        if not self._may_create:
+            raise BrokerRefused(
+                f"{self._server} has no bucket {bucket!r}, {_PASSIVE_ADVICE}, or set bucket='' to do without"
+            )
+        if (covering_stream := await self.find_stream(f"$KV.{bucket}.lock")) not in (None, f"KV_{bucket}"):
+            raise BrokerRefused(
+                f"the stream {covering_stream!r} covers the keys of the bucket {bucket!r}: narrow its subjects"
+            )
+        return True
 
     # -- groups
 
@@ -265,10 +272,8 @@ class Topology:
         for attempt in range(_MAX_TRIES):
             if is_plain:
                 await self.ensure_stream(name)
-            group = await self.locate_group(subscription)
-            info = await self._jetstream.consumer(group.stream, group.durable) if group else None
+            group, info = await self.check_group(subscription)
             if group is not None and info is not None:
-                await self._check_consumer(subscription, group, info)
                 placeholder = placeholder_of(group.stream, name)
                 # A remaining placeholder means that a process has not finished creating the first groups.
                 if is_plain and self._may_create and await self._jetstream.consumer(group.stream, placeholder):
@@ -276,16 +281,27 @@ class Topology:
                 if subscription.dead_letter is not None and self._may_create:
                     await self._retain_dead_letters(subscription.dead_letter)
                 return group, info
-            if not is_plain:
-                raise BrokerRefused(f"{group} does not exist at {self._server}: create it, or correct the NatsConsumer")
-            if not self._may_create:
-                raise BrokerRefused(
-                    f"{self._server} has no group {subscription.group!r} of {name!r}, {_PASSIVE_ADVICE}"
-                )
             await asyncio.sleep(backoff(attempt - 1) if attempt else 0)
             if group is not None:
                 await self._create_groups(group.stream, subscription, among)
         raise BrokerUnavailable(f"{self._server}: the consumer of the group {subscription.group!r} does not appear")
+
+    async def check_group(self, subscription: Subscription) -> tuple[ConsumerGroup | None, ConsumerInfo | None]:
+        """Return a group and its consumer, as far as they exist. Only reads.
+
+        Raises `BrokerRefused` if the consumer cannot be used, or is missing and must not be created.
+        """
+        group = await self.locate_group(subscription)
+        info = await self._jetstream.consumer(group.stream, group.durable) if group else None
+        if group is not None and info is not None:
+            await self._check_consumer(subscription, group, info)
+        elif subscription.source is not None:
+            raise BrokerRefused(f"{group} does not exist at {self._server}: create it, or correct the NatsConsumer")
+        elif not self._may_create:
+            raise BrokerRefused(
+                f"{self._server} has no group {subscription.group!r} of {subscription.name!r}, {_PASSIVE_ADVICE}"
+            )
+        return group, info
 
     async def _create_groups(self, stream: str, subscription: Subscription, among: Sequence[Subscription]) -> None:
         """Create the consumer of a group, and those of `among` if they are the first. Then delete the placeholder.

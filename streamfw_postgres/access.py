@@ -8,7 +8,7 @@ settlements, for slow work, and for the renewal of leases. Slow work can then de
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from streamfw.contracts.store.few_connections import Purpose
@@ -37,6 +37,7 @@ class DatabaseAccess:
     - `publishing` is the connection that publishes, and `admin_connection` is the one for commands and other slow work.
     - `purpose` says what an app without handlers, which uses few sessions, needs the broker for. In other apps it is
       None.
+    - `read_only_check`: set in a connection that must not migrate. `require_tables` then only calls it.
     """
 
     def __init__(
@@ -55,6 +56,7 @@ class DatabaseAccess:
         self.publishing = DedicatedConnection("publishing", database.connect, timeout)
         self.admin_connection = self.new_shared("administration", ADMIN_TIMEOUT_SECONDS)
         self.purpose: Purpose | None = None
+        self.read_only_check: Callable[[str], Awaitable[None]] | None = None  # takes the name of a series
         self._dedicated_connections = [self.publishing]  # the connections that `close` must close
         self._checked_series: set[str] = set()  # names of the migration series whose tables are up to date
         self._check_lock = asyncio.Lock()  # one check at a time, because each migration opens a further session
@@ -113,6 +115,9 @@ class DatabaseAccess:
         """
         self.check_open()
         if series.name in self._checked_series:
+            return
+        if self.read_only_check is not None:
+            await self.read_only_check(series.name)
             return
         async with self._check_lock:
             if series.name not in self._checked_series:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterator, Mapping
+from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote
 
@@ -196,3 +197,16 @@ def _mistakes(parameters: Mapping[str, str]) -> Iterator[str]:
             )
         elif name in KEEPALIVE_OPTIONS and not re.fullmatch("[0-9]{1,9}", value):
             yield f"{shown}: a whole number is needed"
+
+
+def missing_embedded_directory(dsn: str) -> str | None:
+    """Return the directory of an embedded database that connecting would create."""
+    scheme, _, path = dsn.partition("?")[0].partition("://")
+    if scheme != EMBEDDED:
+        return None
+    directory = Path(path).expanduser().resolve()
+    try:
+        (directory / "data" / "PG_VERSION").stat()
+    except OSError as error:  # connecting explains any other error
+        return str(directory) if isinstance(error, FileNotFoundError) else None
+    return None

@@ -19,6 +19,8 @@ from typing import Any, Final
 
 from streamfw.broker import REPLY_PREFIX, Connection, DeadLetters, Health, QueueStatus, Source, Subscription
 from streamfw.contracts.administration import Administration, Discarding, Portion, Removal, Retrying, RetryingMessage
+from streamfw.contracts.broadcasts import is_broadcast
+from streamfw.contracts.preflight import Preflight
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, PublishError
 from streamfw.message import Message, Outgoing
@@ -35,7 +37,7 @@ from streamfw_rabbit.discarding import QueueRemoval
 from streamfw_rabbit.errors import ChannelGone
 from streamfw_rabbit.publish.publisher import RabbitPublisher
 from streamfw_rabbit.stream.source import StreamSource
-from streamfw_rabbit.stream.stream import Stream, has_attempt_log, stream_mistakes
+from streamfw_rabbit.stream.stream import Stream, has_attempt_log, stream_mistakes, stream_plan
 from streamfw_rabbit.topology import declarations as topology
 from streamfw_rabbit.topology.exchange import Exchange
 from streamfw_rabbit.topology.name_clashes import subscriber_warning
@@ -51,7 +53,7 @@ _CONNECT_POLL_SECONDS: Final = 0.01  # between two checks whether the first atte
 _HEALTH_TIMEOUT_SECONDS: Final = 5.0  # for the server's reply to a health check
 
 
-class RabbitConnection(Administration, Retrying, Discarding, Connection):
+class RabbitConnection(Administration, Retrying, Discarding, Preflight, Connection):
     """The connection of one `RabbitBroker`, created by `RabbitBroker.connect`.
 
     It has two AMQP connections, `consuming` and `publishing`. A resource alarm of the server blocks a connection that
@@ -83,6 +85,32 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
         connection = self.consuming.current
         if connection is not None:
             require_version(connection.server_version, OLDEST_SUPPORTED, "streamfw")
+
+    async def begin_read_only(self) -> None:
+        """See `Preflight.begin_read_only`."""
+        await self.begin()
+
+    async def check_server(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
+        """See `Preflight.check_server`. Checks the exchanges of publishers."""
+        for exchange in self._exchanges:
+            server_version = (await self.consuming.connected(self.settings.connect_timeout)).server_version
+            await topology.check_exchange(
+                self.consuming, exchange, self.settings.declare, "a Publisher", server_version
+            )
+        return ()
+
+    async def check_subscription(self, subscription: Subscription) -> None:
+        """See `Preflight.check_subscription`. It starts no consumer, because a consumer would get messages."""
+        server_version = (await self.consuming.connected(self.settings.connect_timeout)).server_version
+        source = subscription.source
+        if is_broadcast(subscription.name):
+            exchange = Exchange(subscription.name, "fanout")
+            mode: Declare = "declare" if self.settings.declare == "declare" else "passive"
+            await topology.check_exchange(self.consuming, exchange, mode, repr(subscription), server_version)
+        elif isinstance(source, Stream):
+            await topology.check_plan(self.consuming, stream_plan(subscription, source, self.settings), server_version)
+        else:
+            await topology.check_plan(self.consuming, topology.plan_of(subscription, self.settings), server_version)
 
     def _check_open(self) -> None:
         if self.closed:
@@ -130,6 +158,7 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
         and a queue.
         """
         self._check_open()
+        server_warnings = await self.check_server(subscriptions)
         for exchange in self._exchanges:
             server_version = (await self.consuming.connected(self.settings.connect_timeout)).server_version
             await topology.declare_exchange(
@@ -144,7 +173,7 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
             if not subscription_mistakes(subscription, self.settings)
         ]
         warnings = [await subscriber_warning(self.consuming, plan) for plan in plans]
-        return [warning for warning in warnings if warning is not None]
+        return [*server_warnings, *filter(None, warnings)]
 
     async def open_broadcast(self, subscription: Subscription) -> Source:
         """See `Broadcasts.open_broadcast`."""

@@ -22,6 +22,8 @@ from streamfw.contracts.administration import (
     Retrying,
     RetryingMessage,
 )
+from streamfw.contracts.broadcasts import is_broadcast
+from streamfw.contracts.preflight import Preflight
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.errors import BrokerError, BrokerRefused, PublishError
 from streamfw.message import Message, Outgoing
@@ -31,6 +33,7 @@ from .admin import claimed_entries as claimed
 from .admin import queues, retries
 from .admin.dead_letters import RedisDeadLetters
 from .admin.discard_watch import watch_discards
+from .admin.name_kinds import check_name_kind
 from .admin.outside_streams import OutsideStreams
 from .admin.removal import GroupRemoval
 from .admin.server_checks import data_warnings, require_usable
@@ -57,7 +60,7 @@ def subscription_mistakes(subscription: Subscription) -> Iterable[str]:
         yield f"group {subscription.group!r} has lone surrogates"
 
 
-class RedisConnection(Administration, Retrying, Discarding, Connection):
+class RedisConnection(Administration, Retrying, Discarding, Preflight, Connection):
     """The `Connection` of Redis. `warnings` are about the URL, and `expect` returns them."""
 
     def __init__(self, settings: Settings, warnings: Sequence[str] = ()) -> None:
@@ -78,6 +81,10 @@ class RedisConnection(Administration, Retrying, Discarding, Connection):
         """See `Connection.begin`."""
         await require_usable(self._client)
 
+    async def begin_read_only(self) -> None:
+        """See `Preflight.begin_read_only`."""
+        await self.begin()
+
     async def close(self) -> None:
         """See `Connection.close`."""
         self.closed = True
@@ -91,13 +98,22 @@ class RedisConnection(Administration, Retrying, Discarding, Connection):
     async def expect(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
         """See `Connection.expect`. Create the groups of each new stream together, and return warnings.
 
-        Only a stream's first groups get its earlier messages, so they must not be created one by one. The warnings name
-        server settings that lose messages, unless the app only listens to channels.
+        Only a stream's first groups get its earlier messages, so they must not be created one by one.
         """
+        warnings = await self.check_server(subscriptions)
         await self._create_first_groups(subscriptions)
+        return warnings
+
+    async def check_server(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
+        """Return the server's settings that lose messages, unless the app only listens to channels."""
         if subscriptions and all(isinstance(subscription.source, Channel) for subscription in subscriptions):
             return self._warnings
         return [*self._warnings, *await data_warnings(self._client)]
+
+    async def check_subscription(self, subscription: Subscription) -> None:
+        """See `Preflight.check_subscription`."""
+        wants_channel = isinstance(subscription.source, Channel) or is_broadcast(subscription.name)
+        await check_name_kind(self._client, subscription.name, wants_channel=wants_channel)
 
     async def _create_first_groups(self, subscriptions: Sequence[Subscription]) -> None:
         """Create together the groups of each stream that has several subscriptions, unless it has groups already."""

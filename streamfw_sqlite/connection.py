@@ -87,6 +87,11 @@ class SqliteConnection(SqlStore, SqlWindows, SqlBroadcasts):
         if await self.database.read(missing_statements):
             await self.database.write(migrate)
 
+    async def begin_read_only(self) -> None:
+        """See `Preflight.begin_read_only`."""
+        self.database.only_read()
+        await self.database.read(missing_statements)
+
     async def layout_of(self, subscription: Subscription) -> OwnLayout:
         """Read and check the user's table that a subscription reads as a queue; see `SqlConnection.layout_of`."""
         decoder = self._decoders.get((subscription.name, subscription.group))

@@ -71,6 +71,7 @@ class ConnectionThread:
         self._connection: sqlite3.Connection | None = None
         self._data_version = 0  # it changes with each commit of another connection
         self._is_closed = False
+        self.is_read_only = False  # if set before the first call, the file is neither created nor converted to WAL mode
 
     def call(self, function: Callable[[], T], translate: bool = True) -> asyncio.Future[T]:
         """Queue a call, and return the future of its result. The call also runs if the future is cancelled.
@@ -150,10 +151,25 @@ class ConnectionThread:
     def connection(self) -> sqlite3.Connection:
         """The connection, opened on first use. Raises `BrokerRefused`; see `DatabaseFiles`."""
         self._files.check()
+        if self._connection is None and self.is_read_only:
+            self._connection = self._open_read_only()
         if self._connection is None:
             self._connection = self._open()
             self._files.record_inodes()
         return self._connection
+
+    def _open_read_only(self) -> sqlite3.Connection:
+        """Open the file as it is. An empty database in memory stands for a file that `_open` could create.
+
+        Not with ``mode=ro``, because such a connection leaves the files of the log behind.
+        """
+        path = self._settings.path
+        directory = os.path.dirname(os.path.realpath(path))
+        if not os.path.exists(path) and os.access(directory, os.W_OK):
+            path = ":memory:"
+        connection = sqlite3.connect(path, timeout=self._settings.busy_timeout, isolation_level=None)
+        connection.execute("pragma query_only = on")
+        return connection
 
     def _open(self) -> sqlite3.Connection:
         # The writer does not use SQLite's own waiting. It retries in `execute_when_free`.

@@ -46,6 +46,10 @@ class SqliteDatabase(Database):
         self._writer = ConnectionThread(settings, files, on_other_commit)
         self.write_lock = WriteLock(settings, self._writer)
 
+    def only_read(self) -> None:
+        """Let `read` leave the file as it is, or missing. Call it before any other method, and write nothing."""
+        self._reader.is_read_only = True
+
     async def read(self, work: Work[T]) -> T:
         """See `Database.read`."""
         return await self._reader.call(lambda: perform(work, self._reader.connection))

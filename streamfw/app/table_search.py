@@ -7,28 +7,53 @@ queries both servers here before it starts, and builds again with the result.
 
 from __future__ import annotations
 
-import logging
+import msgspec
 
+from streamfw.broker import Connection
 from streamfw.brokerkit.own_tables.routes import FindsTables
 from streamfw.engine.assembly.built_app import Built
+from streamfw.errors import BuildError
 
-logger = logging.getLogger("streamfw")
+
+class FoundTables(msgspec.Struct):
+    """The tables in doubt that only the store has, and a refusal for each that both databases have."""
+
+    only_in_store: set[str] = set()
+    refusals: list[BuildError] = []
 
 
-async def find_tables_in_store(built: Built) -> set[str]:
-    """Return the tables in doubt that the store has and the default broker lacks. Raises `BrokerError`."""
+async def find_tables_in_store(built: Built, *, refuses: bool = False) -> set[str]:
+    """Return the tables in doubt that the store has and the default broker lacks. Raises `BrokerError`.
+
+    A table that both have stays with the default broker. With `refuses`, that raises an `ExceptionGroup`, unless
+    the code states that broker.
+    """
     if built.store is None or not built.tables.in_doubt:
         return set()
     async with built.brokers[built.store].connect() as store:
-        candidates = [
-            queue_table for queue_table in built.tables.in_doubt if await FindsTables.of(store).has_table(queue_table)
-        ]
-    if not candidates:
-        return set()
-    async with built.brokers["default"].connect() as default:
-        in_both = {candidate.table for candidate in candidates if await FindsTables.of(default).has_table(candidate)}
-    # A table that both databases have stays with the default broker.
-    for table in sorted(in_both):
-        text = "table %r is in the default broker's database and in the store; for the store's, write broker=%r"
-        logger.warning(text, table, built.store)
-    return {candidate.table for candidate in candidates} - in_both
+        # The default broker may be unreachable while the app starts, so ask it only if that decides something.
+        if not any([await FindsTables.of(store).has_table(table) for table in built.tables.in_doubt]):
+            return set()
+        async with built.brokers["default"].connect() as default:
+            found = await locate_tables(built, default, store)
+    if refuses and found.refusals:
+        lines = "".join(f"\n  {number}. {refusal}" for number, refusal in enumerate(found.refusals, 1))
+        raise ExceptionGroup(f"the app cannot start:{lines}\n", found.refusals)
+    return found.only_in_store
+
+
+async def locate_tables(built: Built, default: Connection, store: Connection) -> FoundTables:
+    """Ask both databases for the tables in doubt. Raises `BrokerError`."""
+    found = FoundTables()
+    for name, table in {table.table: table for table in built.tables.in_doubt}.items():
+        if not await FindsTables.of(store).has_table(table):
+            continue
+        if not await FindsTables.of(default).has_table(table):
+            found.only_in_store.add(name)
+        elif name not in built.tables.stated_on_default:
+            text = (
+                "both the default broker's database and the store have it. Say which one is the queue, in its "
+                f'subscribers and publishers: broker="default", or broker="{built.store}" for the store'
+            )
+            found.refusals.append(BuildError(f"table {name!r}", text))
+    return found

@@ -2,6 +2,7 @@
 
 A *guarantee* is a sentence about what a subscriber can rely on with its broker and options, such as order or
 transactions. With ``--broker``, the app is built a second time on that broker, and `broker_move` shows the differences.
+With ``--connect``, a `StartPreview` then reads the servers.
 
 `Built.declared` returns the subscribers as the code has them. An `internal` subscriber is the *relay* that forwards the
 messages of an outbox.
@@ -9,12 +10,14 @@ messages of an outbox.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable
 from typing import Annotated, Protocol, runtime_checkable
 
 import typer
 
 from streamfw.app import App
+from streamfw.app.missing_url import missing_url_refusals
 from streamfw.app.templates import subscriptions_for
 from streamfw.broker import Broker
 from streamfw.config.brokers import make_broker, options_for
@@ -54,15 +57,19 @@ def show_subscribers(target: str, built: Built) -> None:
     user_subscribers = [subscriber for subscriber in built.declared() if not subscriber.internal]
     for name in dict.fromkeys(subscriber.broker for subscriber in user_subscribers):
         prefix = "" if name == "default" else f"{name}: "
-        say(f"Subscribers of {target} on {prefix}{built.brokers[name].describe()}", "bold")
+        say(f"Subscribers of {target} on {prefix}{_url_of(built, name)}", "bold")
         output = table(*_COLUMNS, right=("workers", "attempts"))
         for subscriber in user_subscribers:
             if subscriber.broker == name:
                 output.add_row(*_subscriber_row(subscriber))
         console().print(output)
     for name in dict.fromkeys(subscriber.broker for subscriber in built.declared() if subscriber.internal):
-        say(f"A relay forwards the outbox on {name}: {built.brokers[name].describe()}")
+        say(f"A relay forwards the outbox on {name}: {_url_of(built, name)}")
         console().print()
+
+
+def _url_of(built: Built, name: str) -> str:
+    return built.brokers[name].describe() if built.has_url(name) else "the default broker (no URL)"
 
 
 def _subscriber_row(subscriber: BuiltSubscriber) -> tuple[str, ...]:
@@ -98,10 +105,15 @@ def check(
     app: AppName = None,
     broker: BrokerUrl = None,
     all_: Annotated[bool, typer.Option("--all", help="Show every guarantee, also the usual ones.")] = False,
+    connect: Annotated[
+        bool, typer.Option("--connect", help="Also read the servers, and show why a start would fail.")
+    ] = False,
 ) -> None:
     """Build an app without running it, and show its subscribers and their guarantees, or all mistakes (exit code 1).
 
     With --broker, build it on that broker. Shows what would differ, and which subscribers could not move.
+
+    With --connect, also list what a start would refuse, such as a missing migration or topic. It changes nothing.
     """
     app = app_name_or_default(app)
     loaded_app = load_app(app)
@@ -113,6 +125,10 @@ def check(
         if isinstance(as_configured, Built):
             show_moves(as_configured, built, redact(broker), _broker_at(loaded_app, broker), loaded_app.settings.store)
     if not isinstance(built, Built):
+        if connect:
+            loaded_app._ignore_refusals()
+            if isinstance(refused := _build_or_errors(loaded_app), Built):
+                _check_start(loaded_app, refused)
         show_errors(built, "the app cannot be built:")
         raise typer.Exit(1)
     load_warnings = [
@@ -139,6 +155,19 @@ def check(
     for text in load_warnings:
         say(f"\nwarning: {text}", "yellow")
     _show_location_warnings(built)
+    if connect:
+        _check_start(loaded_app, built)
+        say("\nThe servers were read, and nothing was found that would stop the start.")
+
+
+def _check_start(app: App, built: Built) -> None:
+    """Read the servers. If the build or the start has refusals, list them all, and exit with 1."""
+    preview = asyncio.run(app._preview_start())
+    for text in preview.warnings:
+        say(f"\nwarning: {text}", "yellow")
+    if refusals := [*built.refusals, *missing_url_refusals(built), *preview.refusals]:
+        show_errors(refusals, "the app cannot start:")
+        raise typer.Exit(1)
 
 
 @runtime_checkable

@@ -33,7 +33,8 @@ import msgspec
 from streamfw.broker import Delivery, Health
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.component import Component, RunningApp
-from streamfw.contracts.store.jobs import OPEN, JobState
+from streamfw.contracts.optional import Contract
+from streamfw.contracts.store.jobs import OPEN, JobState, JobStore
 from streamfw.contracts.supervisor import DONE, StepResult, supervisor_of
 from streamfw.contracts.worker_state import CANCELLED_BY_JOB, WorkerState
 from streamfw.errors import BrokerError, PublishError
@@ -142,6 +143,9 @@ class JobMonitor(Component):
         self._sweep_at = 0.0  # the loop's time of the next scan for complete sets and old records
         self._release_at = 0.0  # the loop's time of the next scan for sets to release
         self._read_clock_at = 0.0  # the loop's time of the next query for the store's time
+
+    def _stored_features(self) -> Iterable[tuple[str, type[Contract]]]:
+        return [(self.sender.store, JobStore)]
 
     async def begin(self, app: RunningApp) -> None:
         """Connect to the records and start the ticks.

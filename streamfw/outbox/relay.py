@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -31,6 +31,7 @@ from streamfw.broker import Broker, Health
 from streamfw.brokerkit.signal import Signal
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.component import Component, RunningApp, UsingSubscriber
+from streamfw.contracts.optional import Contract
 from streamfw.contracts.store.outbox import OutboxSources
 from streamfw.contracts.store.relays import KnownRelay, RelayStore
 from streamfw.errors import ArgumentError, BrokerError, NotRunning, PublishError, Unroutable
@@ -340,6 +341,9 @@ class Relay(Component):
         """Record the group, which the configuration may override."""
         if subscriber.subscription.name == self._common_queue:
             self._group = subscriber.subscription.group
+
+    def _stored_features(self) -> Iterable[tuple[str, type[Contract]]]:
+        return [] if self._origin is None else [(self._outbox.store, RelayStore)]
 
     async def begin(self, app: RunningApp) -> None:
         """Announce this relay to the others, and set up its helpers, as far as the store supports them."""

@@ -101,6 +101,7 @@ class Declaration(msgspec.Struct, kw_only=True):
     - `schedule`: for periodic work, when it is due, in words.
     - `superseded_at`: for periodic work, returns when the retries of the run at a given time end. None: they do not.
     - `publishes_on`: the broker of its publishers, if the build has moved the subscriber to the store.
+    - `states_broker`: the code has the option `broker`, even if with its default.
     - `unknown`: options that do not exist, which the build reports.
     - `switch`: set for a `Switch`, whose `handler` only gives it a name and a line. See `per_handler` for `case`.
     - `letters_of`: set in the declaration that the build makes for the function in ``on_dead_letter=``. It is the
@@ -113,6 +114,7 @@ class Declaration(msgspec.Struct, kw_only=True):
     handler: Callable[..., Any]
     source: object
     broker: str = "default"
+    states_broker: bool = False
     group: str | None = None
     workers: int = 1
     ordered_by: Order | None = None
@@ -351,7 +353,9 @@ def declare(handler: Callable[..., Any], source: object, options: Mapping[str, A
             valid[name] = enum_value(valid[name])
     if "dead_letter" in valid:
         valid["dead_letter"] = exact_text(valid["dead_letter"])
-    return Declaration(handler=handler, source=name_text(source), unknown=unknown, **valid)
+    return Declaration(
+        handler=handler, source=name_text(source), states_broker="broker" in valid, unknown=unknown, **valid
+    )
 
 
 def declarations(handler: object) -> list[Declaration]:

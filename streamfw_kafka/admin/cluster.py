@@ -205,8 +205,16 @@ class Cluster:
 
     async def ensure_topics(self, names: Collection[str], error_prefix: str) -> None:
         """Call `ensure_topic` for several topics. One error names all that are missing."""
+        await self.check_topics(names, error_prefix)
+        for name in names:
+            await self.ensure_topic(name)
+
+    async def check_topics(self, names: Collection[str], error_prefix: str) -> None:
+        """Raise one `MissingTopic` for all topics that neither exist nor may be created. Creates nothing."""
         if names:
             await self.fetch_leaders(names)
+        if self._settings.create_topics:
+            return
         missing: list[str] = []
         for name in names:
             try:

@@ -125,7 +125,7 @@ class GroupJoiner:
 
         `owner` supervises the tasks of the membership.
         """
-        await self._check_topics()
+        await self._ensure_topics()
         await self._record_initial_partitions()
         await self._fetch_retry_max_bytes()
         await self._check_retention()
@@ -168,7 +168,7 @@ class GroupJoiner:
 
         Return None, or the reason why the group has no position yet. See `Connection.create_group`.
         """
-        await self._check_topics()
+        await self._ensure_topics()
         await self._record_initial_partitions()
         group = self.subscription.group
         if any(map(self._reads_partition, await read_mirrors(self.cluster, group))):
@@ -272,16 +272,27 @@ class GroupJoiner:
 
     # -- topics
 
-    async def _check_topics(self) -> None:
-        """Create or require the topics, and refuse partition numbers that the topic does not have."""
+    async def _ensure_topics(self) -> None:
+        await self.cluster.ensure_topics(self._required_topics(), f"{self.subscription!r}")
+        await self._check_partitions()
+
+    def _required_topics(self) -> list[str]:
         required = [] if self.topic.pattern is not None else self._topic_names()
         if self.subscription.dead_letter is not None:
             required.append(self.subscription.dead_letter)
-        await self.cluster.ensure_topics(required, f"{self.subscription!r}")
+        return required
+
+    async def check_topics(self) -> None:
+        """Raise what `_ensure_topics` would, and create nothing."""
+        await self.cluster.check_topics(self._required_topics(), f"{self.subscription!r}")
+        await self._check_partitions()
+
+    async def _check_partitions(self) -> None:
+        """Refuse partition numbers that an existing topic does not have."""
         start = self.topic.start
         if named := {*(self.topic.partitions or ()), *(start if isinstance(start, Mapping) else ())}:
             existing = await self.cluster.partitions(self.topic.name)
-            if missing := sorted(named - set(existing)):
+            if existing and (missing := sorted(named - set(existing))):
                 raise BrokerRefused(
                     f"{self.subscription!r}: topic {self.topic.name!r} has {len(existing)} partitions, and no {missing}"
                 )

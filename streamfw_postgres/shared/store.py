@@ -65,6 +65,14 @@ _HAS_SQS_TABLE = "select where to_regclass('{schema}.sqs_queue') is not null"
 _IS_SQS_QUEUE = "select from {schema}.sqs_queue where log = $1"
 
 
+def _require_partitions(log: Log, existing: int) -> None:
+    if log.partitions not in (None, existing):
+        raise BrokerRefused(
+            f"Postgres: log {log.name!r} has partitions={existing}, and {log.partitions} would break the order of "
+            "its keys: leave the option out, or use another name"
+        )
+
+
 class _LogWatcher:
     """Lets the reader of a log or journal be woken like a source: by a notification, or by the poll that follows
     commits without a notification."""
@@ -150,11 +158,7 @@ class PostgresLogs(JournalStore):
         await self._access.require_tables(JOURNALS)
         await self._access.require_tables(LOGS)
         (row,) = await self._fetch(_CREATE_LOG, log.name, log.partitions, log.keep and log.keep.total_seconds())
-        if log.partitions not in (None, row[2]):  # `row[2]` is the number of partitions that the log really has
-            raise BrokerRefused(
-                f"Postgres: log {log.name!r} has partitions={row[2]}, and {log.partitions} would break the order of "
-                "its keys: leave the option out, or use another name"
-            )
+        _require_partitions(log, row[2])
         return self._cached_table(row)
 
     async def drop_log(self, table: LogTable) -> None:
@@ -178,15 +182,25 @@ class PostgresLogs(JournalStore):
     async def open_log(self, log: object, subscription: Subscription | None = None) -> OpenLog:
         """See `Logs.open_log`."""
         assert isinstance(log, Log)
-        if subscription is not None and await self.has_queue(log.name, subscription.group):
-            raise BrokerRefused(
-                f"Postgres: group {subscription.group!r} of {log.name!r} is a queue, whose messages a shared reader "
-                "would never get: use another group=, or empty the queue, stop its subscribers and run `streamfw "
-                f"forget {shlex.quote(log.name)} --group {shlex.quote(subscription.group)}`"
-            )
+        if subscription is not None:
+            await self.require_no_queue(log.name, subscription.group)
         if subscription is not None and subscription.dead_letter is not None:
             await self._ensure_queue(subscription.dead_letter)
         return OpenLog(await self.create_log(log), log.start, self._access.tasks)
+
+    async def require_no_queue(self, name: str, group: str) -> None:
+        """Raise `BrokerRefused` if a group that is to read a log has a queue of that name."""
+        if await self.has_queue(name, group):
+            raise BrokerRefused(
+                f"Postgres: group {group!r} of {name!r} is a queue, whose messages a shared reader would never get: "
+                "use another group=, or empty the queue, stop its subscribers and run `streamfw forget "
+                f"{shlex.quote(name)} --group {shlex.quote(group)}`"
+            )
+
+    async def check_partitions(self, log: Log) -> None:
+        """Raise `BrokerRefused` if the log exists with another number of partitions. Only reads."""
+        for _, _, partitions, _ in await self._fetch(_LIST_LOGS, log.name):
+            _require_partitions(log, partitions)
 
     async def leave_log(self, name: str, group: str) -> None:
         """If the group has read the log `name` so far, move its unfinished messages into a queue for that group.

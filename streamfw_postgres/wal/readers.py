@@ -33,7 +33,7 @@ from .copier import Copier
 from .distribution import Distribution
 from .failover import FailoverWatch
 from .fan_out import fan_out_warnings
-from .handover import read_surplus_plans
+from .handover import needs_with_surplus, read_surplus_plans
 from .plans import LogServer, SlotPlan
 from .reader import LogReader
 from .routes import TableRoutes
@@ -183,6 +183,18 @@ class LogReaders:
             server = self.log_server(connection)
             for needs in await read_needs(server, plans):
                 await self._create_missing(server, needs)
+        finally:
+            await self._host.close_dedicated(connection)
+
+    async def check(self, subscription: Subscription) -> None:
+        """Raise the `BrokerError` that `open` would, and create nothing. Call `expect` first."""
+        wal = subscription.source
+        assert isinstance(wal, LogSource)
+        connection = self._host.new_dedicated("looking after the log")
+        try:
+            plans = _plans_for(wal, subscription.group, self._expected)
+            for needs in await needs_with_surplus(self.log_server(connection), plans):
+                self._check_may_create(needs)
         finally:
             await self._host.close_dedicated(connection)
 

@@ -237,15 +237,64 @@ def delay_ladder_of(exchange: str, queue: str) -> RetryLadder:
 async def declare_plan(supervisor: ConnectionSupervisor, plan: TopologyPlan, server: Version) -> None:
     """Declare everything in `plan`, or check that it exists. Raises a `BrokerError`: `TopologyMismatch` if something
     exists with other arguments, and `NotFound` if it is missing and must not be declared."""
+    await _check_requirements(supervisor, plan, server)
+    if plan.declare == "declare":
+        with missing_as_transient(plan):
+            await _declare_all(supervisor, plan, server)
+
+
+async def _check_requirements(supervisor: ConnectionSupervisor, plan: TopologyPlan, server: Version) -> None:
+    """Refuse a plan that this server cannot serve. Creates nothing."""
     _require_priorities(plan, server)
-    if plan.declare == "off":
-        return
     if plan.declare == "passive":
         await _check_exists(supervisor, plan, server)
+    elif plan.declare == "declare":
+        require_arguments(server, str(plan.arguments["x-queue-type"]), plan.arguments, plan.where)
+
+
+async def check_plan(supervisor: ConnectionSupervisor, plan: TopologyPlan, server: Version) -> None:
+    """Raise what `declare_plan` would, and create nothing.
+
+    AMQP does not show arguments. So this declares the parts that exist again, which only makes the server compare them.
+    """
+    if plan.declare != "declare":
+        # An exchange may say ``declare="declare"`` by itself, so the exchanges are left to `check_exchange`.
+        await _check_requirements(supervisor, msgspec.structs.replace(plan, bindings=()), server)
+    else:
+        await _check_requirements(supervisor, plan, server)
+        await _compare_existing(supervisor, plan)
+    if plan.declare != "off":
+        for binding in plan.bindings:
+            await check_exchange(supervisor, binding.exchange, plan.declare, plan.where, server)
+    else:  # A start finds the queue missing when it begins to consume. That needs no right to configure it.
+        with suppress(AccessRefused):
+            await _require_queue(supervisor, plan.queue, f"{plan.where}: looking for queue {plan.queue!r}")
+
+
+async def _compare_existing(supervisor: ConnectionSupervisor, plan: TopologyPlan) -> None:
+    """Declare the queue, the name's exchange and the dead letters again, as far as they exist."""
+    # An exclusive queue ends with the process that has it now.
+    if not plan.source.exclusive and await _has_queue(supervisor, plan.queue):
+        await _declare_queue(supervisor, plan)
+    if plan.exchange is not None and await has_exchange(supervisor, plan.exchange):
+        await _declare_name_exchange(supervisor, plan.exchange, plan.where)
+    if (name := plan.dead_letter) is None or plan.declares_dead_letters_lazily:
         return
-    require_arguments(server, str(plan.arguments["x-queue-type"]), plan.arguments, plan.where)
-    with missing_as_transient(plan):
-        await _declare_all(supervisor, plan, server)
+    doing = f"{plan.where}: declaring the dead letter {name!r}"
+    if await _has_queue(supervisor, name):
+        async with supervisor.declarations(doing) as channel:
+            await _declare_kept_queue(channel, name)
+    if await has_exchange(supervisor, name):
+        async with supervisor.declarations(doing) as channel:
+            await _declare_fanout(channel, name)
+
+
+async def check_exchange(
+    supervisor: ConnectionSupervisor, exchange: Exchange, default_mode: Declare, where: str, server: Version
+) -> None:
+    """Raise what `declare_exchange` would for an exchange that exists or has to, and create nothing."""
+    if (exchange.declare or default_mode) != "declare" or await has_exchange(supervisor, exchange.name):
+        await declare_exchange(supervisor, exchange, default_mode, where, server)
 
 
 @contextmanager
@@ -281,21 +330,8 @@ async def _declare_all(supervisor: ConnectionSupervisor, plan: TopologyPlan, ser
     """Declare the queue, its dead letters, its exchanges and its bindings."""
     # Start with the part that most likely exists with other arguments, so that nothing else was created before the
     # error.
+    await _declare_queue(supervisor, plan)
     source = plan.source
-    open_channel = supervisor.on_own_connection if _may_be_denied(plan) else supervisor.declarations
-    doing = f"{plan.where}: declaring queue {plan.queue!r}"
-    try:
-        async with open_channel(doing) as channel:
-            await channel.queue_declare(
-                plan.queue,
-                durable=source.durable,
-                exclusive=source.exclusive,
-                auto_delete=source.auto_delete,
-                arguments=dict(plan.arguments),
-            )
-    except TopologyMismatch as error:
-        await _check_queue_type(supervisor, plan.queue, str(plan.arguments[_QUEUE_TYPE_ARGUMENT]), doing, error)
-        raise
     if plan.dead_letter is not None and not plan.declares_dead_letters_lazily:
         await declare_kept_name(supervisor, plan.dead_letter, plan.where)
         if plan.dead_letter == f"{plan.queue}.dead" and (source.exclusive or source.auto_delete):
@@ -313,6 +349,24 @@ async def _declare_all(supervisor: ConnectionSupervisor, plan: TopologyPlan, ser
         # bound to the queue.
         if ladder.name != f"{plan.queue}.delay" or not await has_exchange(supervisor, plan.queue):
             await ladder.bind_again(supervisor)
+
+
+async def _declare_queue(supervisor: ConnectionSupervisor, plan: TopologyPlan) -> None:
+    source = plan.source
+    open_channel = supervisor.on_own_connection if _may_be_denied(plan) else supervisor.declarations
+    doing = f"{plan.where}: declaring queue {plan.queue!r}"
+    try:
+        async with open_channel(doing) as channel:
+            await channel.queue_declare(
+                plan.queue,
+                durable=source.durable,
+                exclusive=source.exclusive,
+                auto_delete=source.auto_delete,
+                arguments=dict(plan.arguments),
+            )
+    except TopologyMismatch as error:
+        await _check_queue_type(supervisor, plan.queue, str(plan.arguments[_QUEUE_TYPE_ARGUMENT]), doing, error)
+        raise
 
 
 async def _declare_marker(supervisor: ConnectionSupervisor, plan: TopologyPlan) -> None:
@@ -479,6 +533,14 @@ async def is_queue_missing(supervisor: ConnectionSupervisor, plan: TopologyPlan)
     return False
 
 
+async def _has_queue(supervisor: ConnectionSupervisor, name: str) -> bool:
+    try:
+        await _require_queue(supervisor, name, f"looking for queue {name!r}")
+    except NotFound:
+        return False
+    return True
+
+
 async def _require_queue(supervisor: ConnectionSupervisor, name: str, doing: str) -> None:
     async with supervisor.declarations(doing) as channel:
         await channel.queue_declare(name, passive=True)
@@ -516,9 +578,7 @@ async def _declare_name_exchange(supervisor: ConnectionSupervisor, name: str, wh
     letters."""
     try:
         async with supervisor.declarations(f"{where}: declaring exchange {name!r}") as channel:
-            await channel.exchange_declare(
-                name, exchange_type="fanout", durable=True, arguments=_alternate_exchange_argument(name)
-            )
+            await _declare_fanout(channel, name)
     except TopologyMismatch as error:
         if error.argument != "alternate-exchange":
             raise
@@ -532,15 +592,20 @@ async def declare_kept_name(supervisor: ConnectionSupervisor, name: str, where: 
     """
     async with supervisor.declarations(f"{where}: declaring the dead letter {name!r}") as channel:
         await channel.exchange_declare(f"{name}{_KEPT_SUFFIX}", exchange_type="fanout", durable=True)
-        arguments: dict[str, FieldValue] = {
-            _QUEUE_TYPE_ARGUMENT: "quorum",
-            "x-delivery-limit": _DEAD_LETTER_DELIVERY_LIMIT,
-        }
-        await channel.queue_declare(name, durable=True, arguments=arguments)
+        await _declare_kept_queue(channel, name)
         await channel.queue_bind(name, f"{name}{_KEPT_SUFFIX}")
-        await channel.exchange_declare(
-            name, exchange_type="fanout", durable=True, arguments=_alternate_exchange_argument(name)
-        )
+        await _declare_fanout(channel, name)
+
+
+async def _declare_kept_queue(channel: aiormq.Channel, name: str) -> None:
+    arguments: dict[str, FieldValue] = {_QUEUE_TYPE_ARGUMENT: "quorum", "x-delivery-limit": _DEAD_LETTER_DELIVERY_LIMIT}
+    await channel.queue_declare(name, durable=True, arguments=arguments)
+
+
+async def _declare_fanout(channel: aiormq.Channel, name: str) -> None:
+    await channel.exchange_declare(
+        name, exchange_type="fanout", durable=True, arguments=_alternate_exchange_argument(name)
+    )
 
 
 def _alternate_exchange_argument(name: str) -> dict[str, FieldValue]:

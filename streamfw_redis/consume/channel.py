@@ -19,9 +19,10 @@ from hiredis import ReplyError
 
 from streamfw.broker import Delivery, Health, Settlement, Source, Subscription
 from streamfw.brokerkit.signal import Signal
-from streamfw.errors import BrokerClosed, BrokerRefused, BrokerUnavailable, SettleError, Unsupported
+from streamfw.errors import BrokerClosed, BrokerUnavailable, SettleError, Unsupported
 from streamfw.message import new_message_id
 from streamfw.outcome import Ack, Drop
+from streamfw_redis.admin.name_kinds import stream_refusal
 from streamfw_redis.client import RedisClient, Script
 from streamfw_redis.layout import EntryContent, parse_channel_message, parse_entry, to_bytes
 from streamfw_redis.wire import Socket, pack_command
@@ -110,10 +111,7 @@ class ChannelSource(Source):
         """Mark the name as a channel, and return up to `count` messages from before that."""
         entries = await self._client.run(_MARK_CHANNEL, (to_bytes(self._name),), count)
         if entries is None:
-            raise BrokerRefused(
-                f"Channel({self._name!r}): groups read a stream of this name; choose another name, or remove them "
-                "with `streamfw forget`"
-            )
+            raise stream_refusal(self._name)
         self._must_check_stream = len(entries) == count  # there may be more
         return [parse_entry(self._name, *entry) for entry in entries]
 

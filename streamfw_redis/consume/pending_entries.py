@@ -24,6 +24,7 @@ from streamfw.brokerkit.leases.rows import LeasedDelivery, OpenRows, RowId, Vers
 from streamfw.brokerkit.leases.table import BACK, DEAD, DONE, RETRY, FailureType, RowUpdate, dead_letter_headers_of
 from streamfw.brokerkit.leases.term import term_of
 from streamfw.errors import BrokerError, BrokerRefused
+from streamfw_redis.admin.name_kinds import channel_refusal
 from streamfw_redis.argument_limit import MAX_ARGUMENTS, split_into_parts
 from streamfw_redis.client import Argument, RedisClient, Script
 from streamfw_redis.errors import Cut
@@ -144,11 +145,7 @@ class PendingEntries:
             *cast("Iterable[bytes]", keep),
         )
         if is_channel:
-            name = self._subscription.name
-            raise BrokerRefused(
-                f"{name!r} is a channel at {self._client.server}: subscribe to Channel({name!r}), or make it a plain "
-                "name again with `streamfw forget`"
-            )
+            raise channel_refusal(self._subscription.name, self._client.server)
 
     async def _restore_lost_groups(self) -> None:
         """Create all known groups again if the stream has none, because the server has lost its data.

@@ -185,20 +185,51 @@ async def test_a_table_with_a_named_broker_can_be_passed_on_under_its_name(store
         await eventually(lambda: got == [7])
 
 
-@pytest.mark.parametrize("store_has_one", [False, True])
-async def test_a_table_of_the_default_broker_stays_there(tmp_path, store_has_one, caplog):
+@pytest.mark.parametrize(
+    ("store_has_one", "options", "number"),
+    [(False, {}, 7), (True, {"broker": "default"}, 7), (True, {"broker": "db"}, 8)],
+)
+async def test_a_table_is_read_where_it_is_or_where_the_code_says(tmp_path, store_has_one, options, number):
     got, store, other = [], tmp_path / "shop.db", tmp_path / "other.db"
-    for path in (other, store) if store_has_one else (other,):
-        sql(path, MAIL)
+    sql(other, MAIL)
     sql(other, "insert into mail (number) values (7)")
+    if store_has_one:
+        sql(store, MAIL)
+        sql(store, "insert into mail (number) values (8)")
 
-    @subscriber(TABLE)
+    @subscriber(TABLE, **options)
     async def send(mail: Mail) -> None:
         got.append(mail.number)
 
     async with shop(store, f"sqlite:///{other}", send).running():
-        await eventually(lambda: got == [7])
-    assert ("is in the default broker's database and in the store" in caplog.text) == store_has_one
+        await eventually(lambda: got == [number])
+
+
+@pytest.mark.parametrize("use", ["subscriber", "publisher", "result"])
+async def test_a_table_in_both_databases_is_refused_until_the_code_names_one(store, tmp_path, use):
+    other = tmp_path / "other.db"
+    sql(other, MAIL)
+
+    def app(**options):
+        async def send(mail: Mail) -> Mail:
+            return mail
+
+        if use == "publisher":
+            return shop(store, f"sqlite:///{other}", publishers=[Publisher(TABLE, **options)])
+        if use == "result":
+            mark = subscriber("orders", publishes=Publisher(TABLE, **options))
+        else:
+            mark = subscriber(TABLE, **options)
+        return shop(store, f"sqlite:///{other}", mark(send))
+
+    with pytest.raises(ExceptionGroup, match=r"""table 'mail': both .* broker="default", or broker="db" for"""):
+        async with app().running():
+            pass
+    inspected = app()
+    inspected._ignore_refusals()
+    for accepted in (app(broker="default"), app(broker="db"), inspected):
+        async with accepted.running():
+            pass
 
 
 @pytest.mark.parametrize("options", [{}, {"broker": "db"}])

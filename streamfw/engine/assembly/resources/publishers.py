@@ -87,7 +87,7 @@ class PublisherBuilder:
             self._findings.add_unknown_broker(where, publisher.broker, brokers)
             return
         if publisher.table is not None:
-            tables.add(publisher.broker, publisher.table)
+            tables.add(publisher.broker, publisher.table, is_stated=False)
         name = tables.broker_of(publisher.broker, publisher.name)  # the store, if the name's table is there
         broker = brokers[name]
         if publisher.requests and not broker.capabilities.replies:

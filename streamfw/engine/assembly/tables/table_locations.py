@@ -32,6 +32,7 @@ class TableLocations:
     - `found_in_store`: the tables that were in doubt at an earlier build, and that only the store has.
     - `moved`: the names on the default broker whose messages go to the store instead, each with the store's name.
     - `in_doubt`: the tables that may be in the default broker's database or in the store.
+    - `stated_on_default`: those of them for which the code says ``broker="default"``. That decides if both have one.
     """
 
     def __init__(self, brokers: Mapping[str, Broker], store: str | None, found_in_store: Collection[str]) -> None:
@@ -42,9 +43,10 @@ class TableLocations:
         self._read_in_store: set[str] = set()  # the names that subscribers read in the store
         self.moved: dict[str, str] = {}
         self.in_doubt: list[QueueTable] = []
+        self.stated_on_default: set[str] = set()
 
-    def add(self, broker: str, table: QueueTable) -> None:
-        """Record a table that the code expects on `broker`."""
+    def add(self, broker: str, table: QueueTable, *, is_stated: bool) -> None:
+        """Record a table that the code expects on `broker`. `is_stated`: the code names that broker."""
         if self._store is None or broker != "default":
             return
         default = self._brokers["default"]
@@ -54,6 +56,8 @@ class TableLocations:
         # Both servers can be asked later.
         elif default.offers(FindsTables) and self._brokers[self._store].offers(FindsTables):
             self.in_doubt.append(table)
+            if is_stated:
+                self.stated_on_default.add(table.table)
 
     def broker_of(self, broker: str, name: str) -> str:
         """Return the broker that takes the messages which the code publishes to `name` on `broker`."""
@@ -68,7 +72,7 @@ class TableLocations:
             return list(declared)
         for declaration in declared:
             if isinstance(declaration.source, QueueTable):
-                self.add(declaration.broker, declaration.source)
+                self.add(declaration.broker, declaration.source, is_stated=declaration.states_broker)
         moved_tables = [
             declaration
             for declaration in declared

@@ -1,0 +1,129 @@
+"""Finds the refusals of an app's start by reading its servers, for ``streamfw check --connect``.
+
+It takes the steps of `AppRun.running` in their order, but only the reading half of each; see `Preflight`. A start ends
+at its first refusal. This module goes on, so that one run lists them all. No handler, lifespan or component runs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from typing import Final
+
+from streamfw.broker import Connection
+from streamfw.contracts.broadcasts import is_broadcast
+from streamfw.contracts.optional import Contract
+from streamfw.contracts.preflight import Preflight, connect_read_only
+from streamfw.contracts.store.journals import JournalStore
+from streamfw.engine.assembly.built_app import Built, BuiltSubscriber, subscriptions_at
+from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, NotRunning, StreamError
+from streamfw.features.shared.options import Shared
+
+from .table_search import locate_tables
+
+STEP_TIMEOUT_SECONDS: Final = 30.0  # for a server that accepts connections and then does not answer
+
+
+class StartPreview:
+    """Collects the `refusals` and `warnings` that a start would give. Call `run` once.
+
+    `rebuild` returns a build in which the given own tables are in the store.
+    """
+
+    def __init__(self, built: Built, rebuild: Callable[[set[str]], Built]) -> None:
+        self._built = built
+        self._rebuild = rebuild
+        self._connections: dict[str, Connection] = {}  # the brokers that answer, by name
+        self.refusals: list[StreamError] = []
+        self.warnings: list[str] = []
+
+    async def run(self) -> None:
+        """Read the servers, and change nothing."""
+        async with AsyncExitStack() as stack:
+            await self._connect_all(stack)
+            await self._locate_tables()
+            for broker in list(self._connections):
+                await self._check_broker(broker)
+            for subscriber in self._built.fixed():
+                await self._check_limits(subscriber)
+
+    def connection(self, broker: str) -> Connection:
+        """Return a connection that only reads. Raises `NotRunning` if the broker is not checked, or does not answer."""
+        if broker not in self._connections:
+            raise NotRunning(f"broker {broker!r} is not connected")
+        return self._connections[broker]
+
+    async def _connect_all(self, stack: AsyncExitStack) -> None:
+        for name, broker in self._built.brokers.items():
+            if broker.process_local:  # it has no server
+                continue
+            if not broker.offers(Preflight):
+                self.warnings.append(f"broker {name!r} ({broker.describe()}) is not checked: it lacks `Preflight`")
+                continue
+            async with self._recording_refusal(name, f"broker {name!r}"):
+                self._connections[name] = await stack.enter_async_context(connect_read_only(broker))
+
+    async def _locate_tables(self) -> None:
+        """Find out which database has the own tables in doubt, so that their subscribers are checked there."""
+        store = self._built.store
+        if store is None or not self._built.tables.in_doubt or not {"default", store} <= self._connections.keys():
+            return
+        async with self._recording_refusal(store, "looking for its tables"):
+            found = await locate_tables(self._built, self._connections["default"], self._connections[store])
+            self.refusals += found.refusals
+            self._built = self._rebuild(found.only_in_store)
+
+    async def _check_broker(self, broker: str) -> None:
+        """Run all checks of a broker, until its server stops answering."""
+        preflight = Preflight.of(self._connections[broker])
+        where = f"broker {broker!r}"
+        for feature in dict.fromkeys(self._features_at(broker)):
+            if broker in self._connections:
+                async with self._recording_refusal(broker, where):
+                    await preflight.check_tables(feature)
+
+        subscriptions = subscriptions_at(broker, self._built.fixed())
+        expected = [subscription for subscription in subscriptions if not is_broadcast(subscription.name)]
+        if broker in self._connections:
+            async with self._recording_refusal(broker, where):
+                self.warnings += [f"{where}: {text}" for text in await preflight.check_server(expected)]
+
+        for subscriber in self._built.fixed():
+            if subscriber.broker == broker and broker in self._connections:
+                async with self._recording_refusal(broker, subscriber.declaration.where):
+                    await preflight.check_subscription(subscriber.subscription)
+
+    async def _check_limits(self, subscriber: BuiltSubscriber) -> None:
+        """Check the databases that keep a subscriber's limits. The limiter gets them from the app, by `connection`."""
+        if (limiter := subscriber.make_plan(subscriber.source).limiter) is not None:
+            with suppress(NotRunning):
+                async with self._recording_refusal(subscriber.broker, "a limit"):
+                    await limiter.check_stores()
+
+    def _features_at(self, broker: str) -> Iterator[type[Contract | Connection]]:
+        """Yield the features whose tables the start requires at a broker."""
+        yield Connection
+        for component in self._built.components:
+            yield from (feature for store, feature in component._stored_features() if store == broker)
+        for subscriber in self._built.fixed():
+            source = subscriber.subscription.source
+            if isinstance(source, Shared) and (source.store or subscriber.broker) == broker:
+                yield JournalStore
+
+    @asynccontextmanager
+    async def _recording_refusal(self, broker: str, where: str) -> AsyncIterator[None]:
+        """Record a `BrokerError` of the body as a refusal. After an outage, leave the broker's other checks out."""
+        try:
+            async with asyncio.timeout(STEP_TIMEOUT_SECONDS):
+                yield
+        except TimeoutError:
+            server = self._built.brokers[broker].describe()
+            self.refusals.append(BrokerUnavailable(f"{where}: no answer from {server} in {STEP_TIMEOUT_SECONDS:g} s"))
+            self._connections.pop(broker, None)
+        except BrokerError as error:
+            if error.transient:
+                self.refusals.append(BrokerUnavailable(f"{where}: {error}"))
+                self._connections.pop(broker, None)
+            else:
+                self.refusals.append(BrokerRefused(f"{where}: {error}"))

@@ -1,0 +1,121 @@
+"""`PostgresPreflight`: the checks of an app's start that only read. It implements `Preflight` for the connection.
+
+A *migration series* is the list of migrations of one feature. An *own table* is a table of the user's service that
+serves as a queue.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Final
+
+from streamfw.broker import Connection, Subscription
+from streamfw.brokerkit.own_tables import QueueTable
+from streamfw.contracts.optional import Contract
+from streamfw.contracts.store.jobs import JobStore
+from streamfw.contracts.store.journals import JournalStore
+from streamfw.contracts.store.marks import MarkStore
+from streamfw.contracts.store.relays import RelayStore
+from streamfw.contracts.store.schedules import ScheduleStore
+from streamfw.errors import BrokerRefused
+from streamfw.features.shared.options import Shared
+
+from .access import DatabaseAccess
+from .log.options import Log
+from .own_tables.opening import OwnTables
+from .queue import history_of
+from .schema.migrations import MigrationSeries, check_not_read_only, check_version, current_version
+from .shared.store import PostgresLogs
+from .startup_checks import check_direct_url
+from .urls import missing_embedded_directory
+from .wal.change import LogSource, Wal
+
+if TYPE_CHECKING:
+    from .wal.readers import LogReaders
+
+_SERIES_BY_FEATURE: Final[Mapping[type[Contract | Connection], str]] = {
+    Connection: "queues",
+    JobStore: "jobs",
+    JournalStore: "journal",
+    MarkStore: "inbox",
+    RelayStore: "relays",
+    ScheduleStore: "schedules",
+}
+
+
+class PostgresPreflight:
+    """The checks of one connection. `has_database` is false while an embedded database is still to be created."""
+
+    def __init__(
+        self, access: DatabaseAccess, own_tables: OwnTables, logs: PostgresLogs, wal_readers: Callable[[], LogReaders]
+    ) -> None:
+        self._access = access
+        self._own_tables = own_tables
+        self._logs = logs
+        self._wal_readers = wal_readers
+        self.has_database = True
+        self._missing_series: set[str] = set()  # those of which `_check_series` has found no table
+
+    async def begin(self) -> None:
+        """Connect, unless that would create an embedded database."""
+        self._access.read_only_check = self._check_series
+        self.has_database = missing_embedded_directory(self._access.settings.dsn) is None
+        if self.has_database:
+            await self._access.database.start()
+            await self._access.publishing.run(check_not_read_only)
+
+    async def check_tables(self, feature: type[Contract | Connection]) -> None:
+        """See `Preflight.check_tables`."""
+        if feature in _SERIES_BY_FEATURE:
+            await self._check_series(_SERIES_BY_FEATURE[feature])
+
+    async def _check_series(self, name: str) -> None:
+        """Raise `BrokerRefused` unless the tables of a series can be used, or will be migrated."""
+        settings = self._access.settings
+        series = MigrationSeries.read(name)
+        version = 0
+        compatible_from = 0
+        if self.has_database:
+            version, compatible_from = await self._access.publishing.run(
+                lambda connection: current_version(connection, settings.schema, series)
+            )
+        if not version:
+            self._missing_series.add(name)
+        if not (settings.migrates and version < series.newest_version):
+            check_version(version, compatible_from, settings.schema, series.newest_version, name)
+
+    async def check_server(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
+        """See `Preflight.check_server`. `PostgresConnection.expect` calls it too."""
+        if any(isinstance(subscription.source, LogSource) for subscription in subscriptions):
+            self._wal_readers().expect(subscriptions)
+        # Subscribers of other brokers need no notifications. Without our tables, databases cannot be told apart.
+        if all(subscription.elsewhere for subscription in subscriptions) or "queues" in self._missing_series:
+            return ()
+        return await check_direct_url(self._access)
+
+    async def check_subscription(self, subscription: Subscription) -> None:
+        """See `Preflight.check_subscription`."""
+        source = subscription.source
+        if isinstance(source, QueueTable | Wal) and not self.has_database:
+            raise BrokerRefused(f"Postgres: there is no table {source.table!r}, and no database yet: create the table")
+        if isinstance(source, QueueTable):
+            await self._own_tables.open_rows(subscription, source)
+        elif isinstance(source, LogSource):
+            await self._check_wal(subscription, source)
+        elif isinstance(source, Shared) and isinstance(source.log, Log):
+            await self._check_log(source.log, subscription.group)
+        elif history_of(subscription) is not None:
+            await self._check_series("history")
+
+    async def _check_wal(self, subscription: Subscription, source: LogSource) -> None:
+        if self.has_database:
+            await self._wal_readers().check(subscription)
+        if isinstance(source, Wal) and source.snapshot:
+            await self._check_series("table_copies")
+
+    async def _check_log(self, log: Log, group: str) -> None:
+        if "queues" not in self._missing_series:
+            await self._logs.require_no_queue(log.name, group)
+        await self._check_series("log")
+        if "log" not in self._missing_series:
+            await self._logs.check_partitions(log)
