@@ -49,7 +49,7 @@ async def lifespan(app):
     yield None
     note("ended")
 
-app = App(work, lifespan=lifespan, drain_timeout=float(os.environ.get("DRAIN", "30")))
+app = App(work, broker="memory://", lifespan=lifespan, drain_timeout=float(os.environ.get("DRAIN", "30")))
 streamfw.cli.supervisor.lifeline.CLOSE_GRACE_SECONDS = 1.0
 
 async def only_first(app):
@@ -59,7 +59,7 @@ async def only_first(app):
     yield None
     note("ended")
 
-narrow = App(work, lifespan=only_first)
+narrow = App(work, broker="memory://", lifespan=only_first)
 
 wrong = App(work)
 @wrong.subscriber("a", workers=0)
@@ -77,8 +77,8 @@ class Away(MemoryBroker):
         note("tried")
         raise BrokerUnavailable("nobody answers")
 
-refused = App(work, brokers={"default": Refusing()})
-away = App(work, brokers={"default": Away()})
+refused = App(work, name="shop", brokers={"default": Refusing()})
+away = App(work, name="shop", brokers={"default": Away()})
 """
 
 SLOW = "import pathlib, time; pathlib.Path('began-0').touch(); time.sleep(600)"

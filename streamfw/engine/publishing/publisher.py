@@ -60,6 +60,7 @@ class Publisher(Generic[T]):
         "__orig_class__",
         "_declared",
         "_publish_path",
+        "_states_broker",
         "allow_unroutable",
         "broker",
         "name",
@@ -71,7 +72,7 @@ class Publisher(Generic[T]):
         self,
         name: str | QueueTable | DeclaredTarget,
         *,
-        broker: str = "default",
+        broker: str | None = None,
         requests: bool = False,
         allow_unroutable: bool = False,
     ) -> None:
@@ -81,7 +82,8 @@ class Publisher(Generic[T]):
             name = name._published_name
         self.table = name if isinstance(name, QueueTable) else None
         self.name = name_text(name.name if isinstance(name, QueueTable) else name)
-        self.broker = name_text(broker)
+        self.broker = "default" if broker is None else name_text(broker)
+        self._states_broker = broker is not None  # it decides if two databases have the table
         self.requests = requests
         self.allow_unroutable = allow_unroutable
         self._publish_path: PublishPath | None = None

@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
 from typing import Final, Protocol
 
@@ -26,6 +26,7 @@ from streamfw.broker import Connection, Health, Subscription
 from streamfw.brokerkit.backoff import backoff
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.component import Component, RunningApp
+from streamfw.contracts.optional import Contract
 from streamfw.contracts.store.pauses import GroupPause, PauseStore
 from streamfw.contracts.store.schedules import ScheduleStore
 from streamfw.errors import BrokerError, BrokerRefused
@@ -97,6 +98,9 @@ class Scheduler(Component):
         # Each logs a store's errors, for health.
         self._troubles = {entry.name: Trouble(logger, entry.name) for entry in entries}
         self._skipping: set[str] = set()  # the schedules whose overlap has been logged
+
+    def _stored_features(self) -> Iterable[tuple[str, type[Contract]]]:
+        return [(entry.broker, ScheduleStore) for entry in self._entries]
 
     async def begin(self, app: RunningApp) -> None:
         """Register all schedules in their stores."""

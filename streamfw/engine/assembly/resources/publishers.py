@@ -46,7 +46,7 @@ class PublisherBuilder:
                 "publishers", f"a Publisher takes a queue's name, not a {class_name}: write Publisher({name!r})"
             )
         else:
-            self._add(entry, repr(entry))
+            self._add(entry, repr(entry), states_broker=entry._states_broker)
 
     def for_handler(
         self, declaration: Declaration, target: str | QueueTable | PublishTarget, option: str
@@ -61,7 +61,8 @@ class PublisherBuilder:
         publisher: Publisher[Any] = Publisher(table or name, broker=broker, allow_unroutable=allow_unroutable)
         # Such as an exchange that the app must declare.
         publisher._declared = target._declared if isinstance(target, Publisher) else None
-        self._add(publisher, f"{declaration.where}, {option}")
+        states_broker = isinstance(target, Publisher) and target._states_broker
+        self._add(publisher, f"{declaration.where}, {option}", states_broker=states_broker)
         return publisher
 
     def make_blocking(self, publisher: Publisher[Any]) -> SyncPublisher[Any]:
@@ -79,7 +80,7 @@ class PublisherBuilder:
             broker = self._services.tables.broker_of(publisher.broker, publisher.name)
             publisher.bind(self._services.paths[broker])
 
-    def _add(self, publisher: Publisher[Any], where: str) -> None:
+    def _add(self, publisher: Publisher[Any], where: str, *, states_broker: bool) -> None:
         """Check a publisher against its broker, register its table, and keep it. `where` names it in mistakes."""
         brokers = self._services.brokers
         tables = self._services.tables
@@ -87,7 +88,7 @@ class PublisherBuilder:
             self._findings.add_unknown_broker(where, publisher.broker, brokers)
             return
         if publisher.table is not None:
-            tables.add(publisher.broker, publisher.table, is_stated=False)
+            tables.add(publisher.broker, publisher.table, is_stated=states_broker)
         name = tables.broker_of(publisher.broker, publisher.name)  # the store, if the name's table is there
         broker = brokers[name]
         if publisher.requests and not broker.capabilities.replies:
