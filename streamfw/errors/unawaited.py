@@ -1,8 +1,8 @@
 """Detects a handler that returns work without awaiting it, as in `return send_mail(order)` with an async function.
 
 Otherwise its message would be acknowledged, although the work never runs. A coroutine that has not started is certainly
-a mistake, so `refuse_coroutines` fails the message. Other awaitables and lazy iterators may be intended, so
-`warn_of_unused_work` only logs a warning.
+a mistake, so `refuse_coroutines` fails the message. So is a generator that neither middleware nor a codec has started.
+Other awaitables and a `map` may be intended, so `check_final_value` only logs a warning for them.
 """
 
 from __future__ import annotations
@@ -10,9 +10,11 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import sys
 from collections.abc import Callable, Coroutine
+from dis import opname
 from functools import lru_cache
-from types import AsyncGeneratorType, GeneratorType
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final
 
 from streamfw.util.functions import function_of, location_of, name_of
@@ -25,8 +27,8 @@ CHECKED_TYPES: Final[set[type]] = set()
 
 This cache exists because looking for `__await__` costs as much as the rest of a worker's work for one message.
 """
-_LAZY_TYPES: Final = frozenset({GeneratorType, AsyncGeneratorType, map})
-"""The types whose objects do their work only while they are iterated."""
+DEFERRED_TYPES: Final = frozenset({CoroutineType, GeneratorType, AsyncGeneratorType, list, tuple})
+"""The types of results that can be work which has not started, or can hold such work."""
 _MAX_CHECKED_TYPES: Final = 1000
 _NEEDS_LOCATION: Final = "_streamfw_needs_place"  # the attribute that marks an error of `missing_await_error`
 
@@ -39,6 +41,19 @@ def unstarted_coroutines(result: object) -> list[Coroutine[Any, Any, object]]:
 
 def _has_started(coroutine: Coroutine[Any, Any, object]) -> bool:
     return inspect.iscoroutine(coroutine) and inspect.getcoroutinestate(coroutine) != inspect.CORO_CREATED
+
+
+def is_unstarted_generator(result: object) -> bool:
+    """Return whether `result` is a generator, plain or async, from which nothing has asked for a value yet."""
+    if isinstance(result, GeneratorType):
+        return inspect.getgeneratorstate(result) == inspect.GEN_CREATED
+    if not isinstance(result, AsyncGeneratorType):
+        return False
+    if sys.version_info >= (3, 12):
+        return inspect.getasyncgenstate(result) == inspect.AGEN_CREATED
+    # A new generator of Python 3.11 stands at the instruction that has made it.
+    frame = result.ag_frame
+    return frame is not None and opname[frame.f_code.co_code[frame.f_lasti]] == "RETURN_GENERATOR"
 
 
 def missing_await_error(text: str, function: Callable[..., Any] | None = None) -> TypeError:
@@ -73,18 +88,30 @@ def refuse_coroutines(result: object) -> None:
         )
 
 
-def warn_of_unused_work(result: object, handler: Callable[..., Any] | None = None) -> None:
-    """Warn if the value that `handler` has returned may be work that never runs.
+def refuse_generator(result: object) -> None:
+    """Raise `TypeError` if `result` is a generator that has not started. Call it after all middleware."""
+    if is_unstarted_generator(result):
+        raise missing_await_error(
+            f"the handler or its middleware returned the generator {getattr(result, '__qualname__', '')}, which "
+            "nothing iterates, so its code never ran: write a `for` loop in the handler, and await each async call"
+        )
 
-    A task or future runs without being awaited. Any other awaitable gets one warning per type, because it may be a
-    plain value too, as the models of some ORMs are.
+
+def check_final_value(result: object, handler: Callable[..., Any] | None = None) -> None:
+    """Check whether the value that `handler` has returned through all middleware is work that never runs.
+
+    Raises `TypeError` for a generator that has not started. A task or future runs without being awaited. Any other
+    awaitable gets one warning per type, because it may be a plain value too, as the models of some ORMs are.
     """
     result_type = type(result)
     if result_type in CHECKED_TYPES or isinstance(result, Coroutine):  # `refuse_coroutines` deals with coroutines.
         return
-    if result_type in _LAZY_TYPES:
-        if handler is not None and not _was_iterated(result):
-            _warn_of_lazy_result(result_type.__name__, name_of(handler), location_of(handler))
+    if result_type in (GeneratorType, AsyncGeneratorType):
+        refuse_generator(result)
+        return
+    if result_type is map:
+        if handler is not None:
+            _warn_of_map(name_of(handler), location_of(handler))
         return
     if len(CHECKED_TYPES) > _MAX_CHECKED_TYPES:  # a handler may make a class for each result
         CHECKED_TYPES.clear()
@@ -98,19 +125,13 @@ def warn_of_unused_work(result: object, handler: Callable[..., Any] | None = Non
         )
 
 
-def _was_iterated(result: object) -> bool:
-    """Return whether a generator has been started. Middleware or a codec may have done that."""
-    return inspect.isgenerator(result) and inspect.getgeneratorstate(result) != inspect.GEN_CREATED
-
-
 @lru_cache(maxsize=256)
-def _warn_of_lazy_result(type_name: str, handler: str, location: str) -> None:
-    """Warn that a handler has returned a lazy iterator. The cache makes that happen once for each handler."""
+def _warn_of_map(handler: str, location: str) -> None:
+    """Warn that a handler has returned a `map`. The cache makes that happen once for each handler."""
     logger.warning(
-        "%s (%s) returned an object of type %s, which streamfw does not iterate, so any calls that remain in it never "
+        "%s (%s) returned an object of type map, which streamfw does not iterate, so any calls that remain in it never "
         "run, and the message is acknowledged: write a `for` loop in the handler, and await each async call (logged "
         "once)",
         handler,
         location,
-        type_name,
     )

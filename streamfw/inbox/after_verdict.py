@@ -18,6 +18,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Final, TypeAlias
 
+from streamfw.errors.unawaited import refuse_generator
 from streamfw.message import Message, MessageBatch
 from streamfw.outcome.call_result import final_successes, messages_of, own_successes, without_plain_value
 from streamfw.outcome.reading import MAY_SUCCEED
@@ -90,6 +91,8 @@ async def call_and_record_successes(
     except MAY_SUCCEED as raised:  # `Ack` or `PartialFailure`, with which messages can still succeed
         _record_successes(message_or_batch, raised, on_success, is_final)
         raise
+    if is_final and result is not None:
+        refuse_generator(result)  # The message fails, so it must get no mark.
     _record_successes(message_or_batch, result, on_success, is_final)
     return result
 

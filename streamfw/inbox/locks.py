@@ -126,8 +126,8 @@ class IdLock:
 
         - `ids`: the id of each message's mark, or None if it gets no mark.
         - `did_overlap`: this call has waited for a concurrent one; see `one_at_a_time`.
-        - `marks_first`: a message that has gone to the handler has its mark in the transaction, even if middleware
-          swallowed its error.
+        - `marks_first`: a message that has gone to the handler has its mark in the transaction, even if its call
+          has failed.
         """
         repeated: set[str] = set()
         unknown: dict[str, None] = {}  # an ordered set
@@ -167,8 +167,8 @@ class IdLock:
     def succeeded_ids(self, succeeded: HasSucceeded) -> list[str]:
         """Return the ids to mark: those whose last call has succeeded, also in the final verdict.
 
-        A failure that middleware has swallowed gets no mark, because the middleware may mean to publish the message
-        again.
+        A failure that middleware has acknowledged gets no mark, because the middleware may mean to publish the
+        message again.
         """
         return [
             identity

@@ -283,21 +283,6 @@ class SessionLoan(Loan):
         if transaction in self._joined_transactions and self._transaction.is_active:
             self._transaction.rollback()
 
-    async def keep_call(self) -> None:
-        """Prepare a commit although the last call has failed. See `Loan.keep_call`.
-
-        Flush the session if the call has published, because a message must not be committed without the objects that
-        were added.
-        """
-        await super().keep_call()
-        if self._last_session is not None and self._joined_transactions:
-            await self._run_blocking(self._last_session.flush)
-
-    async def flush_call(self) -> None:
-        """Flush the session of the last call. See `Loan.flush_call`."""
-        if self._last_session is not None:
-            await self._run_blocking(self._last_session.flush)
-
     async def forget_call(self) -> None:
         """See `Loan.forget_call`."""
         await self._run_blocking(self._forget_call)

@@ -51,6 +51,22 @@ def messages_of(message_or_batch: Message | MessageBatch) -> Sequence[Message]:
     return message_or_batch.messages if isinstance(message_or_batch, MessageBatch) else (message_or_batch,)
 
 
+def indexes_in(batch: MessageBatch, passed_on: Sequence[Message]) -> list[Sequence[int]]:
+    """Return for each message that middleware has passed on the indexes in `batch` that it stands for.
+
+    Middleware may make new messages. Such a message stands for those with its id, or else for the whole batch.
+    """
+    by_object = {id(message): index for index, message in enumerate(batch.messages)}
+    indexes: list[Sequence[int]] = []
+    for message in passed_on:
+        if id(message) in by_object:
+            indexes.append([by_object[id(message)]])
+            continue
+        with_its_id = [index for index, other in enumerate(batch.messages) if other.message_id == message.message_id]
+        indexes.append(with_its_id or range(len(batch.messages)))
+    return indexes
+
+
 def answers_for(message_or_batch: Message | MessageBatch | None, result: object) -> list[Answer]:
     """Return one answer for each message of a call."""
     return read(result, len(message_or_batch.messages) if isinstance(message_or_batch, MessageBatch) else None)

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from streamfw.errors.task_method_hints import explain_task_method
 from streamfw.errors.tracebacks import error_location, summary_of, traceback_of
-from streamfw.errors.unawaited import blame_for_missing_await, warn_of_unused_work
+from streamfw.errors.unawaited import blame_for_missing_await, check_final_value
 from streamfw.message import ERROR_PLACE, TRACEBACK, Message
 from streamfw.outcome import ACK, SETTLED, Alone, Backoff, DeadLetter, ErrorRule, Outcome, Release, Retry, with_details
 from streamfw.util.printable import one_line
@@ -98,9 +98,9 @@ class Policy:
         """
         try:
             if is_value(result):
-                warn_of_unused_work(result, self._handler)  # the value may be an awaitable that never runs
+                check_final_value(result, self._handler)  # the value may be work that never runs
                 result = ACK
-        except TypeError as mistake:  # the handler has forgotten an `await`
+        except TypeError as mistake:  # the handler has forgotten an `await` or a loop
             result = mistake
         if self.witness is None and (result is ACK or result is SETTLED):  # the fast path for a success
             return ACK if result is ACK else SETTLED

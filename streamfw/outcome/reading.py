@@ -13,11 +13,12 @@ applies the subscriber's options to the answers.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from types import CoroutineType
 from typing import Final, Literal, TypeAlias
 
 import msgspec
+from msgspec.structs import replace
 
 from streamfw.errors import PartialFailure
 from streamfw.errors.unawaited import CHECKED_TYPES, refuse_coroutines
@@ -27,9 +28,13 @@ MAY_SUCCEED: Final = (Ack, PartialFailure)
 """The exceptions with which a message can succeed. Any other one fails all messages of its call."""
 DELIBERATE: Final = (Outcome, PartialFailure)
 """The exceptions that a handler raises as its result."""
-_OF_CALL: Final = "_streamfw_of_call"  # set on a `PartialFailure` that stands for an error of a whole call
+_OF_CALL: Final = "_streamfw_of_call"  # on a `PartialFailure`: the indexes whose error is that of a whole call
 
 AnswerOrigin: TypeAlias = Literal["call", "element", "runtime"]
+
+
+class AckAfterRollback(Ack):
+    """Roll the transaction back, and then acknowledge the message. It is no success. Only used by the runtime."""
 
 
 class Answer(msgspec.Struct, frozen=True):
@@ -51,7 +56,9 @@ class Answer(msgspec.Struct, frozen=True):
         An exception group never counts, even with only an `Ack` in it, because raising that has cancelled the other
         tasks.
         """
-        return isinstance(self.outcome_or_error, Ack) or self.outcome_or_error is SETTLED
+        if isinstance(self.outcome_or_error, Ack):
+            return type(self.outcome_or_error) is not AckAfterRollback
+        return self.outcome_or_error is SETTLED
 
 
 SUCCESS: Final = Answer(ACK)
@@ -70,8 +77,10 @@ def read(result: object, size: int | None = None) -> list[Answer]:
     if size is None:
         return [_to_answer(result, "call")]
     if isinstance(result, PartialFailure):
-        origin: AnswerOrigin = "call" if _OF_CALL in vars(result) else "element"
-        return _answers_of_elements(_expand_partial_failure(result, size), origin)
+        answers = _answers_of_elements(_expand_partial_failure(result, size), "element")
+        for index in vars(result).get(_OF_CALL, ()):
+            answers[index] = replace(answers[index], origin="call")
+        return answers
     if result is None or not is_value(result):
         return [_to_answer(result, "call")] * size
     if not isinstance(result, list | tuple) or len(result) != size:
@@ -185,10 +194,12 @@ def raised_for_whole_batch(result: object, kept: Sequence[int]) -> PartialFailur
 
     Return a `PartialFailure` with the indices of the whole batch.
     """
-    answers = dict(zip(kept, read(result, len(kept)), strict=True))
-    failure = PartialFailure(
-        {index: answer.outcome_or_error for index, answer in answers.items() if answer is not SUCCESS}
-    )
-    if not any(answer.origin == "element" for answer in answers.values()):
-        vars(failure)[_OF_CALL] = True
+    return as_partial_failure(dict(zip(kept, read(result, len(kept)), strict=True)))
+
+
+def as_partial_failure(answers: Mapping[int, Answer]) -> PartialFailure:
+    """Return the result of a batch from which `read` gives these answers, by their indexes, and otherwise successes."""
+    stated = {index: answer for index, answer in answers.items() if answer is not SUCCESS}
+    failure = PartialFailure({index: answer.outcome_or_error for index, answer in stated.items()})
+    vars(failure)[_OF_CALL] = [index for index, answer in stated.items() if answer.origin == "call"]
     return failure

@@ -6,8 +6,8 @@ The result is one `Ending` per message. Together they are the *verdict*. There a
 - An answer *requests* an outcome: by being one, by a *rule* of ``on_error=``, or by the default for its error.
 - The message's attempts and ``dead_letter=`` limit that outcome. A retry after the last attempt becomes a dead letter,
   and a dead letter becomes a `Drop` if there is no queue for it.
-- The messages of a transactional batch share a rollback. But no message is discarded for another one's fault: it first
-  runs again in a batch of its own (`Alone`).
+- The messages of a batch share an error of its call, and the rollback of its transaction. But no message is discarded
+  for another one's fault: it first runs again in a batch of its own (`Alone`).
 - If a message is delivered again, so are the later messages of its key.
 
 `NotYet` runs a message again without using an attempt. An *outage* is a failure that a full or unreachable broker has
@@ -16,8 +16,9 @@ caused when the handler published. It uses no attempt either.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TypeAlias
 
 import msgspec
@@ -109,17 +110,25 @@ def decide(options: Options, messages: Sequence[Message], answers: Sequence[Answ
     failed = [(message, answer) for message, answer in pairs if not answer.is_success]
     if not failed:
         return [_success_ending(message, answer) for message, answer in pairs]
-    # Single elements have failed, and not the whole call. But the transaction has rolled back the others too.
-    if options.transactional and failed[0][1].origin == "element":
-        endings = _decide_after_rollback(options, pairs, *failed[0])
+    shares_failure = sum(answer.origin == "call" for _, answer in failed) > 1
+    decide_own = partial(_decide_own_answer, options, shares_failure)
+    # Only some messages have failed, or each in its own way. But the transaction has rolled back all of them.
+    is_partial = any(answer.origin == "element" for _, answer in failed) or len(failed) < len(pairs)
+    if options.transactional and is_partial and failed[0][1].origin != "runtime":
+        endings = _decide_after_rollback(options, pairs, decide_own, *failed[0])
     else:
-        is_shared_failure = sum(answer.origin == "call" for _, answer in failed) > 1
-        decide_message = _decide_shared_failure if is_shared_failure else _decide_message
-        endings = [decide_message(options, message, answer) for message, answer in pairs]
+        endings = [decide_own(message, answer) for message, answer in pairs]
     return keep_key_order(options, endings)
 
 
 # -- the messages of a batch
+
+
+def _decide_own_answer(options: Options, shares_failure: bool, message: Message, answer: Answer) -> Ending:
+    """Return the ending that a message's answer gives. `shares_failure`: a call has failed for several messages."""
+    if shares_failure and answer.origin == "call":
+        return _decide_shared_failure(options, message, answer)
+    return _decide_message(options, message, answer)
 
 
 def _decide_shared_failure(options: Options, message: Message, answer: Answer) -> Ending:
@@ -130,9 +139,13 @@ def _decide_shared_failure(options: Options, message: Message, answer: Answer) -
     ending = _decide_message(options, message, answer, is_at_fault=False)
     # The handler has deliberately given all this outcome.
     is_requested_for_all = answer.origin == "call" and isinstance(answer.outcome_or_error, Outcome)
-    # Its own work may be missing: it was rolled back, or an exception group has cancelled it.
-    lacks_its_work = options.transactional or _is_discarding_group(options, message, answer)
-    if lacks_its_work and not is_requested_for_all and _discards(options, ending):
+    # Without a transaction, a message that has only used up its attempts does not run again: with ``attempts=1``,
+    # nothing may run twice.
+    if (
+        not is_requested_for_all
+        and _discards(options, ending)
+        and (options.transactional or _discards_at_once(options, message, answer))
+    ):
         return replace(ending, outcome=Alone(), alone=True)
     # A retry cannot help the message that has caused this error. Run each alone to find it.
     if ending.comes_again and never_succeeds(answer.outcome_or_error):
@@ -140,25 +153,24 @@ def _decide_shared_failure(options: Options, message: Message, answer: Answer) -
     return ending
 
 
-def _is_discarding_group(options: Options, message: Message, answer: Answer) -> bool:
-    """Return whether the answer is an exception group that would discard the message, whatever its attempts.
-
-    A group that only uses up the attempts is an ordinary error. With ``attempts=1``, nothing may run twice.
-    """
-    if not answer.members:
-        return False
+def _discards_at_once(options: Options, message: Message, answer: Answer) -> bool:
+    """Return whether the answer would discard the message, however many attempts it has left."""
     return _discards(options, _decide_message(replace(options, attempts=None), message, answer, is_at_fault=False))
 
 
 def _decide_after_rollback(
-    options: Options, pairs: Sequence[tuple[Message, Answer]], first_failed: Message, first_answer: Answer
+    options: Options,
+    pairs: Sequence[tuple[Message, Answer]],
+    decide_own: Callable[[Message, Answer], Ending],
+    first_failed: Message,
+    first_answer: Answer,
 ) -> list[Ending]:
     """Return the endings of a transactional batch that was rolled back because some elements have failed.
 
     The answer of `first_failed` applies to all messages, unless it would discard them. In that case the successful
     messages run again, and the failed ones get their own endings.
     """
-    first_ending = _decide_message(options, first_failed, first_answer)
+    first_ending = decide_own(first_failed, first_answer)
     endings: list[Ending] = []
     for message, answer in pairs:
         if message is first_failed:
@@ -168,7 +180,7 @@ def _decide_after_rollback(
         elif answer.is_success:
             endings.append(Ending(message, NotYet(0.0)))
         else:
-            endings.append(_decide_message(options, message, answer))
+            endings.append(decide_own(message, answer))
     return endings
 
 

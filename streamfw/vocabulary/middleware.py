@@ -7,10 +7,10 @@
         finally:
             log(message.message_id, time.monotonic() - started)
 
-`call_next` returns or raises the handler's result. The middleware's own result replaces it, and
-`streamfw.vocabulary.dropped_outcomes` warns if a failure gets lost that way. Middleware never settles a message, that
-is, it never reports an outcome to the broker itself. If middleware has nothing to do afterwards, it may be a plain
-function that returns ``call_next(message)``, which saves a coroutine.
+`call_next` returns or raises the handler's result. Only an outcome or an error of the middleware replaces a failure;
+see `streamfw.vocabulary.standing_answers`. Middleware never settles a message, that is, it never reports an outcome to
+the broker itself. If middleware has nothing to do afterwards, it may be a plain function that returns
+``call_next(message)``, which saves a coroutine.
 
 Middleware of a batch subscriber gets a `MessageBatch`, and may pass on fewer messages with `MessageBatch.without`.
 
@@ -27,14 +27,10 @@ from typing import Any, TypeAlias
 from streamfw.errors.fatal_errors import ends_app
 from streamfw.message import MessageBatch, Outgoing
 from streamfw.outcome.reading import is_per_element, raised_for_whole_batch, returned_for_whole_batch
+from streamfw.util.functions import function_of
 
-from .dropped_outcomes import (
-    batch_layer_with_drop_check,
-    is_builtin_layer,
-    is_storing_result,
-    wrap_publish_with_drop_check,
-    wrap_with_drop_check,
-)
+from .missing_awaits import with_await_check
+from .standing_answers import with_standing_answer, with_standing_publish_error
 
 __all__ = [
     "Call",
@@ -57,26 +53,36 @@ Next: TypeAlias = Callable[[Any], Awaitable[object]]
 Middleware: TypeAlias = Callable[[Any, Next], Awaitable[object]]
 
 
+def is_builtin_layer(layer: Callable[..., object]) -> bool:
+    """Return whether `layer` is one of streamfw's own. Such middleware passes on each failure, and needs no guard."""
+    module = getattr(function_of(layer), "__globals__", {}).get("__name__", "")
+    return str(module).startswith("streamfw.")
+
+
 def compose(call: Next, middleware: Sequence[Middleware]) -> Next:
     """Return `call` inside `middleware`, the first one outermost.
 
     The layers are closures, because a `partial` with a keyword costs twice as much.
     """
-    for index, layer in reversed(list(enumerate(middleware))):
-        # streamfw's own middleware is trusted. The user's gets a check that it passes on failures, and also the
-        # handler's value if an outer layer stores that as a job's result.
-        if is_builtin_layer(layer):
-            call = _wrap(layer, call)
-        else:
-            call = wrap_with_drop_check(layer, call, result_is_stored=any(map(is_storing_result, middleware[:index])))
+    for layer in reversed(middleware):
+        call = _wrap(_guarded(layer), call)
     return call
 
 
 def compose_publish(send: NextPublish, middleware: Sequence[PublishMiddleware]) -> NextPublish:
     """Return `send` inside publish middleware, the first one outermost."""
     for layer in reversed(middleware):
-        send = _wrap(layer, send) if is_builtin_layer(layer) else wrap_publish_with_drop_check(layer, send)
+        if not is_builtin_layer(layer):
+            layer = with_standing_publish_error(with_await_check(layer), layer)
+        send = _wrap(layer, send)
     return send
+
+
+def _guarded(layer: Middleware) -> Middleware:
+    """Return middleware of a handler so that it loses no failure and no result."""
+    if is_builtin_layer(layer):
+        return layer
+    return with_standing_answer(with_await_check(layer), layer)
 
 
 def _wrap(layer: Middleware, inner: Next) -> Next:
@@ -89,7 +95,7 @@ def _wrap(layer: Middleware, inner: Next) -> Next:
 def compose_batch(call: Next, middleware: Sequence[Middleware]) -> Next:
     """Like `compose`, for a batch handler. Its middleware may remove messages from the batch."""
     for layer in reversed(middleware):
-        call = _wrap_batch(layer if is_builtin_layer(layer) else batch_layer_with_drop_check(layer), call)
+        call = _wrap_batch(_guarded(layer), call)
     return call
 
 

@@ -5,16 +5,16 @@ outcome. But a coroutine that middleware drops never gets there, and its message
 There are two cases:
 - Middleware calls ``call_next`` and does not await it (`with_await_check`). This check costs calls for each message, so
   only middleware whose bytecode looks suspicious gets it.
-- The handler returns a coroutine, and middleware drops that result (`check_not_dropped`).
+- The handler returns a coroutine or a generator, and middleware drops that result (`check_not_dropped`).
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from typing import Any, TypeAlias
 
-from streamfw.errors.unawaited import missing_await_error, refuse_coroutines, unstarted_coroutines
+from streamfw.errors.unawaited import missing_await_error, refuse_coroutines, refuse_generator, unstarted_coroutines
 from streamfw.util.bytecode import may_not_await_second_argument
 from streamfw.util.functions import name_of
 
@@ -38,7 +38,7 @@ def with_await_check(layer: _Layer) -> _Layer:
         result = await layer(message, call_and_record)
         # The middleware has either dropped the coroutine, or returned it from an ``async def``, where nothing awaits
         # it.
-        if unawaited := _dropped_coroutines(calls) or [
+        if unawaited := unstarted_coroutines(_dropped(calls)) or [
             coroutine for coroutine in unstarted_coroutines(calls) if coroutine is result
         ]:
             for coroutine in unawaited:
@@ -53,14 +53,16 @@ def with_await_check(layer: _Layer) -> _Layer:
     return checked
 
 
-def check_not_dropped(coroutines: list[Any]) -> None:
-    """Raise `TypeError` if middleware has dropped one of these `coroutines`, which a handler has returned."""
-    if coroutines:
-        refuse_coroutines(_dropped_coroutines(coroutines))
+def check_not_dropped(work: list[Any]) -> None:
+    """Raise `TypeError` if middleware has dropped one of these coroutines or generators of a handler."""
+    dropped = _dropped(work)
+    refuse_coroutines(dropped)
+    for value in dropped:
+        refuse_generator(value)
 
 
-def _dropped_coroutines(recorded: list[Any]) -> list[Coroutine[Any, Any, object]]:
-    """Return the coroutines that have not started and never can, because only the list `recorded` still refers to them.
+def _dropped(recorded: list[Any]) -> list[object]:
+    """Return the objects that can never start, because only the list `recorded` still refers to them.
 
     A coroutine that middleware has given to a task, or has stored to await it later, has more references.
     """
@@ -69,6 +71,4 @@ def _dropped_coroutines(recorded: list[Any]) -> list[Coroutine[Any, Any, object]
     recorded.append(object())
     *counts, count_if_dropped = map(sys.getrefcount, recorded)
     recorded.pop()
-    return unstarted_coroutines(
-        [coroutine for coroutine, count in zip(recorded, counts, strict=True) if count == count_if_dropped]
-    )
+    return [value for value, count in zip(recorded, counts, strict=True) if count == count_if_dropped]

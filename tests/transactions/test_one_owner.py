@@ -37,23 +37,22 @@ async def handled(site, kind, work, numbers, broker=None, **options):
 
 @pytest.mark.cases("repetition", site="postgres")
 @pytest.mark.parametrize(
-    ("site", "kind", "middleware"),
+    ("site", "kind"),
     [
-        *(("sqlite", kind, "repeats") for kind in KINDS),
-        ("sqlite", "raw", "swallows"),
-        *(("postgres", kind, "repeats") for kind in ("raw", "async session", "django")),
-        ("mysql", "raw", "repeats"),
+        *(("sqlite", kind) for kind in KINDS),
+        *(("postgres", kind) for kind in ("raw", "async session", "django")),
+        ("mysql", "raw"),
     ],
     indirect=["site"],
 )
-async def test_a_failed_call_is_undone_when_middleware_repeats_it(site, kind, middleware):
+async def test_a_failed_call_is_undone_when_middleware_repeats_it(site, kind):
     calls, committed = [], []
 
     async def going_on(message, call_next):
         calls.clear()
         with suppress(Exception):
             return await call_next(message)
-        return await call_next(message) if middleware == "repeats" else None
+        return await call_next(message)
 
     async def work(n, access):
         calls.append(n)
@@ -65,7 +64,7 @@ async def test_a_failed_call_is_undone_when_middleware_repeats_it(site, kind, mi
             await access.flush()
 
     await handled(site, kind, work, [1, 2], attempts=1, middleware=[Inbox(), going_on])
-    expected = [12, 22] if middleware == "repeats" else [11, 21]
+    expected = [12, 22]
     assert (site.sales(), site.waiting("sold"), sorted(committed)) == (expected,) * 3
     assert not site.waiting("orders.dead")
 
@@ -323,25 +322,6 @@ async def test_a_rollback_without_statements_takes_the_publishes_along(site):
 
     await handled(site, "async session", work, [1, 2], attempts=1)
     assert (site.sales(), site.waiting("sold"), site.waiting("orders.dead")) == ([], [], [1, 2])
-
-
-@on("sqlite")
-@pytest.mark.parametrize("kind", KINDS[1:])
-async def test_a_swallowed_error_commits_neither_half_nor_what_was_rolled_back(site, kind):
-    async def swallowing(message, call_next):
-        with suppress(KeyError):
-            return await call_next(message)
-
-    async def work(n, access):
-        await access.write(n)
-        await access.publish(n)
-        if n == 2:
-            await access.flush()
-            access.db.set_rollback(True) if kind == "django" else await access.end("rollback")
-        raise KeyError
-
-    await handled(site, kind, work, [1, 2], attempts=1, middleware=[swallowing])
-    assert (site.sales(), site.waiting("sold"), site.waiting("orders.dead")) == ([1], [1], [2])
 
 
 @on("sqlite")

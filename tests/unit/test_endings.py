@@ -100,7 +100,7 @@ def test_a_rule_that_gives_no_outcome_is_named(made):
 @pytest.mark.parametrize(
     ("names", "result", "transactional", "expected"),
     [
-        ("1 2", KeyError(), False, ["Drop error by_rule"] * 2),
+        ("1 2", KeyError(), False, ["Alone error by_rule alone"] * 2),
         ("1 2", KeyError(), True, ["Alone error by_rule alone"] * 2),
         ("1 2", Drop, True, ["Drop"] * 2),
         ("1 2", group(Drop()), False, ["Alone alone"] * 2),

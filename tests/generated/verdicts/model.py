@@ -29,6 +29,8 @@ KINDS = {"RetryAfter": "Retry", "Refused": "DeadLetter"}
 _RETRIES = ("Retry", "RetryAfter", "Refused")
 DISCARDS = ("acked", "dropped")
 COMES_AGAIN = ("retry", "retry alone", "again", "again alone")  # only a retry uses an attempt
+SUCCESSES = (None, "value", "Ack")
+ROLLED_BACK = "RolledBack"  # the answer if middleware has acknowledged a failed call in a transaction
 JOB_STATES = {"succeeded": "done", "acked": "done", "dropped": "dropped", "dead": "dead"}
 
 
@@ -67,6 +69,8 @@ def outcome_of(answer: Answer, rules: dict[str, str]) -> str:
         return _outcome_of_group(answer, rules)
     if answer in OUTCOMES:
         return answer
+    if answer == ROLLED_BACK:
+        return "Ack"
 
     types = [answer]
     if answer in ("KeyError", "IndexError"):
@@ -123,7 +127,7 @@ class Model:
 
     def end_of(self, order: Order, answer: Answer) -> str:
         """Apply the table to one message."""
-        if answer in (None, "value", "Ack"):
+        if answer in SUCCESSES:
             return "succeeded"
         match outcome_of(answer, self.program.rules):
             case "Ack":
@@ -149,9 +153,8 @@ class Model:
             ends = self.by_own_answers(orders, dict.fromkeys(kept, result.answer))
             if len(kept) > 1:
                 is_error = result.answer not in OUTCOMES
-                is_group = isinstance(result.answer, tuple)
-                asks_for_retry = is_group and outcome_of(result.answer, self.program.rules) in _RETRIES
-                protected = (is_group and not asks_for_retry) or bool(is_error and self.program.transaction)
+                only_uses_attempts = outcome_of(result.answer, self.program.rules) in _RETRIES
+                protected = is_error and (bool(self.program.transaction) or not only_uses_attempts)
                 ends |= self.by_one_answer(kept, result.answer, protected)
         return self.in_key_order(orders, ends)
 
@@ -309,7 +312,11 @@ class Run:
             case "inbox":
                 self.marked = orders if self.model.marks_in_transaction else self.model.successes(orders, result)
             case "swallows" if result.raised:
-                return Result()
+                # An exception with which messages can succeed is returned. Any other one is raised again.
+                may_succeed = result.answer == "Ack" or isinstance(result.answer, dict)
+                return result._replace(raised=not may_succeed and not self.is_partial(result))
+            case "acknowledges" if result.raised:
+                return self.acknowledged(orders, result)
             case "repeats" if result.raised:
                 if self.program.transaction and not self.model.successes(orders, result):
                     self.undo()
@@ -318,6 +325,18 @@ class Run:
                 self.model.failed_afterwards.update(orders)
                 return Result("ValueError", raised=True)
         return result
+
+    def is_partial(self, result: Result) -> bool:
+        """Return whether an error of a reduced batch has become a `PartialFailure` of the remaining messages."""
+        return bool(result.removed) and not self.program.transaction
+
+    def acknowledged(self, orders: list[Order], result: Result) -> Result:
+        """Return the result after middleware has answered with `Ack`. A failed call's transaction never commits."""
+        answers = result.answer if isinstance(result.answer, dict) else dict.fromkeys(orders, result.answer)
+        failed = [order for order in orders if answers.get(order) not in SUCCESSES]
+        if not failed or not self.program.transaction:
+            return Result("Ack")
+        return Result(dict.fromkeys(failed, ROLLED_BACK))
 
     def undo(self) -> None:
         """Undo a failed call before its repetition."""

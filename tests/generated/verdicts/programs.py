@@ -121,7 +121,7 @@ def generate(seed: int) -> Program:
 
 
 def _add_layers(program: Program, random: Random) -> None:
-    kinds = ["passes", "fails", "repeats", "swallows", "filters", "tracked"]
+    kinds = ["passes", "fails", "repeats", "swallows", "forgets", "acknowledges", "filters", "tracked"]
     program.layers = random.sample(kinds, random.choice([0, 0, 1, 1, 2]))
     if random.random() < 0.4:
         program.layers.append("inbox")
@@ -181,7 +181,7 @@ def _act(program: Program, random: Random) -> Act:
         spellings += ["return class", "raise class"]
 
     # The manual leaves open whether a mistake is raised, which these layers would notice.
-    if random.random() < 0.08 and not {"fails", "repeats", "swallows"} & set(program.layers):
+    if random.random() < 0.08 and not {"fails", "repeats", "acknowledges"} & set(program.layers):
         return Act(random.choice(MISTAKES) if program.batch else "return coroutine", "KeyError")
     if program.batch and random.random() < 0.6:
         return Act(random.choice(OWN_ANSWERS), random.choice([answer] * 9 + [None]))

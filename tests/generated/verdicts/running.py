@@ -62,7 +62,7 @@ async def check(program: Program, place: Place) -> Model:
         expected = Counter(model.replay(service.deliveries))
         found = Counter(service.effects)
         require(found == expected, f"wrong effects: missing {[*expected - found]}, extra {[*found - expected]}")
-        if place.test_app and not {"swallows", "filters", "inbox"} & set(program.layers):  # they may end it first
+        if place.test_app and not {"acknowledges", "filters", "inbox"} & set(program.layers):  # they may end it first
             require(unfit_rejections(program) <= set(place.rejected), f"only these were rejected: {place.rejected}")
     return model
 

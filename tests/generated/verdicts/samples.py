@@ -74,13 +74,34 @@ SAMPLES = {
     "a removed message and a dropped transaction": [
         Program([*orders("raise", "Drop"), Order(1)], batch=2, transaction="sql", layers=["filters"], jobs=True)
     ],
-    "a swallowed error leaves a transactional mark": [
+    "a swallowed or acknowledged error leaves no mark": [
         Program(
             [Order(0, unfit="DecodeError"), Order(1, copy_of=0)],
             transaction="sqlalchemy",
             shared_commit=True,
-            layers=["swallows", "inbox"],
+            layers=[layer, "inbox"],
         )
+        for layer in ("swallows", "acknowledges")
+    ],
+    "middleware commits no failed call": [
+        Program(orders(spelling, "KeyError", count=3), batch=batch, transaction="sql", layers=[layer], jobs=True)
+        for layer in ("swallows", "forgets", "acknowledges")
+        for spelling, batch in (("raise", None), ("return", None), ("raise", 3), ("raise partial", 3))
+    ],
+    "middleware without return keeps the value": [
+        Program(orders("return", "value"), layers=["forgets"], jobs=True, publishes=True)
+    ],
+    "a rule that discards finds the message at fault": [
+        Program(
+            orders("raise", "KeyError", count=5, times=9),
+            batch=5,
+            ordered=ordered,
+            dead_letters=False,
+            rules={"KeyError": outcome},
+            rules_as=rules_as,
+        )
+        for outcome, rules_as in (("Drop", "class"), ("Ack", "instance"), ("DeadLetter", "function"))
+        for ordered in (False, True)
     ],
     "a job has no result after an error": [
         Program(orders("return", "value"), rules={"ValueError": "Ack"}, layers=["fails", "inbox"], jobs=True)

@@ -13,6 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from streamfw import (
+    Ack,
     App,
     Backoff,
     Batch,
@@ -238,6 +239,15 @@ class Service:
             return await call_next(given)
         except Exception:
             return None
+
+    async def forgets(self, given: Given, call_next: Next) -> None:
+        await call_next(given)
+
+    async def acknowledges(self, given: Given, call_next: Next) -> object:
+        try:
+            return await call_next(given)
+        except Exception:
+            return Ack()
 
     async def filters(self, given: Given, call_next: Next) -> object:
         messages = _messages(given)

@@ -30,7 +30,7 @@ class Refunding(Service):
 
     def __init__(self, *arguments, **options):
         self.refunds = []
-        for name in ("watches", "fails", "repeats", "swallows", "filters", "unpacks"):
+        for name in ("watches", "fails", "repeats", "swallows", "forgets", "acknowledges", "filters", "unpacks"):
             setattr(self, name, _not_for_letters(getattr(self, name)))
         super().__init__(*arguments, **options)
 

@@ -109,19 +109,6 @@ async def a_retry_without_raise() -> None:
     await start(ship)
 
 
-@reported(FASTSTREAM + "issues/1488", "timed (", "dropped the DeadLetter", "return await call_next(message)")
-async def middleware_that_drops_the_result() -> None:
-    async def timed(message, call_next):
-        await call_next(message)
-
-    @subscriber("orders")
-    def ship(order: Order):
-        return streamfw.DeadLetter("sold out")
-
-    async with TestApp(App(ship, middleware=[timed])) as app:
-        await app.publish("orders", Order(1))
-
-
 @reported(FASTSTREAM + "pull/1357", "audit takes call_next first: swap its parameters")
 async def middleware_in_the_order_of_faststream() -> None:
     async def audit(call_next, msg):

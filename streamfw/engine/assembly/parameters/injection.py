@@ -13,7 +13,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeAlias
 
 from streamfw.component import Component, fills_parameters
-from streamfw.vocabulary.dropped_outcomes import fill_with_drop_check, is_builtin_layer
+from streamfw.engine.runtime.middleware_savepoints import SavepointGuard
+from streamfw.unit_of_work import current_unit
+from streamfw.vocabulary.middleware import Middleware, Next, is_builtin_layer
+from streamfw.vocabulary.standing_answers import with_standing_answer
 
 __all__ = ["Injected"]
 
@@ -61,13 +64,36 @@ def _call_handler(message: Any, handler: Handler, arguments: dict[str, Any]) -> 
 
 def _wrap_in_fill(component: Component, names: tuple[str, ...], claimed: tuple[object, ...], inner: Call) -> Call:
     """Wrap `inner` in the component's `fill`, which supplies the values of the parameters `names`."""
-    # A user's `fill` is checked for dropping the handler's outcome.
-    fill = component.fill if is_builtin_layer(component.fill) else fill_with_drop_check(component.fill)
+    fill = _as_layer(component, claimed)
 
     def call(message: Any, handler: Handler, arguments: dict[str, Any]) -> Awaitable[Any]:
         def with_values(values: Sequence[object]) -> Awaitable[Any]:
             return inner(message, handler, arguments | dict(zip(names, values, strict=True)))
 
-        return fill(message, claimed, with_values)
+        if fill is None:
+            return component.fill(message, claimed, with_values)
+        return fill(message, with_values)
 
     return call
+
+
+def _as_layer(component: Component, claimed: tuple[object, ...]) -> Middleware | None:
+    """Return the user's `fill` as middleware whose ``call_next`` takes the values. None if it is streamfw's own.
+
+    `fill` runs around the handler, so it could lose a failure or commit a failed call just as middleware could.
+    """
+    if is_builtin_layer(component.fill):
+        return None
+    fill = with_standing_answer(lambda message, handler: component.fill(message, claimed, handler), component.fill)
+    guard = SavepointGuard(None)
+
+    def layer(message: Any, handler: Next) -> Awaitable[object]:
+        if current_unit() is None:
+            return fill(message, handler)
+
+        def guarded_handler(values: Sequence[object]) -> Awaitable[object]:
+            return guard.inside(message, lambda _: handler(values))
+
+        return guard.outside(message, lambda _: fill(message, guarded_handler))
+
+    return layer

@@ -47,8 +47,7 @@ from streamfw.outcome import Ack, Outcome, Release
 from streamfw.outcome.call_result import repeat_undone_alone, with_batch_recorded
 from streamfw.outcome.policy import Policy
 from streamfw.vocabulary.declaration import Batch, Declaration
-from streamfw.vocabulary.dropped_outcomes import is_builtin_layer
-from streamfw.vocabulary.middleware import Call, Middleware, compose, compose_batch
+from streamfw.vocabulary.middleware import Call, Middleware, compose, compose_batch, is_builtin_layer
 
 from .dead_letter_handlers import with_commit_checks
 
@@ -184,7 +183,8 @@ def _stack_middleware(
         layers = with_commit_checks(layers, using, main_subscriber, app.connection)
 
     has_user_middleware = not all(map(is_builtin_layer, layers))
-    if has_user_middleware and declaration.batch is not None:
+    fills = [component.fill for handler in handlers for component in handler.compiled.components]
+    if declaration.batch is not None and (has_user_middleware or not all(map(is_builtin_layer, fills))):
         layers.insert(0, repeat_undone_alone)  # reruns messages alone whose writes were rolled back
     recorder = None
     if keeper is not None:

@@ -17,7 +17,7 @@ from streamfw.engine.runtime import lease_check, message_expiry
 from streamfw.engine.runtime.handler_transaction import TransactionLayer
 from streamfw.engine.runtime.lease_check import Refused, catch_refusals, refuse
 from streamfw.engine.runtime.middleware_savepoints import with_savepoint_guards
-from streamfw.errors import BrokerRefused, LeaseLost, PartialFailure, UnknownRefusal
+from streamfw.errors import BrokerRefused, LeaseLost, UnknownRefusal
 from streamfw.message import DUE, EXPIRES, Headers, MessageBatch
 from streamfw.outcome import RELEASE, SETTLED, NotBegun, NotYet, Release
 from streamfw.outcome.call_result import BATCH_CALL, BatchCall
@@ -52,7 +52,9 @@ async def ending_of(call):
 
 def new_expiry(max_age=None, expired=Drop, limiter=None):
     return message_expiry.Expiry(
-        SimpleNamespace(where="", subscription=Subscription("a"), max_age=max_age, expired=expired, limiter=limiter)
+        SimpleNamespace(
+            where="", subscription=Subscription("a"), max_age=max_age, expired=expired, limiter=limiter, superseded=None
+        )
     )
 
 
@@ -254,8 +256,6 @@ async def test_each_step_after_a_shared_commit_has_the_whole_timeout(shared, res
 class Loan:
     def __init__(self, unit):
         self.calls = 5
-        self.keep_call = lambda: unit.step("keep")
-        self.flush_call = lambda: unit.step("flush")
         self.forget_call = lambda: unit.step("forget")
         self._begin_call = lambda: lambda: unit.step("undo")
 
@@ -297,7 +297,7 @@ async def logs_of(layers, results, writes=True, has_orm=False, **facts):
         ending = await ending_of(call(MessageBatch(messages("1 2"), [1, 2])))
         logs.append(" ".join(unit.log).replace("savepoint call end", "saved"))
         if not isinstance(ending, NotYet):
-            assert ending is None or isinstance(ending, Ack | KeyError)
+            assert ending is None or isinstance(ending, Ack | KeyError | list)
             return logs
     raise AssertionError(logs)
 
@@ -322,17 +322,15 @@ async def test_a_failed_call_is_undone_before_the_next_one(results, facts, logs)
 
 
 @pytest.mark.parametrize(
-    ("result", "raises", "log"),
+    ("results", "logs"),
     [
-        (None, None, "call"),
-        (KeyError(), None, "call keep"),
-        (KeyError(), Ack, "call keep"),
-        (KeyError(), KeyError, "call"),
-        (PartialFailure({1: KeyError()}), None, "call keep flush"),
+        ([None], ["call"]),
+        ([KeyError()], ["call"]),
+        ([None, KeyError()], ["call call", "saved saved rollback"]),
     ],
 )
-async def test_the_orm_learns_that_middleware_has_swallowed_a_failure(result, raises, log):
-    assert await logs_of([calling(1, raises)], [result], has_orm=True) == [log]
+async def test_an_acknowledged_failure_needs_a_savepoint_only_beside_work_to_keep(results, logs):
+    assert await logs_of([calling(len(results), Ack)], results) == logs
 
 
 async def test_repeating_a_part_of_a_batch_leaves_the_rest_undone():
@@ -352,17 +350,24 @@ async def test_a_failure_waits_for_the_calls_beside_it():
     assert await logs_of([side_by_side], [KeyError(), 5]) == ["call call"]
 
 
-@pytest.mark.parametrize("second", [5, KeyError()])
-async def test_calls_take_turns_once_one_of_several_had_to_be_undone(second):
-    first, repeated = await logs_of([side_by_side, calling(2)], [KeyError(), second, None, None])
+@pytest.mark.parametrize(
+    ("second", "log"), [(5, "saved rollback saved saved"), (KeyError(), "saved rollback saved rollback saved saved")]
+)
+async def test_calls_take_turns_once_one_of_several_had_to_be_undone(second, log):
+    async def until_success(given, call_next):
+        while True:
+            with suppress(KeyError):
+                return await call_next(given)
+
+    first, repeated = await logs_of([side_by_side, until_success], [KeyError(), second, None, None])
     assert first.startswith("call call")
-    assert repeated == "saved rollback saved saved saved"
+    assert repeated == log
 
 
 # -- the second look
 
 
-@pytest.mark.parametrize("kind", [KeyError, Refused, asyncio.CancelledError, GeneratorExit, SystemExit])
+@pytest.mark.parametrize("kind", [KeyError, Refused, asyncio.CancelledError, GeneratorExit, KeyboardInterrupt])
 async def test_a_refusal_replaces_any_error_that_does_not_end_the_worker(kind):
     async def call(given):
         with suppress(Refused):

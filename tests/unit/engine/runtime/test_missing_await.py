@@ -42,6 +42,22 @@ async def forgets_each(orders: list[int]):
     return [send(order) for order in orders]
 
 
+def forgets_a_loop(order: int):
+    return (send(one) for one in [order])
+
+
+async def forgets_an_async_loop(order: int):
+    async def sending():
+        yield await send(order)
+
+    return sending()
+
+
+async def replaces_result(message, call_next):
+    await call_next(message)
+    return "done"
+
+
 async def never_runs(order: int):
     pytest.fail("its middleware does not await it")
 
@@ -72,6 +88,7 @@ class KeepsCall:
 
 
 HANDLER, MIDDLEWARE = "the coroutine of send() without awaiting", "called call_next without awaiting"
+GENERATOR = "which nothing iterates"
 
 
 @pytest.mark.parametrize(
@@ -88,6 +105,11 @@ HANDLER, MIDDLEWARE = "the coroutine of send() without awaiting", "called call_n
         (forgets_in_a_batch, {"batch": Batch(2, 0), "transactional": True}, HANDLER),
         (forgets_each, {"batch": Batch(2, 0)}, HANDLER),
         (never_runs, {"middleware": [drops_result, returns_call]}, MIDDLEWARE),
+        (forgets_a_loop, {}, GENERATOR),
+        (forgets_an_async_loop, {"transactional": True}, GENERATOR),
+        (forgets_a_loop, {"middleware": [drops_result]}, GENERATOR),
+        (forgets_an_async_loop, {}, GENERATOR),
+        (forgets_an_async_loop, {"middleware": [replaces_result]}, GENERATOR),
         (never_runs, {"middleware": [drops_call]}, MIDDLEWARE),
         (never_runs_a_batch, {"middleware": [KeepsCall()], "batch": Batch(2, 0)}, MIDDLEWARE),
     ],
@@ -111,10 +133,6 @@ def drops_in_a_thread(order: int):
     send(order)
 
 
-async def hides_in_a_generator(order: int):
-    return (send(one) for one in [order])
-
-
 async def handle_two(handler):
     async with App(subscriber("orders")(partial(handler)), broker="memory://").running() as app:
         await app.publish_many("orders", [1, 2])
@@ -128,11 +146,48 @@ async def test_python_names_the_line_that_drops_a_coroutine(handler):
     assert (caught[0].filename, caught[0].lineno) == (__file__, handler.__code__.co_firstlineno + 1)
 
 
-async def test_a_returned_generator_is_logged_once(caplog):
-    await handle_two(hides_in_a_generator)
+async def test_a_returned_map_is_logged_once(caplog):
+    async def maps(order: int):
+        return map(send, [order])
+
+    await handle_two(maps)
     (warning,) = caplog.messages
-    assert warning.startswith("hides_in_a_generator")
-    assert "returned an object of type generator, which streamfw does not iterate, so any calls" in warning
+    assert "returned an object of type map, which streamfw does not iterate, so any calls" in warning
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_middleware_may_iterate_a_returned_generator(is_async):
+    seen = []
+
+    async def lines(order):
+        yield order
+
+    async def iterates(message, call_next):
+        result = await call_next(message)
+        seen.extend([line async for line in result] if is_async else result)
+
+    @subscriber("orders", attempts=1, middleware=[iterates, drops_result])
+    async def ship(order: int):
+        return lines(order) if is_async else (line for line in [order])
+
+    jobs = Jobs("orders")
+    async with App(ship, broker="memory://", components=[jobs]).running() as app:
+        assert await jobs.result(await app.publish("orders", 1), str | None) is None
+    assert seen == [1]
+
+
+async def test_a_generator_leaves_no_inbox_mark():
+    calls = []
+
+    @subscriber("orders", attempts=2, on_error={TypeError: Retry(0.0)}, middleware=[Inbox()])
+    async def ship(order: int):
+        calls.append(order)
+        return (send(one) for one in [order])
+
+    async with App(ship, broker="memory://").running() as app:
+        await app.publish("orders", 1)
+        await eventually(lambda: (counters := pumps_of(app)[0].counters).dead or counters.acked)
+    assert calls == [1, 1]
 
 
 async def test_middleware_may_await_a_returned_coroutine_and_may_await_later():

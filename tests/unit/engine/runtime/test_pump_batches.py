@@ -670,23 +670,43 @@ async def test_nothing_overtakes_an_undecodable_message_of_its_key_that_is_retri
     assert handled == [1, 4, 3]
 
 
+@pytest.mark.parametrize("ordered_by", [None, "key"])
 @pytest.mark.parametrize(
-    ("options", "warns"),
+    "options",
     [
-        ({"on_error": {KeyError: Drop}}, True),
-        ({"on_error": {KeyError: Ack()}}, True),
-        ({"on_error": {KeyError: DeadLetter}, "dead_letter": None}, True),
-        ({"on_error": {KeyError: DeadLetter}}, False),
-        ({"on_error": {DecodeError: Drop}}, False),
-        ({"on_error": {KeyError: Drop}, "transactional": True}, False),
+        {"on_error": {KeyError: Drop}},
+        {"on_error": {Exception: Ack()}},
+        {"on_error": {KeyError: lambda error: Drop()}, "attempts": 1},
+        {"on_error": {KeyError: DeadLetter}, "dead_letter": None},
     ],
 )
-def test_the_build_warns_of_a_rule_that_discards_a_whole_batch(options, warns, tmp_path):
-    @subscriber("orders", batch=Batch(50), **options)
-    async def store(orders: list[int]) -> None: ...
+async def test_a_rule_discards_only_the_message_at_fault(options, ordered_by):
+    stored = []
 
-    built = App(store, name="shop", broker=f"sqlite:///{tmp_path}/shop.db").build()
-    assert any("discards every message of its batch" in text for text in built.warnings) is warns
+    @subscriber("orders", batch=Batch(100, wait=60), ordered_by=ordered_by, **options)
+    async def store(orders: list[int]) -> None:
+        if 50 in orders:
+            raise KeyError
+        stored.extend(orders)
+
+    async with App(store, broker="memory://").running() as app:
+        await app.publish_many("orders", range(100), key_of=lambda order: "key")
+        await eventually(lambda: (counters := pumps_of(app)[0].counters).acked + counters.dropped == 100)
+    assert stored == [order for order in range(100) if order != 50]
+
+
+async def test_a_handlers_own_drop_covers_its_batch():
+    batches = []
+
+    @subscriber("orders", batch=Batch(3, wait=60), on_error={Exception: Drop})
+    async def store(orders: list[int]) -> None:
+        batches.append(orders)
+        raise Drop
+
+    async with App(store, broker="memory://").running() as app:
+        await app.publish_many("orders", range(3))
+        await eventually(lambda: pumps_of(app)[0].counters.dropped == 3)
+    assert batches == [[0, 1, 2]]
 
 
 async def test_middleware_can_make_outcomes_of_the_plain_values_of_a_batch():
