@@ -63,7 +63,6 @@ from streamfw.outcome.call_result import keeps_writes, messages_of
 from streamfw.outcome.reading import MAY_SUCCEED, Uncalled, is_value
 from streamfw.unit_of_work import add_step
 from streamfw.util.printable import one_line
-from streamfw.vocabulary.dropped_outcomes import stores_result
 from streamfw.vocabulary.middleware import Call, Next
 
 from . import history
@@ -408,7 +407,6 @@ class JobRecorder:
 
     # -- as middleware
 
-    @stores_result
     async def keep_result(self, message: Message, call_next: Next) -> object:
         """Middleware that puts the return value of a single message's handler into the job's record."""
         attempt = self._attempts.get(id(message))

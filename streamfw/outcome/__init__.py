@@ -15,7 +15,7 @@ never a handler or middleware.
 
 Results of a handler
     - ``sys.exit()`` is an error like any other, whatever its code. The app goes on.
-    - A returned coroutine, which lacks its ``await``, is an error.
+    - A returned coroutine, which lacks its ``await``, is an error. So is a generator that nothing has started.
     - An `ExceptionGroup`, as from a `TaskGroup`, gets the outcome of its members if they all have the same kind of
       outcome. Otherwise it counts as any other error. It undoes the transaction even if its outcome is `Ack`.
     - `Rejected` or `Unsupported` from a publish makes a dead letter also from within such a group.
@@ -35,8 +35,9 @@ Providers of ``Depends`` and dishka
       value for middleware to convert.
 
 Middleware
-    - If it swallows an error, the transaction commits the writes up to that error, unless the ORM has rolled them back.
-      An inbox inside that middleware remembers the message only in the mode ``"transactional"``.
+    - If it acknowledges a failed call, an inbox inside that middleware does not remember the message. In a
+      transactional batch, the messages that had not failed run again.
+    - If it races several calls for one message, a call that it cancels does not replace the winner's result.
     - If it repeats a failed call in a transaction, the first call's writes are undone. To do that, streamfw may handle
       the whole message again, without using an attempt. If calls have overlapped, they take turns from then on.
     - To repeat only the failed messages of a batch, it uses `MessageBatch.without`.

@@ -1,7 +1,7 @@
 """Finds code that makes an outcome and then loses it, so that a message is acknowledged although it has failed.
 
 Inside a handler and its decorators, nothing shows that while the app runs. So the build reads the bytecode, which costs
-a message nothing. Its findings are warnings. Middleware is checked while it runs; see `vocabulary.dropped_outcomes`.
+a message nothing. Its findings are warnings.
 
 There are two ways to lose one: a statement such as ``Retry(5)`` without ``raise`` or ``return``, and a decorator that
 does not return the handler's result.
