@@ -135,11 +135,11 @@ def test_a_page_is_refused_and_works_after_its_upgrade_steps(release, name, tmp_
     ("example", "command"),
     [
         ("any_broker", "-m pytest -q -o asyncio_mode=auto"),
-        ("any_broker", "-m streamfw check shop:app"),
+        ("any_broker", "-m streamfw.cli check shop:app"),
         ("checkout", "demo.py"),
         ("django_documents", "manage.py test"),
         ("django_documents", "manage.py streamfw check scans.handlers:app"),
-        ("live_orders", "-m streamfw check live:app"),
+        ("live_orders", "-m streamfw.cli check live:app"),
     ],
 )
 def test_an_example(release, example, command, tmp_path):
@@ -151,11 +151,11 @@ def test_an_example(release, example, command, tmp_path):
 @pytest.mark.parametrize(
     ("example", "command"),
     [
-        ("deploy", "-m streamfw check shop:app"),
+        ("deploy", "-m streamfw.cli check shop:app"),
         ("django_orders", "manage.py streamfw check bookshop.handlers:app"),
         ("fastapi_orders", "-m pytest -q"),
-        ("kafka_to_postgres", "-m streamfw check copying:app"),
-        ("scraper", "-m streamfw check scraper:app"),
+        ("kafka_to_postgres", "-m streamfw.cli check copying:app"),
+        ("scraper", "-m streamfw.cli check scraper:app"),
     ],
 )
 def test_an_example_with_postgres(release, example, command, database, tmp_path):

@@ -1,4 +1,4 @@
-"""The pages of each supported release that today's code refuses on purpose. The changelog has a row for each refusal."""
+"""The pages of each supported release that are now refused on purpose. The changelog has a row for each refusal."""
 
 from typing import NamedTuple
 
