@@ -1939,8 +1939,9 @@ declare
 begin
   waiting := array(
     select m.id from "streamfw".message m where m.id = any(ids_) and m.token = 0 and pg_try_advisory_xact_lock_shared(hashint8extended(m.id, m.tableoid::bigint))
-      and (retries or m.attempt = 0 and m.recovered = 0 and not exists (
-        select from "streamfw".claim_journal j where j.consumer = m.consumer and m.id = any(j.ids)))
+      and (retries or m.attempt = 0 and m.recovered = 0
+        and (m.headers is null or position('"streamfw-last-error"'::bytea in m.headers) = 0 and position('"streamfw-interrupted"'::bytea in m.headers) = 0)
+        and not exists (select from "streamfw".claim_journal j where j.consumer = m.consumer and m.id = any(j.ids)))
     for update of m skip locked);
   if not holds then
     raise sqlstate 'SF001';

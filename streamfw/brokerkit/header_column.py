@@ -5,7 +5,8 @@
 - ``[["tag", "a"], ["tag", "b"], ["raw", {"base64": "/w=="}], ["gone", null]]``: all other cases.
 
 The column also stores two facts about the row as extra headers: the last error while it waits for a retry, and the time
-at which a run was interrupted. `decode` leaves both out, so handlers never see them.
+at which a run was interrupted, which is 0 after an uncounted retry without an error. `decode` leaves both out, so
+handlers never see them.
 
 A *marker* is a header's name as it appears in the JSON. Searching the bytes for it is much cheaper than decoding them.
 """
@@ -126,6 +127,11 @@ def with_interruption(raw: bytes | None, time: float) -> bytes | None:
     except ArgumentError:
         return None
     return encode(Headers.of((*pairs, (_INTERRUPTED_HEADER, f"{time:.6f}".encode()))))
+
+
+def was_started(raw: bytes | None) -> bool:
+    """Return whether a column's value shows that a call has started for its message, perhaps without an attempt."""
+    return raw is not None and (LAST_ERROR_MARKER in raw or _INTERRUPTED_MARKER in raw)
 
 
 def with_delay(raw: bytes | None, delay: float) -> bytes | None:

@@ -38,8 +38,8 @@ def placement(unique: Unique, message_id: str, known: str, waits: bool, serves_a
 
     - `known`: the id of the key's last message.
     - `waits`: that message waits for some group.
-    - `serves_all`: it waits for each group, and in none of them for a retry. A retry does not count, because an inbox
-      may already know its id and skip it.
+    - `serves_all`: it waits for each group, and has started in none of them. A retry or an interrupted run does not
+      count, because an inbox may already know its id and skip it.
     - `in_window`: its ``window=`` is not over yet.
     """
     if unique.if_waiting == "replace" and waits:

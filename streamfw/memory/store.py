@@ -90,6 +90,7 @@ class StoredMessage(msgspec.Struct, gc=False):
     - `may_ask`, `may_expire`: whether it has a header with a reply address, or with an expiry. See `Delivery`.
     - `due`: when it is due, by `clock`. None if it has been due since its `timestamp`.
     - `attempt`: the number of deliveries that ended in a retry.
+    - `was_started`: a call has started for it, even if that has used no attempt.
     """
 
     seq: int
@@ -106,6 +107,7 @@ class StoredMessage(msgspec.Struct, gc=False):
     due: float | None = None
     attempt: int = 0
     last_error: str = ""
+    was_started: bool = False
 
 
 class MemoryQueue:
@@ -521,8 +523,10 @@ class MemoryStore:
         seqs, latest_id, window_ends_at = self.unique.get((message.name, unique.key), _UniqueKeyState(set()))
         queues = list(self.topics.get(message.name, {}).values()) if seqs else []
         waiting = [(queue, stored) for queue in queues for stored in queue.waiting_messages() if stored.seq in seqs]
-        # A retry is no reason to discard the new message.
-        unattempted = [(queue, stored) for queue, stored in waiting if not stored.attempt and not replaces]
+        # A message that was started is no reason to discard the new one.
+        unattempted = [
+            (queue, stored) for queue, stored in waiting if not (stored.attempt or stored.was_started or replaces)
+        ]
         # The queues that need no new message, because a valid one waits there.
         covered = {queue for queue, stored in unattempted if not has_expired(stored.headers, wall_time())}
         # If the key's latest message has expired in every queue, its window no longer counts.

@@ -105,6 +105,7 @@ _OPTIONAL_VERSIONS = {
     ("unique", 7): "a replacement keeps the age of the replaced message, and a replaced retry goes on holding its key",
     ("unique", 8): "the database cannot read the deadline of a message",
     ("unique", 9): "publish_unique can give way to a message that has expired, so that neither is handled",
+    ("unique", 10): "publish_unique can give way to a message that an inbox then skips, so that neither is handled",
 }
 
 

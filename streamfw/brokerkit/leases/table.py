@@ -10,10 +10,11 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final, Generic, Literal, NamedTuple, Protocol, TypeAlias
 
-from streamfw.brokerkit.header_column import with_error, with_interruption
+from streamfw.brokerkit.header_column import interrupted_at, was_started, with_error, with_interruption
 from streamfw.errors import ArgumentError, BrokerError
 from streamfw.message import Headers, dead_letter_headers
 from streamfw.outcome import RELEASE, Ack, DeadLetter, Drop, Outcome, Retry
+from streamfw.outcome.postponed import Postponed
 from streamfw.util.clock import wall_time
 
 from .rows import LeasedDelivery, LeaseTable, Row, RowId
@@ -76,14 +77,21 @@ def retry_headers(update: RowUpdate[Row]) -> bytes | None:
     A retry stores its last error there. A row that is released after its handler was interrupted stores the time, from
     which the message's age then counts. The row of an outbox is an exception: it counts as due even while the relay has
     it, so an interruption does not change its age.
+
+    An uncounted retry always leaves one of the two, by which a unique message knows that it must keep no other out.
     """
     if update.action == BACK and update.row.interrupted and not update.row.name.startswith("outbox."):
         return with_interruption(update.row.stored_headers, wall_time())
     if update.action not in (RETRY, DEFER):
         return None
-    return with_error(
-        update.row.stored_headers, update.outcome.error if isinstance(update.outcome, Retry) else update.row.last_error
-    )
+    stored = update.row.stored_headers
+    error = update.outcome.error if isinstance(update.outcome, Retry) else update.row.last_error
+    headers = with_error(stored, error)
+    if error or update.action == RETRY:
+        return headers
+    if isinstance(update.outcome, Postponed) and not update.row.recovered and not was_started(stored):
+        return headers
+    return with_interruption(headers or stored, interrupted_at(stored))
 
 
 class TableStatements(LeaseTable[Row], Protocol):

@@ -52,7 +52,7 @@ _SET_CONTENT: Final = ", ".join([f"{column} = ?" for column in CONTENT_COLUMNS])
 class _MessageRow(NamedTuple):
     """A row of the standard table, as `_COLUMNS` selects it.
 
-    `consumer` is the id of its group. `token` is set while it is claimed. `deliveries` is 0 if no handler has had it.
+    `consumer` is the id of its group. `token` is set while it is claimed. `deliveries` counts its attempts and crashes.
     `key` is its ordering key, and not its unique key.
     """
 
@@ -125,9 +125,8 @@ class UniqueKeys:
             _without(listed, [row for row in stored if row.token is not None]), dialect.skip_locked
         )
         replaces = unique.if_waiting == "replace"
-        # A row that waits for a retry can be replaced, but cannot stand for the new message. Nor can a message that has
-        # expired.
-        waiting = [row for row in locked if row.token is None and (replaces or not row.deliveries)]
+        # A row that was started can be replaced, but cannot stand for the new message. Nor can one that has expired.
+        waiting = [row for row in locked if row.token is None and (replaces or not _was_started(row))]
         expired = [row for row in waiting if not replaces and _has_expired(row)]
         waiting = [row for row in waiting if row not in expired]
         served_groups = new_ids.keys() & {row.consumer for row in waiting}  # they have a waiting message already
@@ -269,6 +268,10 @@ class UniqueKeys:
             sql = "update streamfw_message set leased_until = ?, due = ?, headers = ? where id = ?"
             await self._session.run_many(sql, [(*times, header_column.with_delay(row.headers, delay), row.id)])
         return bool(rows)
+
+
+def _was_started(row: _MessageRow) -> bool:
+    return row.deliveries > 0 or header_column.was_started(row.headers)
 
 
 def _has_expired(row: _MessageRow) -> bool:

@@ -44,6 +44,25 @@ def test_show(url, ids):
             assert (out + error).replace("\n", "").isprintable() and (out or error.startswith("error: "))
 
 
+def test_publish_refuses_the_id_of_a_cancelled_job(url, tmp_path, monkeypatch):
+    (tmp_path / "shop_with_ids.py").write_text(
+        "from streamfw import App\nfrom streamfw.jobs import Jobs\n"
+        f"app = App(name='shop', broker={url!r}, components=[Jobs('q')])\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+
+    async def cancel():
+        jobs = Jobs("q")
+        async with App(name="shop", broker=url, components=[jobs]).running() as app:
+            await jobs.cancel(await app.publish("q", 1, message_id="used"))
+
+    asyncio.run(cancel())
+    publish = ("publish", "q", "2", "--app", "shop_with_ids:app", "--message-id")
+    code, _, error = runner()(*publish, "used")
+    assert code == 1 and "has ended as 'cancelled'" in error
+    assert runner()(*publish, "unused")[:2] == (0, "unused\n")
+
+
 def test_list(url, ids):
     def listed(*options):
         code, out, error = runner()("jobs", "list", "--broker", url, *options)

@@ -624,8 +624,8 @@ async def test_an_id_that_is_used_again():
     app, jobs, seen = doubling(broker="memory://")
     async with app.running():
         assert not await jobs.cancel("x")
-        for name in ("q", "other"):
-            await app.publish(name, 1, message_id="x", delay=3600)
+        await app.publish("q", 1, message_id="x", delay=3600)
+        await app.forward([Outgoing(name="other", body=b"1", message_id="x", delay=3600)])  # as another program could
         assert await app.cancel("other", message_id="x")
         assert (await jobs.get("x")).state == "waiting"
         assert await app.cancel("q", message_id="x")
