@@ -18,6 +18,7 @@ from streamfw.broker import Delivery, Health, Settlement, Source, Subscription, 
 from streamfw.contracts.administration import Removal
 from streamfw.errors import LeaseLost, SettleError, Unsupported
 from streamfw.outcome import ACK, RELEASE, Ack, DeadLetter, Drop, Retry
+from streamfw.outcome.postponed import Postponed
 
 from .store import MemoryQueue, MemoryStore, StoredMessage
 
@@ -99,6 +100,7 @@ class MemorySource(Source):
                 delivery.stored.due = due or now
             delivery.stored.attempt = delivery.attempt - 1  # the next fetch adds 1 again
             delivery.stored.last_error = delivery.last_error
+            delivery.stored.was_started |= delivery.interrupted or bool(delivery.last_error)
             # Later messages of the key must not overtake this retry.
             if due is not None and entry.holds_key:
                 self._queue.block_key(delivery.key, due)
@@ -189,11 +191,13 @@ class MemorySource(Source):
             stored = delivery.stored
             if isinstance(outcome, Retry):
                 stored.attempt += outcome.counted
+                stored.was_started |= not isinstance(outcome, Postponed)
                 stored.last_error = outcome.error
                 stored.due = self._store.clock() + (outcome.after or 0.0)
                 self._queue.requeue(stored, stored.due if outcome.after else None)
             elif outcome is RELEASE:
                 if delivery.interrupted:
+                    stored.was_started = True
                     stored.due = self._store.clock()
                 self._queue.requeue(stored)
             elif isinstance(outcome, DeadLetter) and self._dead_letter is not None:

@@ -26,6 +26,7 @@ import random
 from streamfw.broker import Delivery
 from streamfw.features.limits.limiter import Limiter
 from streamfw.outcome import RELEASE, SETTLED, DeadLetter, Drop, NotBegun, NotYet, Outcome, Reject, Release, Retry
+from streamfw.outcome.postponed import Postponed
 
 from .fetch_budget import FetchBudget
 from .key_lanes import Lanes, LaneUse
@@ -129,7 +130,7 @@ class OutcomeDispatcher:
             self._settler.add(delivery, RELEASE)
             return "frees lane"
         if limiter is not None and self._must_wait_at_source(delivery, limiter):
-            self._settler.add(delivery, Retry(limiter.defer_to_source(delivery), counted=False))
+            self._settler.add(delivery, Postponed(limiter.defer_to_source(delivery)))
             return "frees lane"
         if not self._lifecycle.is_stopping:
             self._lanes.delay(delivery, outcome.after, retry=False)
