@@ -153,9 +153,13 @@ def must_bury(subscription: _Subscription, recovered: int, attempt: int) -> bool
         return is_condemned(recovered, attempt, subscription.attempts)
     if not ALONE <= recovered < SURVIVED:
         return False
+    return recovered % ALONE >= crashes_in_groups(subscription) + MAX_CRASHES_ALONE
+
+
+def crashes_in_groups(subscription: _Subscription) -> int:
+    """Return the number of crashes after which a message is in a group of its own."""
     capacity = subscription.workers * (subscription.batch or 1)
-    crashes_in_groups = next(crashes for crashes in count(2) if together(crashes, capacity) == 1)
-    return recovered % ALONE >= crashes_in_groups + MAX_CRASHES_ALONE
+    return next(crashes for crashes in count(2) if together(crashes, capacity) == 1)
 
 
 def together(recovered: int, capacity: int) -> int:

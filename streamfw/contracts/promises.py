@@ -14,7 +14,7 @@ PROMISES: Final = {
     "delivery": "at least once: a message whose handler did not finish is delivered again, also after a crash",
     "no repeats": "an orderly start or stop repeats no finished message",
     "crash counts": "a crash counts as an attempt of each message that was being handled",
-    "poison message": "with attempts=, a message that kills its process becomes a dead letter, and no other does",
+    "poison message": "a message that kills its process becomes a dead letter, and no other does",
     "many killers": "any number of messages can kill their process without harm to the others",
     "pause lasts": "a retry's delay continues after an orderly stop, or a move to another process",
     "count lasts": "the count of attempts continues after an orderly stop, or a move to another process",

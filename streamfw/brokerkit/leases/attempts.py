@@ -23,9 +23,13 @@ class AttemptWriter(Generic[Row]):
         self._table = table
         self._trouble = Trouble(table.log, "storing the attempts of retried messages")  # logs an outage and its end
         self._unstored: dict[RowId, Row] = {}
+        self._acquitted_ids: set[RowId] = set()  # those among them whose stored count of crashes is not reset yet
 
     def record(self, delivery: Row) -> None:
-        """Store `delivery.attempt` soon."""
+        """Store `delivery.attempt` soon. Reset its count of crashes, because its handler has ended."""
+        if delivery.recovered:
+            delivery.recovered = 0
+            self._acquitted_ids.add(delivery.id)
         self._unstored[delivery.id] = delivery
         self._tasks.repeat("storing attempts", self._store_pending)  # does nothing if that task already runs
 
@@ -33,9 +37,13 @@ class AttemptWriter(Generic[Row]):
         """Store the recorded attempts until none is left. Those of a failed statement are not tried again."""
         while self._unstored:
             rows = list(self._unstored.values())
+            acquitted = [row for row in rows if row.id in self._acquitted_ids]
             self._unstored = {}
+            self._acquitted_ids = set()
             try:
                 await self._table.store_attempts(rows)
+                for row in acquitted:
+                    await self._table.store_recovered(row, 0)
             except BrokerError as error:
                 self._trouble.failed(error)
                 break

@@ -32,7 +32,7 @@ from streamfw.brokerkit.suspects import (
     together,
 )
 
-from .rows import LeasedDelivery, LeaseStatements, OpenRows, Row
+from .rows import LeasedDelivery, LeaseStatements, OpenRows, RecoveredStore, Row
 
 __all__ = ["Neighbour", "RowIsolation", "count_deliverable"]
 
@@ -87,13 +87,17 @@ class RowIsolation(Generic[Row]):
         self._source = source
         self._subscription = subscription
         self._in_flight = in_flight
-        self._table = table
+        self._store: RecoveredStore[Row] = table
         self._wait = wait
         self.isolator = Isolator(subscription, self, table.log)
         self.waiting: list[Row] = []
         self.recovered = 0
         self.current: Sequence[Row] | None = None
         self._stopped = False
+
+    def store_evidence_in(self, store: RecoveredStore[Row]) -> None:
+        """Use `store` in place of a table that has no column for `recovered`."""
+        self._store = store
 
     def record_claimed(self, suspects: list[Row], recovered: int) -> None:
         """Let the suspects of a claim wait for `deliver`. `recovered` is their highest count of recoveries."""
@@ -193,16 +197,17 @@ class RowIsolation(Generic[Row]):
         if not alone:
             return True
         (suspect,) = suspects
-        await self._table.store_recovered(suspect, mark(self.recovered, ALONE))
+        await self._store.store_recovered(suspect, mark(self.recovered, ALONE))
         if not suspect.lost and not (suspect.claim.leased and suspect.claim.until <= time.monotonic()):
             return True
-        await self._table.store_recovered(suspect, self.recovered % ALONE)  # only the count of crashes, without a level
+        await self._store.store_recovered(suspect, self.recovered % ALONE)  # only the count of crashes, without a level
         return False
 
     async def note_end(self, suspects: Sequence[Row], survived: bool) -> None:
         """Store that the suspect has survived, if so, and let the source claim again."""
         if survived and self.isolator.active:
-            await self._table.store_recovered(suspects[0], mark(self.recovered, SURVIVED))
+            # Its own count, which a failure has reset.
+            await self._store.store_recovered(suspects[0], mark(suspects[0].recovered, SURVIVED))
         asyncio.get_running_loop().call_soon(self._source.wake)
 
     async def wait_until_over(self) -> bool:

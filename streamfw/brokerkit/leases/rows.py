@@ -29,6 +29,7 @@ __all__ = [
     "LeaseTable",
     "LeasedDelivery",
     "OpenRows",
+    "RecoveredStore",
     "Row",
     "RowId",
     "Version",
@@ -61,7 +62,14 @@ def new_token() -> int:
     return secrets.randbits(62) | 1
 
 
-class LeaseStatements(Protocol[_Row_contra]):
+class RecoveredStore(Protocol[_Row_contra]):
+    """The place that keeps the evidence of crashes."""
+
+    async def store_recovered(self, row: _Row_contra, recovered: int) -> None:
+        """Store a row's `recovered`: its count of crashes, with the level that `brokerkit.suspects` describes."""
+
+
+class LeaseStatements(RecoveredStore[_Row_contra], Protocol):
     """The statements of one source. They raise `BrokerError`, and change a row only if it has its claim's token."""
 
     log: Logger
@@ -71,9 +79,6 @@ class LeaseStatements(Protocol[_Row_contra]):
 
     async def find_owned(self, rows: Sequence[_Row_contra]) -> Collection[RowId]:
         """Return the ids of rows that still have their token, after any settlement that is under way."""
-
-    async def store_recovered(self, row: _Row_contra, recovered: int) -> None:
-        """Store a row's `recovered`: its count of crashes, with the level that `brokerkit.suspects` describes."""
 
 
 class LeaseTable(LeaseStatements[_Row_contra], Protocol):

@@ -110,7 +110,8 @@ def estimate_recovered(attempt: int, max_attempts: int | None) -> int:
     - The first delivery beyond the attempts gets `SURVIVED`, which makes it run alone without condemning it.
     - A row that comes again after that has killed its process alone. It gets `ALONE`, and becomes a dead letter.
 
-    A suspect that is released has to keep an expired lease, or it would look innocent.
+    Without ``attempts=``, `CrashNotes` corrects this estimate. A suspect that is released has to keep an expired
+    lease, or it would look innocent.
     """
     if max_attempts is None or attempt <= (last_attempt := max(max_attempts, 2)):  # one crash makes no suspect
         return min(attempt - 1, ALONE // 2)  # the cap keeps the count below the level `ALONE`

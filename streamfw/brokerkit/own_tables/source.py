@@ -24,9 +24,12 @@ from streamfw.brokerkit.leases.lock_waiters import WaiterStatements
 from streamfw.brokerkit.leases.rows import Claim, RowId
 from streamfw.brokerkit.leases.source import SourceOwner, SourceSettings, TableSource, TableTraits
 from streamfw.brokerkit.leases.table import BACK, RowUpdate, update_for_outcome
+from streamfw.brokerkit.suspects import has_crash_limit
+from streamfw.contracts.limits import RateStore
 from streamfw.errors import BrokerRefused, SettleError
 from streamfw.outcome import ACK, RELEASE
 
+from .crash_notes import CrashNotes
 from .options import QueueTable
 from .retry_memory import RetryMemory
 from .rows import Obstructed, OwnTableStatements, SkippedRows, TableRow, UnclaimableRow
@@ -55,8 +58,11 @@ class TableAccess:
 class _RowClaims(Claims[TableRow]):
     """Claims rows, and skips for a while those that cannot be claimed or dead-lettered."""
 
-    def __init__(self, context: ClaimContext[TableRow], access: TableAccess, retries: RetryMemory) -> None:
+    def __init__(
+        self, context: ClaimContext[TableRow], access: TableAccess, retries: RetryMemory, crash_notes: CrashNotes | None
+    ) -> None:
         super().__init__(context, access.waiter_rows)
+        self._crash_notes = crash_notes
         self._rows = access.rows
         self._retries = retries
         self._unclaimable_count = 0  # since the last claim that worked
@@ -100,7 +106,10 @@ class _RowClaims(Claims[TableRow]):
         """Dead-letter the rows that cannot be decoded, and return the others."""
         for fault in {row.fault for row in batch if row.fault is not None}:
             await self._dead_letter_unhandled([row for row in batch if row.fault == fault], fault, "DecodeError")
-        return [row for row in batch if row.fault is None]
+        batch = [row for row in batch if row.fault is None]
+        if self._crash_notes is not None:
+            await self._crash_notes.restore(batch)
+        return batch
 
     async def release(self, deliveries: Sequence[TableRow]) -> None:
         self._retries.record([RowUpdate(row, BACK, 0.0, RELEASE) for row in deliveries])
@@ -134,7 +143,12 @@ class RowSource(TableSource[TableRow]):
         self._is_ordered = is_ordered
         self.retries = RetryMemory(table.attempts is not None, table.stores_pauses)
         self._retrying_ids: set[RowId] = set()  # rows whose retry waits in this process
-        self._claimer = _RowClaims(self._claim_context, access, self.retries)
+        crash_notes = None
+        is_leased_own_table = isinstance(subscription.source, QueueTable) and table.form == "lease"
+        if is_leased_own_table and has_crash_limit(subscription) and isinstance(owner, RateStore):
+            crash_notes = CrashNotes(owner, subscription, table.table, access.rows.log)
+            self.isolation.store_evidence_in(crash_notes)
+        self._claimer = _RowClaims(self._claim_context, access, self.retries, crash_notes)
         self._timing = PollTiming(settings.poll, self._timing_changed)
         self._due_reader = access.due_reader
 

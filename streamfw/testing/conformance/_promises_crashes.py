@@ -19,6 +19,7 @@ from typing import Any, Final
 
 import pytest
 
+from streamfw.brokerkit.suspects import MAX_CRASHES_ALONE
 from streamfw.message import ERROR_TYPE
 
 from ._cell import Cell
@@ -155,6 +156,24 @@ class CrashPromises(PromiseKit):
             cell.open_gate()  # makes the killer harmless, so that the rest can be handled
             await cell.start(static=True, **options)
             await cell.until_handled(items)
+
+    @Check("poison message", kills=True)
+    async def test_a_killer_ends_without_attempts(self, cell: Cell) -> None:
+        """The killer first fails 15 times, which counts for nothing. It then needs ten crashes alone to end."""
+        cell.needs("poison message")
+        if cell.may_have_long_lease:
+            await _require_short_lease(cell)
+        errors = 15
+        await cell.register(static=True, workers=4)
+        items = await cell.publish(cell.item("killer", "fail " * errors + "kill"), *cell.items(8, act="nap"))
+        killer = items[0]
+        have_ended = await restart_until(cell, partial(cell.have_ended, items), MAX_CRASHES_ALONE + 7, workers=4)
+        deaths = len(cell.begins(killer)) - errors
+        assert have_ended, f"the message has not ended after {deaths} deaths"
+        dead_letters = await cell.letters()
+        assert dead_letters.keys() == {killer}, "harmless messages are dead letters"
+        assert dead_letters[killer].headers[ERROR_TYPE] == "ProcessDied"
+        assert deaths >= MAX_CRASHES_ALONE, f"it is a dead letter after only {deaths} deaths"
 
     @Check("many killers", kills=True)
     async def test_many_killers(self, cell: Cell) -> None:

@@ -25,6 +25,7 @@ _NAMED = {
     "test_a_running_process_takes_over_from_a_dead_one": "postgres_lease-none postgres_rowlock-none",
     "test_at_least_once": "postgres_rowlock-none mysql_lease-key nats-key",
     "test_a_crash_counts_as_an_attempt": "sqlite_own-none postgres_advisory-key",
+    "test_a_killer_ends_without_attempts": "sqlite_lease-none sqlite_own-none postgres_own_lease-key shared_log-key",
     "test_a_killer_takes_no_other_with_it": "rabbit_quorum-key redis-none",
     "test_order_holds_and_nothing_repeats_while_processes_come_and_go": (
         "rabbit_stream-key rabbit_quorum-key kafka_plain-key"
@@ -61,6 +62,7 @@ _NEEDS = {
     "test_the_age_of_a_requeued_letter_starts_again": "max_age",
 }
 _SLOW = {  # each waits for several leases or restarts
+    "test_a_killer_ends_without_attempts",
     "test_a_live_process_keeps_its_messages",
     "test_a_process_keeps_a_message_that_it_has_taken_over",
     "test_a_retry_waits_through_many_restarts",
