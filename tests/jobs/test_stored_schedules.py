@@ -6,7 +6,7 @@ from datetime import datetime
 
 import pytest
 
-from streamfw import App, Retry, cron, every
+from streamfw import App, Backoff, Message, Retry, cron, every, subscriber
 from streamfw.component import Component
 from streamfw.features.scheduling import Cron
 from streamfw.features.scheduling.scheduler import Scheduler
@@ -202,3 +202,24 @@ async def test_the_cause_in_a_group_of_errors_is_logged(caplog):
         async with App(broker="memory://", components=[Failing()]).running():
             await asyncio.Event().wait()
     assert "TypeError: the cause" in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ordered_by", [None, "key"])
+async def test_the_next_run_ends_a_retry_that_waits(each_store, ordered_by):
+    calls, letters = [], []
+
+    @every(seconds=1, backoff=Backoff(first=DAY, max=DAY), ordered_by=ordered_by)
+    async def clean(due: datetime) -> None:
+        calls.append(due)
+        raise KeyError("the shop is down")
+
+    @subscriber("schedule.shop.clean.dead", group="audit")
+    async def audit(message: Message) -> None:
+        letters.append(message)
+
+    async with App(clean, audit, broker=each_store, name="shop").running():
+        await eventually(lambda: len(letters) >= 2)
+    assert len(calls) == len(set(calls)), "no run is retried"
+    assert "the next run is due" in letters[0].headers["streamfw-error"]
+    assert "the shop is down" in letters[0].headers["streamfw-error"]

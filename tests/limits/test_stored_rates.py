@@ -6,6 +6,7 @@ from collections import Counter
 import pytest
 
 from streamfw import App, Limit, Message, subscriber
+from streamfw.errors import BrokerRefused
 from streamfw.features.limits.reservations import Reservations
 from streamfw.memory.broker import MemoryBroker
 from streamfw.testing import TestApp
@@ -144,7 +145,7 @@ async def test_many_begins_share_a_round_trip(on_postgres, by, monkeypatch):
 
 
 @pytest.mark.postgres
-async def test_without_its_table(database, caplog):
+async def test_without_its_table(database):
     seen, broker, sql = [], PostgresBroker(database.dsn), await database.connect()
     await migrate(broker)
     work = counting(seen, Limit(5, per=3600))
@@ -157,10 +158,9 @@ async def test_without_its_table(database, caplog):
         await eventually(lambda: seen and pumps_of(app)[0].health().ok)
     await sql.execute("drop table streamfw.rate, streamfw.rates_migration")
     await sql.close()
-    async with App(work, broker=broker).running() as app:
-        await app.publish("q", 0)
-        await eventually(lambda: len(seen) == 2)
-    assert any("rate is not stored" in line and "postgres migrate" in line for line in caplog.messages)
+    with pytest.raises(BrokerRefused, match=r"(?s)postgres migrate.*each_process=True"):
+        async with App(work, broker=broker, name="default").running():
+            pass
 
 
 async def test_another_broker_may_store_the_rate():

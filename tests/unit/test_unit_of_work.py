@@ -52,9 +52,9 @@ async def test_each_step_runs_once_in_its_context_whatever_the_others_raise(comm
 
 async def test_a_step_can_end_the_app():
     steps = begin()
-    await after_commit(Mock(side_effect=SystemExit))
+    await after_commit(Mock(side_effect=KeyboardInterrupt))
     steps.committed = True
-    with pytest.raises(SystemExit):
+    with pytest.raises(KeyboardInterrupt):
         await steps.run()
 
 

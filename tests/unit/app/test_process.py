@@ -276,20 +276,23 @@ async def test_an_interrupt_in_a_handler_ends_the_process_as_one(tmp_path: Path)
     async with program(tmp_path, source) as running:
         code, out, _ = await running.end()
     assert code == -signal.SIGINT, "130 to a shell"
-    assert out == "running\nlifespan ends\n", "and it has drained before"
+    assert out == "running\nlifespan ends\n"
 
 
 @pytest.mark.slow
-async def test_a_handler_that_exits_ends_the_process_with_its_code(tmp_path: Path) -> None:
+async def test_a_handler_that_exits_leaves_the_process_running(tmp_path: Path) -> None:
     source = """
-    @subscriber("orders")
-    async def ship(order: int) -> None:
+    async def stop(order: int) -> None:
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    @subscriber("orders", attempts=1, on_dead_letter=stop)
+    def ship(order: int) -> None:
         sys.exit(3)
 
-    App(ship, broker="memory://", lifespan=publishing).run()
+    App(ship, lifespan=publishing, broker="memory://").run()
     """
     async with program(tmp_path, source) as running:
         code, out, errors = await running.end()
-    assert code == 3
-    assert "a subscriber ended: SystemExit: 3" in errors
+    assert code == 0
+    assert "SystemExit: 3" in errors
     assert out == "running\nlifespan ends\n", "and it has drained before"

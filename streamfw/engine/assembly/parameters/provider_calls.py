@@ -215,8 +215,12 @@ def _drive_in_thread(coroutine: Any) -> Any:
     resume = coroutine.send  # `throw` instead, if the last step has failed
     value = None
 
-    async def in_loop(step: Any) -> object:
-        return await await_in_task(step, context)
+    async def in_loop(step: Any) -> tuple[Callable[[Any], Any], object]:
+        """Run a step, and return how to resume the coroutine. A raised `SystemExit` would end the event loop."""
+        try:
+            return coroutine.send, await await_in_task(step, context)
+        except SystemExit as error:
+            return coroutine.throw, error
 
     while True:
         try:
@@ -224,8 +228,7 @@ def _drive_in_thread(coroutine: Any) -> Any:
         except StopIteration as stop:
             return stop.value
         try:
-            resume = coroutine.send
-            value = anyio.from_thread.run(in_loop, step)
+            resume, value = anyio.from_thread.run(in_loop, step)
         except BaseException as error:
             resume = coroutine.throw
             value = error

@@ -798,8 +798,8 @@ async def test_drain_of_an_idle_pump(started: bool) -> None:
 
 
 @pytest.mark.parametrize(("attempts", "outcome"), [(1, DeadLetter), (2, Retry)])
-@pytest.mark.parametrize("ending", [SystemExit, pytest.fail.Exception])
-async def test_a_system_exit_in_a_handler_ends_the_app_and_is_a_failure(
+@pytest.mark.parametrize("ending", [pytest.skip.Exception, pytest.fail.Exception])
+async def test_the_end_of_a_test_in_a_handler_ends_the_app_and_is_a_failure(
     ending: type[BaseException], attempts: int, outcome: type[Outcome]
 ) -> None:
     """Given back uncounted it would end every process to come, and nothing behind it would be handled."""

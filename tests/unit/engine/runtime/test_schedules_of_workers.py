@@ -547,7 +547,7 @@ async def test_the_drain_leaves_handlers_behind_but_waits_for_threads(
         (["drain"], Drop(), True),
         (["drain", "timeout"], KeyError(), True),
         ([], KeyboardInterrupt(), False),
-        ([], SystemExit(), True),
+        ([], pytest.fail.Exception(), True),
         ([], GeneratorExit(), True),
     ],
 )

@@ -96,22 +96,21 @@ async def test_equal_limits_and_the_default_of_a_router_are_not_shared() -> None
         await tb.settle()
 
 
-def test_without_a_database_the_build_warns() -> None:
+def test_without_a_database_the_build_refuses() -> None:
     one = Limit(1, by="key")
 
     @subscriber("a", limit=one)
     @subscriber("b", limit=one)
     async def work(number: int) -> None: ...
 
-    (warning,) = App(work, name="default", broker="kafka://127.0.0.1:1").build().warnings
-    assert "only within each process" in warning
+    with pytest.raises(ExceptionGroup, match="no database can count it over all processes: add each_process=True"):
+        App(work, broker="kafka://127.0.0.1:1", name="shop").build()
 
 
 @pytest.mark.cases("slow", by_router=True)
 @pytest.mark.parametrize("shared", [None, False, True])
 @pytest.mark.parametrize("by_router", [False, True])
 async def test_two_functions_count_together_only_on_request(shared: bool | None, by_router: bool) -> None:
-    """In the releases, a constant that two functions use is a limit for each."""
     begun: list[int] = []
     rate = Limit(1, per=3600, shared=shared)
     router = Router(limit=rate) if by_router else Router()
@@ -125,8 +124,10 @@ async def test_two_functions_count_together_only_on_request(shared: bool | None,
     async def second(number: int) -> None:
         begun.append(number)
 
-    warned = [one for one in App(router, broker="memory://").build().warnings if "shared=True" in one]
-    assert len(warned) == (shared is None and not by_router)
+    if shared is None and not by_router:
+        with pytest.raises(ExceptionGroup, match=r"add shared=False .*, or shared=True"):
+            App(router, broker="memory://").build()
+        return
     async with TestApp(App(router)) as tb:
         for number, name in enumerate("abab"):
             await tb.publish(name, number)
