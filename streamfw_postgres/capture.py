@@ -28,7 +28,7 @@ from streamfw.change import Operation
 from streamfw.component import Component, RunningApp
 from streamfw.contracts.subscription import Subscription
 from streamfw.errors import Blocked, BrokerError, PublishError, Rejected, TooLarge
-from streamfw.errors.publishes import is_permanent, reported_by_caller
+from streamfw.errors.publishes import is_permanent
 from streamfw.message import TOMBSTONE, Message, Outgoing, with_json_type
 from streamfw.outcome import Backoff, DeadLetter, Outcome, Retry
 from streamfw.vocabulary.declaration import COMMAND_HANDLERS, Batch
@@ -233,8 +233,7 @@ class _ChangeSender(Component):
         results: list[PublishError | None] = []
         for end in (*cuts, len(messages)):
             run = messages[len(results) : end]
-            with reported_by_caller():  # `forward` logs no refusals; the handler reports them
-                errors = await self._app.forward(run, broker=_TARGET_BROKER, ordered=True)
+            errors = await self._app.forward(run, broker=_TARGET_BROKER, ordered=True)
             results += (
                 [_reclassify_rejection(*pair, relation) for pair in zip(run, errors, strict=True)]
                 if any(errors)

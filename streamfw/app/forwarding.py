@@ -50,12 +50,3 @@ async def forward_messages(
         ]
         results[destination] = iter(await path_of(destination).forward(batch, ordered))
     return [next(results[destination]) for destination in destinations]
-
-
-def log_refusals(path: PublishPath, messages: Sequence[Outgoing], results: Sequence[PublishError | None]) -> None:
-    """Log the errors among the results of `forward_messages`."""
-    by_name: dict[str, list[PublishError | None]] = {}
-    for message, result in zip(messages, results, strict=True):
-        by_name.setdefault(message.name, []).append(result)
-    for name, results_of_name in by_name.items():
-        path.refusals.log_errors("forward", name, results_of_name)

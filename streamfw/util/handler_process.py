@@ -16,6 +16,8 @@ HANDLERS: list[object] = []
 CURRENT_CALL: ContextVar[tuple[str, list[str]] | None] = ContextVar("streamfw_work", default=None)
 """The subscriber and the message ids of the handler call that this child process runs now. A thread that an earlier
 call has started does not see them."""
+CURRENT_ARGUMENTS: ContextVar[tuple[object, ...]] = ContextVar("streamfw_arguments", default=())
+"""The arguments of that call. Another app that publishes in the child finds the handled messages among them."""
 CALL_PARENT: Callable[..., Any] | None = None
 """Calls the parent process. It is None outside of a child, and while a child still imports its handlers.
 

@@ -24,6 +24,7 @@ from streamfw.message import (
     Headers,
     Message,
 )
+from streamfw.util import handler_process
 
 _OWN_PREFIXES: Final = ("streamfw-", "x-streamfw-")
 # Our headers that only describe a failure, and the id of a reply inbox, which goes wherever the reply address goes.
@@ -37,18 +38,16 @@ def headers_to_publish(
 ) -> Headers:
     """Return what a message to `name` keeps of the `headers` of its publish. `body` is the encoded `payload`."""
     headers = _without_stamp(headers)
-    worker = CURRENT_WORKER.get(None)
-    if worker is None:
+    handled = _handled_messages()
+    if not handled:
         return headers
     if (letter_queue := headers.get(LETTER_TO)) is not None:
         is_raw = isinstance(payload, bytes | bytearray | memoryview)
         if name == headers.get(ORIGIN):
             # The handler requeues its dead letter, perhaps with a corrected body.
-            if any(
-                letter.message_id == message_id or (is_raw and letter.body == payload) for letter in worker.messages
-            ):
+            if any(letter.message_id == message_id or (is_raw and letter.body == payload) for letter in handled):
                 return headers
-        elif _is_unchanged(worker.messages, letter_queue, payload, body, message_id):
+        elif _is_unchanged(handled, letter_queue, payload, body, message_id):
             # `LETTER_TO` names the queue in which a message counts as a dead letter, so it follows one that is moved.
             return headers.merged({LETTER_TO: name})
     return without_steering(headers, name, reply_to)
@@ -59,16 +58,28 @@ def without_steering(headers: Headers, name: str, reply_to: str | None) -> Heade
 
     A header that the caller has given another value stays. `name` and `reply_to` are those of the new message.
     """
-    worker = CURRENT_WORKER.get(None)
-    if worker is None:
+    handled = _handled_messages()
+    if not handled:
         return headers
-    dropped = {pair for pair in headers.pairs if _steers(pair[0]) and _has_header(worker.messages, pair)}
+    dropped = {pair for pair in headers.pairs if _steers(pair[0]) and _has_header(handled, pair)}
     if not dropped:
         return headers
     # The inbox's id stays in a reply, and in a message that takes over the reply by its option ``reply_to=``.
     if (REPLY_TO, headers.raw(REPLY_TO)) in dropped and headers.get(REPLY_TO) not in (name, reply_to):
         dropped.add((INBOX_HEADER, headers.raw(INBOX_HEADER)))
     return Headers.of(tuple(pair for pair in headers.pairs if pair not in dropped))
+
+
+def _handled_messages() -> Sequence[Message]:
+    """Return the messages of the handler that the calling code works for, if any."""
+    worker = CURRENT_WORKER.get(None)
+    if worker is not None:
+        return worker.messages
+    messages: list[Message] = []
+    for argument in handler_process.CURRENT_ARGUMENTS.get():  # a child process has no worker
+        elements = argument if isinstance(argument, list) else [argument]
+        messages += [element for element in elements if isinstance(element, Message)]
+    return messages
 
 
 def _steers(header: str) -> bool:

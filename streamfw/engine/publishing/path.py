@@ -42,7 +42,6 @@ from .cancellation import cancel_or_reschedule
 from .destination import Destination
 from .forwarding import EndDiscarded, Forwarder
 from .preparer import MessagePreparer
-from .refusal_log import RefusalLog
 from .replies import ReplyInbox
 from .requester import Requester
 from .targets import TargetChooser
@@ -89,7 +88,6 @@ class PublishPath:
             destination, targets, reachability, preparer.check, middleware, around, has_timeouts
         )
         self._jobs = jobs
-        self.refusals = RefusalLog(destination.broker)
 
         # The parts' bound methods become attributes here, because a method that only delegates would cost a call.
         self.note_publish = targets.warn_if_outside_transaction  # warns if a publish escapes its transaction

@@ -249,6 +249,43 @@ def test_handlers_in_children_and_threads_publish_and_children_are_replaced(tmp_
     assert run(tmp_path, CHILDREN) == ["[0, 0, 2]", "3"]
 
 
+PASSING_ON = """
+import asyncio, sqlite3
+from streamfw import App, Message, subscriber
+from streamfw.errors import Rejected
+from streamfw.integrations.sync import SyncApp
+from streamfw.testing import TestApp
+
+@subscriber("documents", run_in="process")
+def split(message: Message) -> None:
+    own.publish("pages", 1, headers=message.headers)
+    other.publish("audit", 1, headers=message.headers)
+    try:
+        own.publish_many("pages", [2, object()])
+    except Rejected as error:
+        own.publish("results", [type(result).__name__ for result in error.results])
+
+app = App(split)
+own, other = SyncApp(app), SyncApp(App(name="audit", broker="sqlite:///queue.db"))
+
+async def main():
+    async with TestApp(app, timeout=70) as tb:
+        await tb.publish("documents", 1, headers={"tenant": "acme"}, expires=3600)
+        await tb.settle()
+        print([dict(published.message.headers) for published in tb.published("pages")])
+        print(tb.published("results")[0].value)
+    print(sqlite3.connect("queue.db").execute("select cast(headers as text) from streamfw_message").fetchone()[0])
+
+if __name__ == "__main__":
+    asyncio.run(main())
+"""
+
+
+@pytest.mark.slow
+def test_a_child_passes_on_no_deadline_and_gets_the_results_of_many(tmp_path: Path) -> None:
+    assert run(tmp_path, PASSING_ON) == ["[{'tenant': 'acme'}]", "['Unavailable', 'Rejected']", '{"tenant":"acme"}']
+
+
 SHARED_MODEL = """
 import asyncio, contextlib, sqlite3
 import django, django.conf, django.db

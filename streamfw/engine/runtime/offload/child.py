@@ -262,12 +262,14 @@ def _run_job(functions: list[Callable[..., Any]], job: bytes) -> bytes:
         # children if the package is upgraded while it runs.
         if work:
             handler_process.CURRENT_CALL.set(work[0])
+        handler_process.CURRENT_ARGUMENTS.set((*args, *kwargs.values()))
         with around_call():
             result: object = functions[number](*args, **kwargs)
     except BaseException as error:  # also SystemExit, which the parent raises
         return pickle_error(error)
     finally:
         handler_process.CURRENT_CALL.set(None)
+        handler_process.CURRENT_ARGUMENTS.set(())
     return pickle_result(result)
 
 
