@@ -5,9 +5,7 @@ Handlers, the relays of an outbox and change data capture use these rules.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Sequence
 from typing import Final
 
 from streamfw.errors import (
@@ -28,7 +26,6 @@ WHILE_RUNNING: Final = (
 
 It mentions `subscribe=False`, because a script may have imported the app of a worker and must not start its handlers.
 """
-CALLER_REPORTS: Final = ContextVar("streamfw_caller_reports", default=False)  # set inside `reported_by_caller`
 
 
 class TransactionFailed(Rejected):
@@ -94,13 +91,3 @@ def _rank_among_errors(error: PublishError) -> int:
     if not never_succeeds(error):
         return 2
     return 3
-
-
-@contextmanager
-def reported_by_caller() -> Iterator[None]:
-    """Keep `App.forward` from logging refusals. For streamfw's own senders, which report them and try again."""
-    token = CALLER_REPORTS.set(True)
-    try:
-        yield
-    finally:
-        CALLER_REPORTS.reset(token)

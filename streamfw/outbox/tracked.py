@@ -48,7 +48,6 @@ from streamfw.contracts.store.marks import MarkStore
 from streamfw.contracts.store.relays import KnownRelay
 from streamfw.contracts.store.tracked import TRACKED, TrackedMessages, TrackedStore
 from streamfw.errors import BrokerError, BrokerUnavailable, OutcomeUnknown, PublishError, Rejected, Unavailable
-from streamfw.errors.publishes import reported_by_caller
 from streamfw.inbox.publish_marks import new_stamp
 from streamfw.message import SEND_HEADER, STAMP_HEADER, Message, MessageBatch, Outgoing
 from streamfw.outcome import ACK, Outcome
@@ -465,8 +464,7 @@ class Tracked(Sender):
         Such a message may still reach another group, which then acknowledges it, although the full queue has never got
         it. So the store gets it again under a new receipt, which no group has seen.
         """
-        with reported_by_caller():  # `App.forward` must not log the refusals, because `RefusalTracker` does
-            errors = await target.delay_adjuster.send(rows, messages)
+        errors = await target.delay_adjuster.send(rows, messages)
         refused = [row for row, error in zip(rows, errors, strict=True) if is_queue_full(error)]
         if not refused:
             return errors
