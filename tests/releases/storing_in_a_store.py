@@ -144,12 +144,12 @@ async def outbox(store, url, case):
 def refusing(url):
     """Return a broker that refuses each name for another of the reasons for which a relay holds rows."""
     from streamfw.errors import Blocked, BrokerRefused, Rejected, Unroutable
-    from streamfw.errors.publishes import caused  # only a release runs this
     from streamfw.memory.broker import MemoryBroker, MemoryConnection
 
     no_right, full = BrokerRefused("no right"), Blocked("a queue is full")
     no_right.of_rights = full.of_queue = True
-    errors = {"unread": Unroutable("no group"), "forbidden": caused(Rejected("no right"), no_right), "full": full}
+    errors = {"unread": Unroutable("no group"), "forbidden": Rejected("no right"), "full": full}
+    errors["forbidden"].__cause__ = no_right
 
     class RefusingConnection(MemoryConnection):
         async def publish(self, messages):
