@@ -12,8 +12,9 @@ the broker that replaces the same database or server, or else to the broker with
 the servers that its own app names. A `SyncTestApp` also replaces another app's server if both apps give their brokers
 the same name. The records of jobs stay readable after the test app has ended, except with ``live=True``.
 
-Outside Django's tests, a `TestApp` takes only the publishes of its *namesakes*: the apps with the same name that have
-no handlers and do not run, such as the app of a service's web process.
+Outside Django's tests, a `TestApp` takes only the publishes of apps without handlers, such as the app of a service's
+web process. During any of these tests, a publish that would still reach a real server raises, unless the test app is
+live or the publishing app has ``in_tests = "live"``.
 """
 
 from __future__ import annotations

@@ -8,27 +8,27 @@ Terms:
 - A *test app* is a `TestApp` or a `SyncTestApp` that has been entered.
 - A *host* has open connections in one event loop. For each app that publishes there, it runs a *copy* of the app on
   those connections. A copy has no subscribers, and the app itself never starts.
-- A *namesake* is an app with the name of the app under test that has no handlers and does not run, such as the app of a
-  service's web process.
+- A *web app* is an app without handlers, such as that of a service's web process. It is a *namesake* if it has the name
+  of the app under test.
 
 The rules, with the class that implements each:
 - `_TestAppHost`: inside a test app, all apps publish to the test app's brokers. A message goes to the broker for the
   same database or server, and otherwise to the broker with the same name. A `TestApp` leaves alone a server that its
   own app does not name.
-- `_NamesakeHost`: outside Django's tests, a `TestApp` takes only the publishes of its namesakes. If several have that
-  name, the innermost one decides. It takes none with ``live=True``, or while the test blocks its event loop.
+- `_WebAppHost`: outside Django's tests, a `TestApp` takes only the publishes of web apps: its namesakes, those on one
+  of its servers, and those without a URL. The innermost test app decides. It takes none with ``live=True``.
 - `_ProcessHost`: under Django's tests but outside a test app, a broker in one of Django's real databases is replaced by
   memory of the process, which nothing reads.
 - `_Sandbox.fake_brokers`: an app that the test runs itself has memory of its own in the place of such a broker.
+- `_Sandbox._refuse_real_server`: any other publish to a real server raises, except inside a live test app.
 
-The setting ``in_tests`` decides about servers that are no database of Django: "memory" replaces them too, and "live"
-keeps them.
+The setting ``in_tests`` decides about servers that are no database of Django: "memory" replaces them too under Django's
+tests, and "live" keeps them.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import sys
 import threading
@@ -51,6 +51,7 @@ from streamfw.errors import BrokerRefused
 from streamfw.jobs import Jobs
 from streamfw.memory.broker import MemoryBroker
 from streamfw.util.sync_bridge import run_in_loop, start_thread
+from streamfw.vocabulary.publish_options import PublishOptions
 
 from ._app_copies import CopyHost, HostedBroker, await_in_loop, busy_copy_of, calling_copy_of
 from ._app_overrides import ORIGINAL_BROKERS, broker_config_of
@@ -58,13 +59,18 @@ from ._databases import ConfiguredBroker, configured_brokers, is_elsewhere
 from ._job_records import JobRecords
 from ._memory import FakeBroker
 
-logger = logging.getLogger("streamfw")
+_LIVE_ADVICE: Final = 'if tests are meant to reach that broker, give the app the setting in_tests = "live"'
 _MEMORY_ADVICE: Final = 'to keep the messages of tests in memory, set STREAMFW = {"in_tests": "memory"}'
+_TEST_APP_ADVICE: Final = "put this app into a test app too, or use a SyncTestApp, which takes the messages of all apps"
 _LONGEST_BLOCK: Final = 2.0  # seconds for which another thread's publish waits for the event loop of a test
-_BLOCKED_LOOP_WARNING: Final = (
-    "app %r keeps its own broker, and the TestApp does not get its messages, because the test's event loop is blocked, "
-    "as under TestClient: use httpx.AsyncClient(transport=httpx.ASGITransport(web), base_url='http://test'), or a "
-    "SyncTestApp"
+_BLOCKED_LOOP_ERROR: Final = (
+    "app {!r} cannot publish to the TestApp, because the test's event loop is blocked, as by TestClient or by waiting "
+    "for a thread: use a SyncTestApp, httpx.AsyncClient(transport=httpx.ASGITransport(web), base_url='http://test'), "
+    "or `await asyncio.to_thread(..)`"
+)
+_RUNNING_APP_ERROR: Final = (
+    "app {!r} cannot publish to the TestApp while it runs with components or an outbox of its own: do not start it in "
+    "this test, or put it into a test app too"
 )
 _FindPath: TypeAlias = Callable[[], Coroutine[None, None, PublishPath]]
 
@@ -76,6 +82,16 @@ def _is_replaced(app: App, named: ConfiguredBroker) -> bool:
     # `real`: the broker is in a real database of Django, and not in the test database. `_read_settings` returns the
     # settings and the mistakes in them.
     return named.real or (named.is_other_server and app._read_settings()[0].in_tests == "memory")
+
+
+def _is_in_test_app(app: App) -> bool:
+    return any(app is tested for tested in list(ORIGINAL_BROKERS))  # a subclass may be unhashable
+
+
+def _has_bound(app: App, publisher: Publisher[object]) -> bool:
+    """Return whether `publisher` publishes on a path of the current build of `app`."""
+    built = app._build_cache.built
+    return built is not None and publisher._publish_path in built.publish_paths.values()
 
 
 class _SandboxBroker(FakeBroker):
@@ -169,14 +185,19 @@ def _current_test_identity() -> tuple[object, str]:
 class _TestAppHost(CopyHost):
     """The host that offers the brokers of a running test app.
 
-    `in_tests` is the default for apps that lack this setting.
+    `in_tests` is the default for apps that lack this setting. `is_live`: the test app runs on real brokers.
     """
 
-    def __init__(self, app: App, in_tests: str) -> None:
+    def __init__(self, app: App, in_tests: str, is_live: bool) -> None:
         super().__init__(asyncio.get_running_loop(), app.settings.name)
         self._app = app
         self._named = ORIGINAL_BROKERS[app]  # the brokers that the app had before the test app replaced them
         self._in_tests = in_tests
+        self.is_live = is_live
+
+    def has_bound(self, publisher: Publisher[object]) -> bool:
+        """Return whether the app under test uses this publisher too, so that it publishes here already."""
+        return _has_bound(self._app, publisher)
 
     def takes_publishes_of(self, app: App) -> bool:
         """Return whether this host replaces a broker of `app`. Thread-safe."""
@@ -215,39 +236,48 @@ class _TestAppHost(CopyHost):
         return name if isinstance(broker, MemoryBroker) and not stays_live else None
 
 
-class _NamesakeHost(_TestAppHost):
-    """The host of a `TestApp` outside Django's tests.
-
-    It serves only the namesakes: the apps that have the same name as the app under test, and only publish.
-    """
+class _WebAppHost(_TestAppHost):
+    """The host of a `TestApp` outside Django's tests. It serves only web apps."""
 
     binds_publishers = False  # `path_of_publisher` decides at each publish, because the test's loop may be blocked
 
     def __init__(self, app: App, is_live: bool) -> None:
-        super().__init__(app, "memory")
-        self._is_live = is_live  # then the namesakes reach its real brokers by themselves
+        super().__init__(app, "memory", is_live)
         self._is_blocked = threading.Event()  # set from a failed check of the event loop until the loop runs again
 
-    def is_namesake(self, app: App) -> bool:
-        """Return whether `app` has the name of the app under test, has no handlers, and does not run."""
-        if app._definition.handlers or app._current_run is not None or app._is_test:
+    def serves(self, app: App) -> bool:
+        """Return whether `app` is a web app of the service under test."""
+        if app._definition.handlers or app._is_test:
             return False
-        settings, _ = app._read_settings()
-        return settings.name == self._name and settings.name != Settings().name  # unnamed apps are unrelated
+        if not app._definition.brokers and not app._read_settings()[0].brokers:
+            return True
+        locations = {named.location for named in configured_brokers(app).values()} - {None}
+        if not locations and app._current_run is not None:  # it runs on the memory that it has asked for
+            return False
+        return self._is_namesake(app) or any(own.location in locations for own in self._named.values())
+
+    def _is_namesake(self, app: App) -> bool:
+        name = app._read_settings()[0].name
+        return name == self._name and name != Settings().name  # unnamed apps are unrelated
 
     def takes_publishes_of(self, app: App) -> bool:
-        """Return whether this host replaces a broker of the namesake `app`. May wait, as `is_reachable` does."""
-        settings, _ = app._read_settings()
-        if self._is_live or settings.in_tests == "live":
-            return False
-        return super().takes_publishes_of(app) and self.is_reachable()
+        """Return whether this host replaces a broker of the web app `app`.
 
-    def has_bound(self, publisher: Publisher[object]) -> bool:
-        """Return whether the app under test uses this publisher too, so that it publishes here already."""
-        return publisher._publish_path in self._app.build().publish_paths.values()
+        Raises `BrokerRefused` if it would, but no copy of `app` can publish here.
+        """
+        settings, _ = app._read_settings()
+        if self.is_live or settings.in_tests == "live" or not super().takes_publishes_of(app):
+            return False
+        # A copy would begin the components a second time, and the relay would send a real outbox into the test.
+        definition = app._definition
+        if app._current_run is not None and (definition.components or definition.outbox or settings.store):
+            raise BrokerRefused(f"{_RUNNING_APP_ERROR.format(settings.name)}; {_LIVE_ADVICE}")
+        if not self.is_reachable():
+            raise BrokerRefused(f"{_BLOCKED_LOOP_ERROR.format(settings.name)}; {_LIVE_ADVICE}")
+        return True
 
     def is_reachable(self) -> bool:
-        """Return whether this thread can hand work to the test's event loop. Warn if the test blocks that loop.
+        """Return whether this thread can hand work to the test's event loop.
 
         The test may be waiting for this thread, and then both would hang.
         """
@@ -259,7 +289,6 @@ class _NamesakeHost(_TestAppHost):
         self.loop.call_soon_threadsafe(has_responded.set)
         if has_responded.wait(_LONGEST_BLOCK):
             return True
-        logger.warning(_BLOCKED_LOOP_WARNING, self._name)
         self._is_blocked.set()
         self.loop.call_soon_threadsafe(self._is_blocked.clear)
         return False
@@ -298,11 +327,10 @@ class _Sandbox:
 
     def __init__(self) -> None:
         self.test_app_hosts: list[_TestAppHost] = []  # the last one is the innermost test app
-        self.namesake_hosts: list[_NamesakeHost] = []
+        self.web_app_hosts: list[_WebAppHost] = []
         self._process_host: _ProcessHost | None = None
-        # The brokers that `_warn_of_server` has checked. Only the keys matter.
-        self._checked_brokers: WeakKeyDictionary[Broker, None] = WeakKeyDictionary()
-        self._has_warned = False
+        # The brokers that `_refuse_real_server` has let pass. Only the keys matter.
+        self._harmless_brokers: WeakKeyDictionary[Broker, None] = WeakKeyDictionary()
         self._lock = threading.Lock()  # guards the replacement of `_process_host`
 
     def fake_brokers(self, app: App) -> Mapping[str, Broker]:
@@ -330,21 +358,26 @@ class _Sandbox:
         if host is not None:
             loop = host.loop
         elif not self.test_app_hosts and not under_django_tests():
-            # A `TestApp` redirects only its namesakes. The test may be blocking its event loop, so a proxy would hang.
-            return None
+            self._refuse_real_server(app, broker)
+            if joins_transaction and (store := app._read_settings()[0].store) is not None:
+                self._refuse_real_server(app, store)
+            return None  # the test may be blocking its event loop, so a proxy would hang
         else:
             # No host takes the publish, so the app uses its own broker.
-            if joins_transaction:
+            if joins_transaction and under_django_tests():
                 self._guard_caller_transactions(app)
             else:
-                self._warn_of_server(app, broker)
+                self._refuse_real_server(app, broker)
             # The app still needs a proxy if it runs in the event loop of another thread.
             loop = None if built is None else built.offload.loop
             if loop is None or joins_transaction or loop is asyncio._get_running_loop():
                 return None
 
+        # Only the presence of a connection matters to `_publish_path`.
+        options: PublishOptions | None = {"using": True} if joins_transaction else None
+
         async def find_path() -> PublishPath:
-            return (app if host is None else await host.copy_of(app))._publish_path(broker, name)
+            return (app if host is None else await host.copy_of(app))._publish_path(broker, name, options)
 
         return cast(PublishPath, _PublishPathProxy(loop, find_path, joins_transaction))
 
@@ -357,6 +390,10 @@ class _Sandbox:
         host = self._host_for(app, publishes_only)
         if host is None:
             self._guard_caller_transactions(app)
+            if app._current_run is None and not under_django_tests():
+                # The call would start the app, and its subscribers would take real messages.
+                for name in configured_brokers(app):
+                    self._refuse_real_server(app, name)
             return None
         return host.running_copy(app) or run_in_loop(host.loop, host.copy_of(app))
 
@@ -386,7 +423,7 @@ class _Sandbox:
         """Stop all copies of `app` before `app` itself starts, because they use the same components."""
         for host in filter(None, (self._process_host, *self.test_app_hosts)):
             await await_in_loop(host.loop, host.stop_copy(app))
-        for host in self.namesake_hosts:
+        for host in self.web_app_hosts:
             # Without a copy there is nothing to stop, and the test may be blocking the host's loop.
             if host.running_copy(app) is not None and host.is_reachable():
                 await await_in_loop(host.loop, host.stop_copy(app))
@@ -423,39 +460,42 @@ class _Sandbox:
         # The app runs by itself, and Django's tests have not begun or ended since. With handlers, it keeps its
         # publishes. Without any, a test app may take them.
         if app._current_run is not None and app._build_cache.is_for_django_tests == under_django_tests():
-            has_handlers = any(not subscriber.internal for subscriber in app.build().declared())
-            return None if has_handlers else test_app_host
+            if any(not subscriber.internal for subscriber in app.build().declared()):
+                return None
+            return test_app_host or self._web_app_host_for(app)
         if test_app_host is not None:
             return test_app_host
         if not under_django_tests():
-            return self._namesake_host_for(app)
+            return self._web_app_host_for(app)
         # Under Django's tests and outside a test app, use a copy if the caller only publishes, if a copy runs already,
         # or if a broker must be replaced.
         has_running_copy = self._process_host is not None and self._process_host.running_copy(app) is not None
         return self._current_process_host() if publishes_only or has_running_copy or self.fake_brokers(app) else None
 
-    def _namesake_host_for(self, app: App) -> CopyHost | None:
-        for host in reversed(self.namesake_hosts):
-            if host.is_namesake(app):
+    def _web_app_host_for(self, app: App) -> CopyHost | None:
+        for host in reversed(self.web_app_hosts):
+            if host.serves(app):
                 return host if host.takes_publishes_of(app) else None
         return None
 
-    def path_of_publisher(self, publisher: Publisher[object]) -> PublishPath | None:
-        """Return the path into a `TestApp`, if `publisher` belongs to one of its namesakes and to no running app."""
-        if self.test_app_hosts or any(host.has_bound(publisher) for host in self.namesake_hosts):
+    def path_of_publisher(self, publisher: Publisher[object], joins_transaction: bool = False) -> PublishPath | None:
+        """Like `path_for`, for a `Publisher`, which does not publish through its app."""
+        if not SandboxState.host_count and not under_django_tests():
+            return None
+        if any(host.has_bound(publisher) for host in (*self.test_app_hosts, *self.web_app_hosts)):
             return None
         owners = [
             app
             for app in list(SandboxState.apps_with_publishers.values())
             if isinstance(app, App) and publisher in app._definition.publishers
         ]
-        if any(app._current_run is not None for app in owners):
-            return None
-        for app in owners:
-            if (app_copy := calling_copy_of(app) or busy_copy_of(app)) is not None:
-                return app_copy._publish_path(publisher.broker, publisher.name)
-            if self._namesake_host_for(app) is not None:
-                return self.path_for(app, publisher.broker, publisher.name, joins_transaction=False)
+        # Several apps may list the publisher. It publishes through the one that has bound it last.
+        bound_by = [app for app in owners if _has_bound(app, publisher)]
+        for app in bound_by or owners:
+            if _is_in_test_app(app):
+                return None
+            if (path := self.path_for(app, publisher.broker, publisher.name, joins_transaction)) is not None:
+                return path
         return None
 
     def _current_process_host(self) -> _ProcessHost:
@@ -477,7 +517,7 @@ class _Sandbox:
         """Patch the SQL brokers of `app` under Django's tests, so that `_choose_caller_transaction` handles each
         publish with ``using=``.
         """
-        if app in ORIGINAL_BROKERS or not under_django_tests():  # the app is in a test app, or no Django test runs
+        if not under_django_tests() or _is_in_test_app(app):
             return
         for name, broker in app.build().brokers.items():
             if broker.offers(SqlStore) and "caller_transaction" not in vars(broker):  # not patched yet
@@ -495,40 +535,40 @@ class _Sandbox:
         Otherwise return the broker's own transaction, from `original`. Raises `BrokerRefused` instead of using memory
         if the app has jobs.
         """
-        # Only a connection of Django has `vendor`.
-        if not hasattr(caller, "vendor") or not under_django_tests() or app._read_settings()[0].in_tests == "live":
+        if not under_django_tests() or app._read_settings()[0].in_tests == "live":
+            return original(caller)
+        if not hasattr(caller, "vendor"):  # only a connection of Django has it
+            self._refuse_real_server(app, name)
             return original(caller)
         if not is_elsewhere(address, caller.settings_dict):
             return original(caller)
-        problem = f"broker {name!r} ({address}) is not in Django's test database"
         # The records of the jobs would still go to the real database.
         if any(isinstance(component, Jobs) for component in app._definition.components):
+            problem = f"broker {name!r} ({address}) is not in Django's test database"
             raise BrokerRefused(f"using=: {problem}: {_MEMORY_ADVICE}, or name the broker django://")
-        self._warn_once(app, f"{problem}, so a publish with using= goes to memory. Other publishes of tests reach it")
         broker = self.broker_for(app, name, ConfiguredBroker(address, {}, alias=caller.alias, real=True))
         return CallerTransactions.of(broker).caller_transaction(caller)
 
-    def _warn_of_server(self, app: App, name: str) -> None:
-        """Warn once if a Django test publishes to a real server that no test app replaces."""
-        built = app._build_cache.built
-        broker = None if built is None else built.brokers.get(name)
-        if self._has_warned or broker is None or broker in self._checked_brokers or not under_django_tests():
-            return
+    def _refuse_real_server(self, app: App, name: str) -> None:
+        """Raise `BrokerRefused` if the broker `name` of `app` is a real server that the test has not asked for."""
         is_borrowed = app._harness is not None and name in app._harness.borrowed_connections
-        if app in ORIGINAL_BROKERS or is_borrowed:
+        if _is_in_test_app(app) or is_borrowed:  # a test app has chosen this broker
             return
-        self._checked_brokers[broker] = None
-        if configured_brokers(app)[name].is_other_server:
-            self._warn_once(
-                app, f"a test publishes to broker {name!r} ({broker.describe()}), which no test app replaces"
+        settings, _ = app._read_settings()
+        if settings.in_tests == "live" or any(host.is_live for host in (*self.test_app_hosts, *self.web_app_hosts)):
+            return
+        built = app._build_cache.built
+        if built is not None and name in built.brokers and built.brokers[name] in self._harmless_brokers:
+            return
+        named = configured_brokers(app).get(name)
+        if named is not None and named.broker is not None and named.is_other_server and not _is_replaced(app, named):
+            advice = _MEMORY_ADVICE if under_django_tests() else _TEST_APP_ADVICE
+            raise BrokerRefused(
+                f"a test publishes through app {settings.name!r} to broker {name!r} ({named.broker.describe()}), which "
+                f"no test app replaces: {advice}; {_LIVE_ADVICE}"
             )
-
-    def _warn_once(self, app: App, problem: str) -> None:
-        if app.settings.in_tests is None and not self._has_warned:
-            self._has_warned = True
-            logger.warning(
-                '%s: %s; "in_tests": "live" keeps this server and ends this warning', problem, _MEMORY_ADVICE
-            )
+        if built is not None and name in built.brokers:
+            self._harmless_brokers[built.brokers[name]] = None
 
 
 def _start_loop_in_thread() -> asyncio.AbstractEventLoop:
@@ -539,7 +579,9 @@ def _start_loop_in_thread() -> asyncio.AbstractEventLoop:
 
 @cache
 def _sandbox_of(pid: int) -> _Sandbox:
-    return _Sandbox()
+    new_sandbox = _Sandbox()
+    Publisher._path_in_tests = new_sandbox.path_of_publisher
+    return new_sandbox
 
 
 def sandbox() -> _Sandbox:
@@ -551,14 +593,14 @@ def sandbox() -> _Sandbox:
 async def host_other_apps(app: App, always: bool, is_live: bool) -> AsyncGenerator[None, None]:
     """Within the context, let other apps publish to the brokers of `app`, which runs in a test app.
 
-    Under Django's tests, or if `always` is true, this applies to all apps. Otherwise it applies only to the namesakes
-    of `app`, and not even to them if the test app `is_live`.
+    Under Django's tests, or if `always` is true, this applies to all apps. Otherwise it applies only to web apps,
+    and not even to them if the test app `is_live`.
     """
     if not always and not under_django_tests():
-        async with _hosting_namesakes(app, is_live):
+        async with _hosting_web_apps(app, is_live):
             yield
         return
-    host = _TestAppHost(app, "memory" if always else "live")
+    host = _TestAppHost(app, "memory" if always else "live", is_live)
     hosts = sandbox().test_app_hosts
     await sandbox().stop_outside_copies()
     hosts.append(host)
@@ -573,14 +615,12 @@ async def host_other_apps(app: App, always: bool, is_live: bool) -> AsyncGenerat
 
 
 @asynccontextmanager
-async def _hosting_namesakes(app: App, is_live: bool) -> AsyncGenerator[None, None]:
-    """Within the context, let the namesakes of `app` publish to its brokers."""
-    host = _NamesakeHost(app, is_live)
-    hosts = sandbox().namesake_hosts
+async def _hosting_web_apps(app: App, is_live: bool) -> AsyncGenerator[None, None]:
+    """Within the context, let web apps publish to the brokers of `app`."""
+    host = _WebAppHost(app, is_live)
+    hosts = sandbox().web_app_hosts
     hosts.append(host)
     SandboxState.host_count += 1
-    # A `Publisher` does not publish through its app, so it needs a hook of its own.
-    Publisher._path_in_tests = sandbox().path_of_publisher
     try:
         yield
     finally:
@@ -589,5 +629,3 @@ async def _hosting_namesakes(app: App, is_live: bool) -> AsyncGenerator[None, No
             await host.close()  # the components of its copies may still publish
         finally:
             SandboxState.host_count -= 1
-            if not hosts:
-                Publisher._path_in_tests = None

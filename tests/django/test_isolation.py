@@ -333,11 +333,13 @@ def test_without_our_application_and_with_other_servers(project):
 
             async def test_with_a_test_app_only_its_own_servers_are_replaced(self):
                 from streamfw import App
+                from streamfw.errors import BrokerRefused
                 from streamfw.testing import TestApp
 
                 other = App(broker="sqlite:///other.db")
                 async with other.running(), TestApp(App()):
-                    await other.publish("beside", 1)
+                    with self.assertRaisesRegex(BrokerRefused, "no test app replaces"):
+                        await other.publish("beside", 1)
                 async with TestApp(App(brokers={"db": "sqlite:///other.db"})) as tb:
                     await other.publish("named", 1)
                     tb.assert_published("named")
@@ -359,23 +361,27 @@ def test_without_our_application_and_with_other_servers(project):
                 from streamfw import App
                 from streamfw.integrations.sync import SyncApp
 
+                from streamfw.errors import BrokerRefused
+
                 for name in ("db.sqlite3", "test.sqlite3", "other.db", "other.db"):
                     events = SyncApp(App(broker=f"sqlite:///{name}"))
-                    events.publish("orders", 1)
+                    try:
+                        events.publish("orders", 1)
+                    except BrokerRefused as error:
+                        print(error)
                     print(name, "is", type(events.app.broker()).__name__ == "SqliteBroker")
                     events.close()
     """
     project.write({"shop/tests.py": tests})
     output = project.manage("test")
     assert "db.sqlite3 is False\ntest.sqlite3 is True\n" in output
-    assert output.count("a test publishes to broker 'default' (sqlite:///other.db)") == output.count("a test pub") == 1
+    assert output.count("to broker 'default' (sqlite:///other.db), which") == output.count("a test publishes") == 2
     assert '"in_tests": "memory"' in output
     assert databases_in(project) == ["other.db"]
     with closing(sqlite3.connect(project.path / "other.db")) as other:
         stored = "\n".join(other.iterdump())
-    assert [name for name in ("joined", "beside", "taken", "asked", "named") if f"'{name}'" in stored] == [
-        "beside",
-        "asked",
+    assert [name for name in ("joined", "beside", "taken", "asked", "named", "orders") if f"'{name}'" in stored] == [
+        "asked"
     ]
 
 

@@ -1,9 +1,10 @@
-"""The app of a web process, which has the worker's name and no handlers, under the worker's `TestApp`."""
+"""Other apps, such as that of a web process, under the worker's `TestApp`."""
 
 import asyncio
 import sqlite3
+import warnings
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, nullcontext
 from functools import partial
 
 import httpx
@@ -12,11 +13,15 @@ from fastapi import FastAPI
 
 from streamfw import App, Publisher, SyncPublisher, subscriber
 from streamfw.component import Component
-from streamfw.errors import NotRunning
+from streamfw.errors import BrokerRefused, NotRunning
+from streamfw.integrations.asgi import lifespan
 from streamfw.integrations.sync import SyncApp
-from streamfw.testing import TestApp
+from streamfw.testing import SyncTestApp, TestApp
 from tests.helpers import PATIENCE, eventually
 from tests.local_brokers import waiting
+
+with warnings.catch_warnings(action="ignore"):  # Starlette asks for httpx2
+    from starlette.testclient import TestClient
 
 LONGEST_BLOCK = "streamfw.testing._sandbox._LONGEST_BLOCK"
 
@@ -88,41 +93,127 @@ async def test_the_test_app_gets_what_an_endpoint_publishes(worker, tmp_path, mo
         await orders.publish(8)
 
 
-@pytest.mark.parametrize("difference", ["handlers", "name", "live"])
-async def test_another_app_keeps_its_broker(worker, tmp_path, difference):
-    config = tmp_path / "streamfw.toml"
-    config.write_text('in_tests = "live"' if difference == "live" else "")
-    handlers = [ship] if difference == "handlers" else []
-    web = App(*handlers, name="mail" if difference == "name" else "shop", broker=url_in(tmp_path), config=config)
-    async with TestApp(worker) as tb:
-        with pytest.raises(NotRunning):
-            await web.publish("orders", 1)
-        await publish_with_using(partial(web.publish, "orders"), tmp_path)
-        assert await in_test_app(tb) == []
-    assert await on_real_broker(tmp_path) == [7]
+def live_config(directory):
+    config = directory / "streamfw.toml"
+    config.write_text('in_tests = "live"')
+    return config
 
 
-async def test_two_unnamed_apps_are_no_namesakes(worker, tmp_path):
-    web = App(broker=url_in(tmp_path))
-    async with TestApp(App(ship)) as tb:
-        await publish_with_using(partial(web.publish, "orders"), tmp_path)
-        assert await in_test_app(tb) == []
-    assert await on_real_broker(tmp_path) == [7]
-
-
-async def test_an_app_keeps_its_broker_while_it_runs(worker, tmp_path):
+async def test_an_app_that_asks_for_it_keeps_its_broker(worker, tmp_path):
     orders = Publisher("orders")
-    web = App(name="shop", broker=url_in(tmp_path), publishers=[orders])
-    async with TestApp(worker) as tb:
-        await orders.publish(1)
-        web.build()
-        async with web.running():
-            await web.publish("orders", 2)
-            await orders.publish(3)
-        await web.publish("orders", 4)
-        await orders.publish(5)
-        assert await in_test_app(tb) == [1, 4, 5]
-    assert await on_real_broker(tmp_path) == [2, 3]
+    web = App(name="shop", broker=url_in(tmp_path), publishers=[orders], config=live_config(tmp_path))
+    async with TestApp(worker) as tb, web.running():
+        await web.publish("orders", 1)
+        await orders.publish(2)
+        await publish_with_using(partial(web.publish, "orders"), tmp_path)
+        assert await in_test_app(tb) == []
+    assert await on_real_broker(tmp_path) == [1, 2, 7]
+
+
+@pytest.mark.parametrize("runs", [False, True])
+@pytest.mark.parametrize("kind", ["namesake", "other name", "unnamed", "no URL"])
+async def test_the_test_app_gets_the_messages_of_each_web_app(worker, tmp_path, kind, runs):
+    orders = Publisher("orders")
+    name = {"namesake": "shop", "unnamed": None}.get(kind, "web")
+    web = App(name=name, broker=None if kind == "no URL" else url_in(tmp_path), publishers=[orders])
+    async with TestApp(worker) as tb, web.running() if runs else nullcontext():
+        await web.publish("orders", 1)
+        await orders.publish(2)
+        await web.publish_many("orders", [3])
+        await orders.publish_unique(4, "four")
+        await web.publish("orders", 5, delay=60, message_id="five")
+        assert await web.cancel("orders", message_id="five")
+        await publish_with_using(orders.publish, tmp_path)
+        assert await in_test_app(tb) == [1, 2, 3, 4, 7]
+    assert await on_real_broker(tmp_path) == []
+
+
+@subscriber("mails")
+async def send(mail: int) -> None: ...
+
+
+CALLS = {
+    "publish": lambda web, orders, path: web.publish("orders", 7),
+    "many": lambda web, orders, path: web.publish_many("orders", [7]),
+    "unique": lambda web, orders, path: web.publish_unique("orders", 7, "seven"),
+    "request": lambda web, orders, path: web.request("orders", 7, int),
+    "cancel": lambda web, orders, path: web.cancel("orders", message_id="real"),
+    "reschedule": lambda web, orders, path: web.reschedule("orders", 60, message_id="real"),
+    "using": lambda web, orders, path: publish_with_using(partial(web.publish, "orders"), path),
+    "publisher": lambda web, orders, path: orders.publish(7),
+    "publisher with many": lambda web, orders, path: orders.publish_many([7]),
+    "publisher with using": lambda web, orders, path: publish_with_using(orders.publish, path),
+    "blocking": lambda web, orders, path: asyncio.to_thread(SyncApp(web).publish, "orders", 7),
+}
+
+
+@pytest.mark.parametrize("call", CALLS)
+@pytest.mark.parametrize("runs", [False, True])
+@pytest.mark.parametrize("difference", ["handlers", "server"])
+async def test_another_app_cannot_reach_its_real_broker(worker, tmp_path, difference, runs, call):
+    orders = Publisher("orders")
+    web = App(*[send] * (difference == "handlers"), name="mail", broker=url_in(tmp_path), publishers=[orders])
+    async with web.running():
+        await web.publish("orders", 1, message_id="real")
+    tested = worker if difference == "handlers" else App(ship, name="shop", broker=f"sqlite:///{tmp_path}/other.db")
+    async with TestApp(tested) as tb, web.running() if runs else nullcontext():
+        with pytest.raises(BrokerRefused, match=r'which no test app replaces: .* in_tests = "live"'):
+            await CALLS[call](web, orders, tmp_path)
+        assert await in_test_app(tb) == []
+    assert await on_real_broker(tmp_path) == [1]
+
+
+async def test_a_web_app_that_runs_with_a_store_is_refused(worker, tmp_path):
+    web = App(name="shop", broker=url_in(tmp_path), brokers={"db": f"sqlite:///{tmp_path}/store.db"}, store="db")
+    async with TestApp(worker), web.running():
+        with pytest.raises(BrokerRefused, match="while it runs with components or an outbox"):
+            await web.publish("orders", 1)
+    assert await on_real_broker(tmp_path) == []
+
+
+async def test_an_app_that_runs_on_memory_keeps_it(worker):
+    async with TestApp(worker) as tb, App(name="shop", broker="memory://").running() as other:
+        await other.publish("orders", 1)
+        assert await in_test_app(tb) == []
+
+
+def shop_api(web, orders):
+    api = FastAPI(lifespan=lifespan(web))
+
+    @api.post("/async")
+    async def order() -> None:
+        await orders.publish(7)
+
+    @api.post("/blocking")
+    def order_blocking() -> None:
+        SyncApp(web).publish("orders", 7)
+
+    return api
+
+
+@pytest.mark.parametrize("path", ["/async", "/blocking"])
+@pytest.mark.parametrize("with_lifespan", [False, True])
+async def test_a_publish_under_the_test_client_raises(worker, tmp_path, monkeypatch, with_lifespan, path):
+    monkeypatch.setattr(LONGEST_BLOCK, 0.01)
+    orders = Publisher("orders")
+    client = TestClient(shop_api(App(name="shop", broker=url_in(tmp_path), publishers=[orders]), orders))
+    async with TestApp(worker):
+        with client if with_lifespan else closing(client), pytest.raises(BrokerRefused, match="use a SyncTestApp"):
+            client.post(path)
+    assert await on_real_broker(tmp_path) == []
+
+
+@pytest.mark.parametrize("path", ["/async", "/blocking"])
+@pytest.mark.parametrize("with_lifespan", [False, True])
+@pytest.mark.parametrize("has_url", [False, True])
+def test_a_sync_test_app_gets_what_the_test_client_causes(tmp_path, has_url, with_lifespan, path):
+    orders = Publisher("orders")
+    web = App(name="web", broker=url_in(tmp_path) if has_url else None, publishers=[orders])
+    client = TestClient(shop_api(web, orders))
+    with SyncTestApp(App(ship, name="shop")) as tb, client if with_lifespan else closing(client):
+        client.post(path)
+        tb.settle()
+        assert [delivery.value for delivery in tb.received(ship)] == [7]
 
 
 async def test_an_app_that_the_test_creates_later_is_taken_too(worker, tmp_path):
@@ -144,9 +235,7 @@ def block_the_loop(function, *arguments):
 
 
 @pytest.mark.parametrize("way", ["using", "blocking", "running"])
-async def test_it_keeps_its_broker_with_a_warning_while_the_test_blocks_its_loop(
-    worker, tmp_path, monkeypatch, caplog, way
-):
+async def test_a_publish_raises_while_the_test_blocks_its_loop(worker, tmp_path, monkeypatch, way):
     monkeypatch.setattr(LONGEST_BLOCK, 0.01)
     web = App(name="shop", broker=url_in(tmp_path))
 
@@ -165,27 +254,28 @@ async def test_it_keeps_its_broker_with_a_warning_while_the_test_blocks_its_loop
 
     async with TestApp(worker) as tb:
         await web.publish("orders", 1)
-        block_the_loop(publish)
-        block_the_loop(publish)
-        assert caplog.text.count("event loop is blocked") == 1
+        for _ in range(2):
+            with pytest.raises(BrokerRefused, match="event loop is blocked"):
+                block_the_loop(publish)
 
         monkeypatch.setattr(LONGEST_BLOCK, PATIENCE)
         await asyncio.sleep(0)
         await asyncio.to_thread(asyncio.run, web.publish("orders", 2))
         assert await in_test_app(tb) == [1, 2]
-    assert await on_real_broker(tmp_path) == [7, 7]
+    assert await on_real_broker(tmp_path) == []
 
 
-async def test_a_publisher_returns_to_its_broker_while_the_test_blocks_its_loop(worker, tmp_path, monkeypatch):
+async def test_a_publisher_raises_while_the_test_blocks_its_loop(worker, tmp_path, monkeypatch):
     monkeypatch.setattr(LONGEST_BLOCK, 0.01)
     orders = Publisher("orders")
     web = App(name="shop", broker=url_in(tmp_path), publishers=[orders])
     web.build()
     async with TestApp(worker) as tb:
         await orders.publish(1)
-        block_the_loop(asyncio.run, publish_with_using(orders.publish, tmp_path))
+        with pytest.raises(BrokerRefused, match="event loop is blocked"):
+            block_the_loop(asyncio.run, publish_with_using(orders.publish, tmp_path))
         assert await in_test_app(tb) == [1]
-    assert await on_real_broker(tmp_path) == [7]
+    assert await on_real_broker(tmp_path) == []
 
 
 async def test_another_thread_publishes_through_the_tested_app_while_the_test_blocks_its_loop(worker):
@@ -235,9 +325,10 @@ async def test_its_component_may_publish_when_it_begins_and_closes(worker, tmp_p
     async with asyncio.timeout(PATIENCE), TestApp(worker):
         await web.publish("orders", 1)
         if then_runs:
-            async with web.running():
-                pass
-    assert events == ["begin", "close"] * (2 if then_runs else 1)
+            with pytest.raises(BrokerRefused, match="while it runs with components"):
+                async with web.running():  # stops the copy first
+                    pass
+    assert events == ["begin", "close"]
 
 
 @pytest.mark.parametrize("moment", ["begin", "close"])
@@ -269,12 +360,9 @@ async def test_a_thread_of_its_component_may_publish_in_a_transaction(worker, tm
     web = App(name="shop", broker=url_in(tmp_path), publishers=[orders], components=[Audit()])
     async with TestApp(worker) as tb:
         await web.publish("orders", 1)
-        async with web.running():  # stops the copy first
-            pass
-    assert events == ["begin", "close", "begin", "close"]
-    # One message is the test's, one the copy's, and one that of the app itself.
-    assert len(tb.published("orders")) == 2
-    assert await on_real_broker(tmp_path) == [7]
+    assert events == ["begin", "close"]
+    assert len(tb.published("orders")) == 2  # one message is the test's, and one the copy's
+    assert await on_real_broker(tmp_path) == []
 
 
 @pytest.mark.parametrize("moment", ["begin", "close"])
@@ -327,6 +415,6 @@ async def test_it_may_be_of_an_unhashable_class(worker, tmp_path):
         __hash__ = None
 
     orders = Publisher("orders")
-    async with TestApp(worker), Web(name="shop", broker=url_in(tmp_path), publishers=[orders]).running():
+    async with TestApp(worker) as tb, Web(name="shop", broker=url_in(tmp_path), publishers=[orders]).running():
         await orders.publish(1)
-    assert await on_real_broker(tmp_path) == [1]
+        assert await in_test_app(tb) == [1]
