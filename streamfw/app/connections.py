@@ -16,6 +16,7 @@ from typing import cast
 
 from streamfw.broker import Connection
 from streamfw.brokerkit.option_errors import describe_unknown_broker, near
+from streamfw.config.command_urls import naming_broker_in_errors
 from streamfw.config.settings import Settings
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.contracts.solo import Solo
@@ -95,7 +96,9 @@ class Connections:
         """Open a connection that `stack` closes, or return the borrowed one."""
         if self._harness is not None and name in self._harness.borrowed_connections:
             return self._harness.borrowed_connections[name]
-        connection = await stack.enter_async_context(self._built.brokers[name].connect())
+        broker = self._built.brokers[name]
+        with naming_broker_in_errors(broker):
+            connection = await stack.enter_async_context(broker.connect())
         supervisor_of(connection).on_failure(self._status.fail)
         reduce_connections_if_no_handlers(self._built, self._settings, name, connection)
         if self._harness is not None:

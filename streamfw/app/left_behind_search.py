@@ -14,6 +14,7 @@ from functools import partial
 from typing import Final
 
 from streamfw.broker import Connection
+from streamfw.config.command_urls import commands_on
 from streamfw.contracts.administration import Administration
 from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw.engine.assembly.built_app import Built
@@ -78,7 +79,7 @@ class LeftBehindSearch:
             for queue in other_groups:
                 if queue.left_behind_by and (queue.name, queue.group) not in reported:
                     reported.add((queue.name, queue.group))
-                    finding = finding_of(queue, diagnose_group(queue, is_left_behind=True))
+                    finding = finding_of(queue, diagnose_group(queue, is_left_behind=True), commands_on(place.broker))
                     assert finding is not None
                     logger.warning("broker %r: %s", place.broker_name, one_line(f"{finding.title}. {finding.reason}"))
             if reported.issuperset((queue.name, queue.group) for queue in other_groups):

@@ -20,6 +20,7 @@ import logging
 from functools import partial
 
 from streamfw.brokerkit.trouble import Trouble
+from streamfw.config.command_urls import resume_command
 from streamfw.contracts.supervisor import DONE, StepResult
 from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
 from streamfw.errors import BrokerError
@@ -37,6 +38,7 @@ class PauseFollower:
     """Pauses and resumes subscribers after each reading of its `poller`."""
 
     def __init__(self, built: Built, status: RunStatus, connections: Connections, pumps: Pumps) -> None:
+        self._brokers = built.brokers
         self._status = status
         self._connections = connections
         self._pumps = pumps
@@ -66,8 +68,8 @@ class PauseFollower:
         # The group has been paused.
         if not subscriber.paused_everywhere:
             subscriber.paused_everywhere = True
-            text = "%s: paused in all processes, until `streamfw resume %s`"
-            logger.info(text, subscriber.declaration.where, subscriber.subscription.name)
+            command = resume_command(self._brokers[subscriber.broker], subscriber.subscription)
+            logger.info("%s: paused in all processes, until `%s`", subscriber.declaration.where, command)
             if self._pumps.is_open(subscriber):
                 subscriber.pump.pause()
                 self._closing_tasks[id(subscriber)] = self._tasks.spawn(

@@ -25,6 +25,7 @@ from msgspec.structs import asdict, replace
 
 from streamfw.broker import Health
 from streamfw.component import Component
+from streamfw.config.command_urls import resume_command, with_broker
 from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
 from streamfw.engine.runtime.owner_health import owner_health
 from streamfw.engine.runtime.pump import Pump
@@ -34,7 +35,6 @@ from streamfw.observe.metrics import _GAUGES
 from streamfw.observe.promises import standing_of
 from streamfw.observe.snapshot import AppSnapshot, BrokerSnapshot, ComponentSnapshot, RunningHandler, SubscriberSnapshot
 from streamfw.util.addresses import same_broker
-from streamfw.util.program import program_name
 
 from .run import AppRun
 
@@ -129,8 +129,9 @@ def with_template_totals(app: AppSnapshot, built: Built | None, run: AppRun | No
     return msgspec.structs.replace(app, subscribers=tuple(subscribers))
 
 
-def _group_paused_diagnosis() -> Diagnosis:
-    return Diagnosis("paused", f"its group is paused, so it takes no messages until `{program_name()} resume`")
+def _group_paused_diagnosis(subscriber: BuiltSubscriber, built: Built) -> Diagnosis:
+    command = resume_command(built.brokers[subscriber.broker], subscriber.subscription)
+    return Diagnosis("paused", f"its group is paused, so it takes no messages until `{command}`")
 
 
 def _mark_in_transition(subscriber: SubscriberSnapshot) -> SubscriberSnapshot:
@@ -213,7 +214,7 @@ def _subscriber_snapshot(subscriber: BuiltSubscriber, built: Built, run: AppRun 
         if subscriber.paused:
             paused = Diagnosis("paused", "it takes no messages until it is resumed")
             if run is not None and subscriber.paused_everywhere:
-                paused = _group_paused_diagnosis()
+                paused = _group_paused_diagnosis(subscriber, built)
                 static = msgspec.structs.replace(static, source=run.backlogs.gauges_of(subscriber))
             return msgspec.structs.replace(static, health=Health(True, "paused"), diagnosis=paused)
         if run is not None and run.control.is_set_aside(subscriber):  # an outbox's relay that has closed its source
@@ -226,8 +227,11 @@ def _subscriber_snapshot(subscriber: BuiltSubscriber, built: Built, run: AppRun 
     assert pump is not None
     diagnosis = _diagnose(pump)
     health = owner_health(pump.source, pump.source.health)  # also covers the source's background tasks
+    # The source knows no `Broker`, so it cannot name one in the commands that it suggests.
+    health = replace(health, detail=with_broker(health.detail, broker))
+    diagnosis = replace(diagnosis, reason=with_broker(diagnosis.reason, broker))
     if subscriber.paused_everywhere and diagnosis.ok:  # its last handlers run
-        diagnosis = _group_paused_diagnosis()
+        diagnosis = _group_paused_diagnosis(subscriber, built)
     counters = PumpCounters.sum((subscriber.earlier, pump.counters))  # `earlier`: its pumps before a pause
     workers = list(pump.worker_pool.workers)  # copied in one step, because this may be another thread
     # A template's subscriptions share their workers. A task that still waits for its share has an infinite

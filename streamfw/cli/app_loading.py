@@ -16,6 +16,7 @@ import sys
 import traceback
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import Final
@@ -30,7 +31,7 @@ from streamfw.util.django_setup import SETTINGS_VARIABLE, has_tasks, set_up_djan
 from streamfw.util.signatures import signature_of
 from streamfw.vocabulary.declaration import declarations
 
-from .output import CommandError
+from .output import CommandError, at_command_end
 
 DJANGO_TASKS_APP: Final = "streamfw.integrations.django.tasks:app"
 
@@ -84,6 +85,28 @@ def load_app(target: str, config: Path | None = None) -> App:
         # The command line overrides App(config=..), just as --broker overrides App(brokers=..).
         app.configure(config)
     return app
+
+
+def load_app_to_inspect(target: str) -> App:
+    """Like `load_app`, for a command that inspects the app or moves its data. See `ignoring_refusals`."""
+    return ignoring_refusals(load_app(target))
+
+
+def ignoring_refusals(app: App) -> App:
+    """Let `app` build despite its refusals until the command ends, and return it.
+
+    An operator needs such commands to follow a refusal's advice. The process may go on and run the app, as after
+    Django's ``call_command``, so the refusals count again afterwards.
+    """
+    if not app._definition.is_inspected:
+        app._ignore_refusals()
+        at_command_end(partial(_heed_refusals, app))
+    return app
+
+
+def _heed_refusals(app: App) -> None:
+    app._definition.is_inspected = False
+    app._build_cache.invalidate()
 
 
 def _add_cwd_to_sys_path() -> None:

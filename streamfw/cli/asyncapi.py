@@ -16,7 +16,7 @@ from streamfw.asyncapi import DocumentError, breaking_changes, document_of
 from streamfw.asyncapi.schemas import msgspec_version_problem
 from streamfw.util.printable import one_line
 
-from .app_loading import app_name_or_default, load_app
+from .app_loading import app_name_or_default, load_app_to_inspect
 from .output import AsJson, CommandError, counted, reporting, say, say_json
 from .run import AppName
 
@@ -55,7 +55,7 @@ def asyncapi(
         raise CommandError(problem)
     with redirect_stdout(sys.stderr):  # a module may print when it is imported
         app = app_name_or_default(app)
-        document = document_of(load_app(app), api_version)
+        document = document_of(load_app_to_inspect(app), api_version)
     if check is not None:
         _check_compatibility(app, check, document)
     elif as_json:

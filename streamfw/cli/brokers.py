@@ -3,6 +3,9 @@
 In all functions, `url` is the value of ``--broker`` and `app` that of ``--app``. A `Place` is a broker together with
 the subscriptions that the app has on it. The *store* is the app's database for transactions, schedules and the outbox.
 
+A printed command has a URL without secrets. If that names a broker of the app or of the configuration, the command uses
+that broker, with its password and options. See `streamfw.config.command_urls`.
+
 Commands start from one of these functions:
 - `places_of`: all brokers, for commands that show something.
 - `places_to_change`: the same, for commands that change something.
@@ -15,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Generic, TypeVar, cast
+from typing import Generic, NamedTuple, TypeVar, cast
 
 from msgspec.structs import replace
 
@@ -27,14 +30,16 @@ from streamfw.app.templates import subscription_finder_at
 from streamfw.broker import Broker, Connection, Subscription
 from streamfw.brokerkit.option_errors import near
 from streamfw.config.brokers import make_broker, options_for
+from streamfw.config.command_urls import broker_named_by, naming_broker_in_errors
 from streamfw.config.reading import read
 from streamfw.contracts.administration import Administration
 from streamfw.engine.assembly.built_app import Built
+from streamfw.engine.assembly.resources.brokers import make_brokers
 from streamfw.errors import Unsupported
 from streamfw.observe.depths import Place, missing_data, require_data
 from streamfw.outbox.outbox import queue_of
 
-from .app_loading import DJANGO_TASKS_APP, django_tasks_app, load_app
+from .app_loading import DJANGO_TASKS_APP, django_tasks_app, ignoring_refusals, load_app_to_inspect
 from .output import CommandError, warn, warn_of_placeholders
 
 __all__ = [
@@ -72,17 +77,73 @@ def broker_of_command(url: str | None) -> Broker:
             )
         warn_of_placeholders(configured, "brokers", "default")
         url = str(configured["url"])
+        named: Broker | str = url
+    else:
+        named = _known_broker_or_url(url)
     # Under a test, a broker in memory may replace the real one.
     if (sandbox := current_sandbox()) is not None and (
-        test_broker := sandbox.fake_brokers(App(broker=url)).get("default")
+        test_broker := sandbox.fake_brokers(App(broker=named)).get("default")
     ):
         return test_broker
+    if isinstance(named, Broker):
+        return named
     return make_broker("brokers.default", url, options_for(url, configured))
+
+
+class _KnownBroker(NamedTuple):
+    """A broker of an app, and its name there."""
+
+    name: str
+    broker: Broker
+
+
+def _brokers_of(app: App) -> dict[str, Broker]:
+    """Return the brokers of `app` that processes share, by name. The app is not built."""
+    settings, _ = app._read_settings()
+    brokers = make_brokers(settings, app._definition.brokers, [])  # the build reports the mistakes
+    return {name: broker for name, broker in brokers.items() if not broker.process_local}
+
+
+def _known_broker(app: App, url: str) -> _KnownBroker | None:
+    """Return the broker of `app` that a printed command means by `url`, or None."""
+    brokers = _brokers_of(app)
+    name = broker_named_by(url, brokers)
+    return None if name is None else _KnownBroker(name, brokers[name])
+
+
+def _known_broker_or_url(url: str) -> Broker | str:
+    """Return the broker that `url` means without ``--app``: one of the settings or of Django's tasks, or else `url`."""
+    known = _known_broker(app_of_settings(None), url)
+    return url if known is None else known.broker
+
+
+def use_broker(app: App, url: str) -> None:
+    """Make the broker at `url` the default broker of `app`."""
+    known = _known_broker(app, url)
+    if known is None:
+        app.use(url)
+    elif known.name != "default":
+        app.use(known.broker)
+
+
+def url_if_elsewhere(name: str, url: str | None, app: str | None) -> str | None:
+    """Return `url`, or None if it names the broker that the queue `name` belongs to anyway.
+
+    The command then sees the app as it is deployed, so it also finds the queue's pauses, jobs and delayed messages in
+    the store.
+    """
+    if url is None:
+        return None
+    known = _known_broker(app_of_settings(None) if app is None else load_app_to_inspect(app), url)
+    if known is None:
+        return url
+    places = _places_of_name(name, None, app)
+    return None if [place.broker_name for place in places] == [known.name] else url
 
 
 def app_of_settings(url: str | None) -> App:
     """Return the app of a command without ``--app``: that of Django's tasks, or one without handlers."""
-    app = load_app(DJANGO_TASKS_APP) if url is None and django_tasks_app() else App()
+    app = load_app_to_inspect(DJANGO_TASKS_APP) if url is None and django_tasks_app() else ignoring_refusals(App())
     # Clear the settings that select subscribers, because they may name the handlers of another app.
     app.settings.subscribers = {}
     app.settings.only = None
@@ -94,7 +155,7 @@ def built_of(url: str | None, app: str | None, whole: bool = False) -> Built:
 
     `whole`: include the subscribers that the configuration leaves to other processes.
     """
-    loaded_app = app_of_settings(url) if app is None else load_app(app)
+    loaded_app = app_of_settings(url) if app is None else load_app_to_inspect(app)
     if whole:
         settings = loaded_app.settings
         settings.only = None
@@ -102,8 +163,10 @@ def built_of(url: str | None, app: str | None, whole: bool = False) -> Built:
             name: replace(subscriber, enabled=True) for name, subscriber in settings.subscribers.items()
         }
         loaded_app._build_cache.invalidate()
-    if url is not None:
-        loaded_app.use(url)
+    if url is not None and app is None:
+        loaded_app.use(_known_broker_or_url(url))
+    elif url is not None:
+        use_broker(loaded_app, url)
     built = loaded_app.build()
     # Some tables may be in the default broker's database or in the store. Ask both, unless a database does not exist
     # yet.
@@ -116,7 +179,28 @@ def build_if_app_or_store(url: str | None, app: str | None, whole: bool = False)
     """Build `app`, or an app without handlers if a store is configured. Return None if there is only a broker."""
     if app is None and read()[0].store is None:
         return None
-    return built_of(url, app, whole)
+    return _built_to_change(url, app, whole)
+
+
+def _built_to_change(url: str | None, app: str | None, whole: bool = False) -> Built:
+    """Like `built_of`, for a command that works only on the broker at `url`.
+
+    That may be the app's store or another of its brokers, on which the subscribers of the default broker cannot run.
+    The app is then built without subscribers.
+    """
+    try:
+        return built_of(url, app, whole)
+    except ExceptionGroup:
+        if url is None or app is None:
+            raise
+        loaded_app = load_app_to_inspect(app)
+        other_brokers = {name: broker for name, broker in _brokers_of(loaded_app).items() if name != "default"}
+        if broker_named_by(url, other_brokers) is None:
+            raise
+    use_broker(loaded_app, url)
+    loaded_app.settings.only = []
+    loaded_app._build_cache.invalidate()
+    return loaded_app.build()
 
 
 def subscriptions_of(built: Built, broker: str) -> list[Subscription]:
@@ -128,10 +212,14 @@ def subscriptions_of(built: Built, broker: str) -> list[Subscription]:
 def places_of(url: str | None, app: str | None) -> list[Place]:
     """Return the broker at `url`, all brokers of `app`, or else the configured default broker and store. If both
     arguments are given, `url` replaces the default broker of `app`."""
+    return _places_of(url, app, built_of)
+
+
+def _places_of(url: str | None, app: str | None, build: Callable[[str | None, str | None], Built]) -> list[Place]:
     has_app = app is not None or (url is None and django_tasks_app() is not None)
     if not has_app and (url is not None or read()[0].store is None):
         return [Place(broker_of_command(url))]
-    built = built_of(url, app)
+    built = build(url, app)
     # The outbox queues in the store: one for each broker whose messages can wait there.
     outboxes = [queue_of(name) for name, path in built.publish_paths.items() if path.waiting is not None]
     places = [
@@ -152,7 +240,7 @@ def places_of(url: str | None, app: str | None) -> list[Place]:
 
 def places_to_change(url: str | None, app: str | None) -> list[Place]:
     """Like `places_of`, but with `url` only that broker, so that a command changes no other one."""
-    places = places_of(url, app)
+    places = _places_of(url, app, _built_to_change)
     if url is None:
         return places
     default = _default_place(places)
@@ -179,6 +267,11 @@ def place_of(name: str, url: str | None, app: str | None) -> Place:
     That is the first of: the broker at `url`, one that a subscriber of `app` reads it from in any process, the store
     for an outbox or a schedule, one at which `app` publishes to it, and the default.
     """
+    return _choose_first(_places_of_name(name, url, app))
+
+
+def _places_of_name(name: str, url: str | None, app: str | None) -> list[Place]:
+    """Return the brokers among which `place_of` chooses."""
     places = places_to_change(url, app)
     for place in places:
         place.subscriptions = [
@@ -192,7 +285,7 @@ def place_of(name: str, url: str | None, app: str | None) -> Place:
     if not candidates and len(places) > 1:
         targets = _brokers_published_to(name, built_of(url, app))
         candidates = [] if "default" in targets else [place for place in places if place.broker_name in targets]
-    return _choose_first(candidates or [_default_place(places)])
+    return candidates or [_default_place(places)]
 
 
 def _uses_name(subscription: Subscription, name: str | None) -> bool:
@@ -241,7 +334,8 @@ def on_broker(broker: Broker, do: Callable[[Connection], Awaitable[T]]) -> T:
         async with broker.connect() as connection:
             return await do(connection)
 
-    return asyncio.run(connected())
+    with naming_broker_in_errors(broker):
+        return asyncio.run(connected())
 
 
 async def require_queue(connection: Connection, name: str, subscriptions: Sequence[Subscription] = ()) -> None:

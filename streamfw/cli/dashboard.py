@@ -8,21 +8,23 @@ from __future__ import annotations
 
 import logging
 from contextlib import suppress
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from streamfw.app import App
 from streamfw.broker import Broker
-from streamfw.config.reading import read
+from streamfw.config.reading import read, unexpanded_values
+from streamfw.config.settings import Settings
 from streamfw.errors import ConfigError
 from streamfw.observe.http.hosts import is_loopback
 from streamfw.observe.http.server import listen_on, parse_address
 from streamfw.observe.logs import configure_logging
 
-from .app_loading import django_tasks_app, load_app
-from .brokers import app_of_settings, broker_of_command, not_memory
-from .output import AppOption, BrokerUrl, CommandError, reporting, say, warn_of_placeholders
+from .app_loading import django_tasks_app, load_app_to_inspect
+from .brokers import app_of_settings, broker_of_command, not_memory, use_broker
+from .output import AppOption, BrokerUrl, CommandError, reporting, say, warn, warn_of_placeholders
 
 
 @reporting
@@ -62,7 +64,7 @@ def dashboard(
     app_or_broker = _app_or_broker(broker, app)
     # Without an app, `read` takes the settings from streamfw.toml and the environment. It also returns their errors.
     settings = app_or_broker.settings if isinstance(app_or_broker, App) else read()[0]
-    warn_of_placeholders(settings.http_token, "http_token")
+    token = _usable_token(settings, app_or_broker._definition.config if isinstance(app_or_broker, App) else None)
     # The HTTP addresses of running processes to query.
     processes = process or ([settings.http] if settings.http else [])
     brokers = list(app_or_broker.build().brokers.values()) if isinstance(app_or_broker, App) else [app_or_broker]
@@ -75,7 +77,7 @@ def dashboard(
         remote = remote or not is_loopback(host)
         asgi_app = Dashboard(
             app_or_broker,
-            token=settings.http_token,
+            token=token,
             remote=remote,
             processes=processes,
             late=late,
@@ -90,7 +92,7 @@ def dashboard(
     with socket, suppress(KeyboardInterrupt):
         # An IPv6 address needs brackets.
         say(f"The dashboard is at http://{f'[{host}]' if ':' in host else host}:{socket.getsockname()[1]}/")
-        if not settings.http_token:
+        if not token:
             say("It is read-only. To requeue, purge and pause, set STREAMFW_HTTP_TOKEN.")
         config = uvicorn.Config(
             asgi_app, log_config=None, log_level=logging.WARNING, ws="none", loop="asyncio", timeout_graceful_shutdown=5
@@ -98,11 +100,21 @@ def dashboard(
         uvicorn.Server(config).run([socket])
 
 
+def _usable_token(settings: Settings, config: str | Path | None) -> str | None:
+    """Return the setting `http_token`, or None if the file has ``${NAME}`` there, which anyone could guess."""
+    for error in unexpanded_values(settings, config):
+        if error.path == "http_token":
+            warn(f"{error}. The dashboard has no token until then")
+            return None
+    warn_of_placeholders(settings.http_token, "http_token")
+    return settings.http_token
+
+
 def _app_or_broker(url: str | None, app: str | None) -> App | Broker:
     """Return the app that ``--app`` names, or else the app of Django's tasks. If there is neither, return a broker."""
     if app is None:
         return app_of_settings(url) if url is None and django_tasks_app() else broker_of_command(url)
-    loaded_app = load_app(app)
+    loaded_app = load_app_to_inspect(app)
     if url is not None:
-        loaded_app.use(url)
+        use_broker(loaded_app, url)
     return loaded_app

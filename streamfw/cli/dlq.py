@@ -28,6 +28,7 @@ import msgspec
 import typer
 
 from streamfw.broker import Broker, Connection, DeadLetters, Subscription
+from streamfw.config.command_urls import with_broker
 from streamfw.contracts.administration import Administration
 from streamfw.errors import BrokerError
 from streamfw.jobs.dead_letters import find_dead_letters
@@ -51,7 +52,15 @@ from streamfw.observe.messages import (
 from streamfw.util.printable import one_line
 from streamfw.util.quantities import join_first_few
 
-from .brokers import build_if_app_or_store, missing_data, not_memory, on_broker, place_of, require_queue
+from .brokers import (
+    build_if_app_or_store,
+    missing_data,
+    not_memory,
+    on_broker,
+    place_of,
+    require_queue,
+    url_if_elsewhere,
+)
 from .group_dead_letters import letters_of_group
 from .jobs import release_sets
 from .message_output import TaskOption, as_records, show_message
@@ -62,7 +71,7 @@ from .output import (
     CommandError,
     age,
     cell,
-    confirm,
+    confirm_on,
     console,
     needs_table,
     number,
@@ -72,8 +81,8 @@ from .output import (
     table,
     warn,
 )
-from .status import depths_of, raise_all
-from .suggested_commands import suggest_command
+from .status import depths_with_brokers, raise_all
+from .suggested_commands import complete_commands, suggest_command
 from .typer_program import Program
 
 T = TypeVar("T")
@@ -156,7 +165,7 @@ class _DeadLetterTarget(msgspec.Struct, frozen=True):
             if not any(map(is_dead_letter, oldest)):
                 correct_name = await _find_dead_letter_name(self.name, connection, place.subscriptions)
             if correct_name is not None:
-                self._suggest_name(correct_name, verb, options)
+                self._suggest_name(place.broker, correct_name, verb, options)
             elif not oldest:  # On RabbitMQ, a name with dead letters need not be a queue itself.
                 await require_queue(connection, self.name, place.subscriptions)
             async with AsyncExitStack() as stack:
@@ -174,6 +183,10 @@ class _DeadLetterTarget(msgspec.Struct, frozen=True):
 
         return on_broker(place.broker, on_connection)
 
+    def find_broker(self) -> Broker:
+        """Return the broker that has these dead letters."""
+        return place_of(self.name, self.broker, self.app).broker
+
     def _job_store(self, broker: str) -> Broker | None:
         """Return the database with the records of jobs, or None if there is no separate one.
 
@@ -185,9 +198,9 @@ class _DeadLetterTarget(msgspec.Struct, frozen=True):
         # `missing_data` reports a database that does not exist yet, and that connecting would create.
         return None if name is None or name == broker or missing_data(built.brokers[name]) else built.brokers[name]
 
-    def _suggest_name(self, correct_name: str, verb: str, options: Sequence[str]) -> None:
+    def _suggest_name(self, broker: Broker, correct_name: str, verb: str, options: Sequence[str]) -> None:
         group = () if self.group is None else ("--group", self.group)
-        command = suggest_command("dlq", verb, correct_name, *options, *group)
+        command = suggest_command(broker, "dlq", verb, correct_name, *options, *group)
         warn(f"the dead letters of {self.name} are at {correct_name}, so give that name: `{command}`")
 
     def describe_empty(self, result: _Result[T]) -> str:
@@ -228,10 +241,12 @@ def every(context: typer.Context, broker: BrokerUrl = None, app: AppOption = Non
     """Show where dead letters are, and how many. The commands below look at them, put them back, or discard them."""
     if context.invoked_subcommand is not None:
         return
-    depths, errors = depths_of(broker, app)
-    with_letters = [depth for depth in depths if depth.dead_letters]
+    depths, errors = depths_with_brokers(broker, app)
+    with_letters = [depth for depth, _ in depths if depth.dead_letters]
     if (with_letters or not errors) and needs_table(with_letters, json, "There are no dead letters."):
         _show_depths(with_letters)
+        first, its_broker = next((depth, its_broker) for depth, its_broker in depths if depth.dead_letters)
+        say(f"{suggest_command(its_broker, 'dlq', 'list', one_line(first.name))} shows them.")
     raise_all(errors)
 
 
@@ -240,7 +255,6 @@ def _show_depths(depths: Sequence[Depth]) -> None:
     for depth in depths:
         output.add_row(cell(depth.name), cell(depth.group), number(depth.waiting), age(depth.oldest or 0.0))
     console().print(output)
-    say(f"{suggest_command('dlq', 'list', one_line(depths[0].name))} shows them.")
 
 
 # -- listing and showing
@@ -270,7 +284,7 @@ def list_letters(
             return (await dead_letters._oldest(end, is_wanted))[skip:]
         return (await dead_letters.list(end))[skip:]
 
-    target = _DeadLetterTarget(name, broker, app, group)
+    target = _DeadLetterTarget(name, url_if_elsewhere(name, broker, app), app, group)
     result = target.run(read_page)
     letters = result.value
     if json:
@@ -295,7 +309,8 @@ def list_letters(
     if len(letters) > limit:
         say(f"There are more than these {limit}: --limit, or --skip {skip + limit}.")
     if live_count := sum(_is_live_message(letter) for letter in letters):
-        say(f"{live_count} of these {len(letters)} are no dead letters{_dlq_hint(name)}", "yellow")
+        text = f"{live_count} of these {len(letters)} are no dead letters{_dlq_hint(name)}"
+        say(complete_commands(with_broker(text, target.find_broker())), "yellow")
 
 
 @commands.command("errors")
@@ -304,7 +319,7 @@ def errors(
     name: NameArgument, broker: BrokerUrl = None, app: AppOption = None, group: GroupOption = None, json: AsJson = False
 ) -> None:
     """Count the oldest 10,000 dead letters by the type and the place of their error."""
-    target = _DeadLetterTarget(name, broker, app, group)
+    target = _DeadLetterTarget(name, url_if_elsewhere(name, broker, app), app, group)
     result = target.run(lambda dead_letters: dead_letters.list(_MAX_LETTERS_INSPECTED), "errors")
     letters = result.value
     columns = ("letters", "error", "place", "origin", "oldest")
@@ -339,7 +354,7 @@ def show(
     json: AsJson = False,
 ) -> None:
     """Show complete dead letters with headers, body and traceback: the oldest, or those of --id."""
-    target = _DeadLetterTarget(name, broker, app, group)
+    target = _DeadLetterTarget(name, url_if_elsewhere(name, broker, app), app, group)
     result = target.run(
         lambda dead_letters: _letters_by_id(dead_letters, ids) if ids else dead_letters.list(limit or 1),
         "show",
@@ -387,7 +402,7 @@ def requeue(
     search: SearchOption = None,
 ) -> None:
     """Put dead letters back where they came from. Only the group that failed gets them, and starts at attempt 1."""
-    target = _DeadLetterTarget(name, broker, app, group)
+    target = _DeadLetterTarget(name, url_if_elsewhere(name, broker, app), app, group)
     if search is not None:
         if ids or not search:  # an unset variable of the shell must not choose all letters
             raise CommandError("--search needs a text, and does not go with --id")
@@ -442,15 +457,16 @@ def purge(
 ) -> None:
     """Discard dead letters for good. Other messages in the same queue stay."""
     chosen_ids = _chosen_ids(ids, all_, "purge")
-    target = _DeadLetterTarget(name, broker, app, group)
+    target = _DeadLetterTarget(name, url_if_elsewhere(name, broker, app), app, group)
     # --all asks for confirmation. The name is checked first, so that the user does not confirm a useless purge.
     if chosen_ids is None and not yes:
         if not force and _is_the_wrong_name(target):
             say("0 discarded.")
             return
         group_clause = "" if group is None else f" of group {group}"
-        broker_url = place_of(name, broker, app).broker.describe()
-        confirm(f"On {broker_url}: Discard every {'message' if force else 'dead letter'}{group_clause} in {name}?")
+        confirm_on(
+            target.find_broker(), f"Discard every {'message' if force else 'dead letter'}{group_clause} in {name}?"
+        )
 
     purged_final_messages: list[Message] = []
 
@@ -482,7 +498,7 @@ def purge(
         target.run(discard, "purge", *(_id_options(chosen_ids) or ["--all"]))
     finally:
         # The records of a set are kept while its final message is a dead letter. Let them expire from now on.
-        release_sets(broker, app, purged_final_messages)
+        release_sets(target.broker, app, purged_final_messages)
 
 
 def _is_the_wrong_name(target: _DeadLetterTarget) -> bool:
@@ -550,7 +566,7 @@ def _is_live_message(message: Message) -> bool:
 
 def _dlq_hint(name: str) -> str:
     """Return the end of a sentence about live messages at `name`. It suggests ``streamfw dlq`` for a live queue."""
-    return "." if name.endswith(".dead") else f". `{suggest_command('dlq')}` shows where dead letters are."
+    return "." if name.endswith(".dead") else ". `streamfw dlq` shows where dead letters are."
 
 
 def _report_result(

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from streamfw import discarding
 from streamfw.app import pausing
 from streamfw.broker import Connection, QueueStatus, Subscription
+from streamfw.config.command_urls import with_broker
 from streamfw.contracts.administration import Administration
 from streamfw.contracts.store.pauses import GroupPause
 from streamfw.discarding.removal_context import is_outbox
@@ -31,8 +32,17 @@ from streamfw.features.shared.options import Shared
 from streamfw.jobs.lookup import job_store_name
 from streamfw.util.printable import one_line
 
-from .brokers import Place, build_if_app_or_store, missing_data, not_memory, on_broker, place_of, places_to_change
-from .output import AppOption, BrokerUrl, CommandError, age, confirm, counted, reporting, say, warn
+from .brokers import (
+    Place,
+    build_if_app_or_store,
+    missing_data,
+    not_memory,
+    on_broker,
+    place_of,
+    places_to_change,
+    url_if_elsewhere,
+)
+from .output import AppOption, BrokerUrl, CommandError, age, confirm_on, counted, reporting, say, warn
 from .peek import resolve_subscription
 from .suggested_commands import complete_commands, suggest_command
 
@@ -64,7 +74,9 @@ def forget(
     if name is None:
         _forget_unread(broker, app, group, (unread or 0.0) * 86400, yes)  # days to seconds
         return
+    broker = url_if_elsewhere(name, broker, app)
     place = place_of(name, broker, app)
+    command = partial(suggest_command, place.broker)
     not_memory(place.broker, f"{name!r} is empty on")  # raises for an in-memory broker
 
     async def inspect_group(connection: Connection) -> tuple[str, int | None]:
@@ -72,14 +84,14 @@ def forget(
         subscription = await resolve_subscription(connection, place, name, group)
         if not subscription.group and name.endswith(".dead"):
             raise CommandError(
-                f"dead letters wait at {name!r}: discard them with {suggest_command('dlq', 'purge', name, '--all')}"
+                f"dead letters wait at {name!r}: discard them with {command('dlq', 'purge', name, '--all')}"
             )
         # A subscriber may read one of the user's own tables as its queue. `routes` knows the names of such tables.
         routes = routes_of(place.broker)
         if routes and (reader := routes.reader_of(name)) is not None and reader.group == subscription.group:
             raise CommandError(
                 f"{name!r} is the service's own table {reader.table.table!r}, which has no group to forget: empty it "
-                f"with {suggest_command('purge', name)}"
+                f"with {command('purge', name)}"
             )
         try:
             depths = await Administration.of(connection).queues([subscription])
@@ -89,7 +101,7 @@ def forget(
         if depth.consumers or depth.in_work:
             raise CommandError(
                 f"group {subscription.group!r} still reads {name!r}; stop its processes first. To empty its queue and "
-                f"keep the group, run {suggest_command('purge', name, '--group', subscription.group)}"
+                f"keep the group, run {command('purge', name, '--group', subscription.group)}"
             )
         return subscription.group, (depth.waiting or 0) + (depth.delayed or 0)
 
@@ -98,7 +110,7 @@ def forget(
     if not yes:
         messages_text = "messages" if waiting is None else counted(waiting, "message")
         group_text = f"group {one_line(group_name)}" if group_name else "no group"
-        confirm(f"Discard the {messages_text} at {one_line(name)} that wait for {group_text}?")
+        confirm_on(place.broker, f"Discard the {messages_text} at {one_line(name)} that wait for {group_text}?")
 
     discarded = _GroupRemover(place, broker, app).withdraw(name, group_name)
     say(f"Forgotten; {counted(discarded, 'message')} discarded.")
@@ -195,7 +207,7 @@ class _GroupRemover:
         if removed.jobs:
             say(f"{counted(removed.jobs, 'job')} cancelled.")
         for note in removed.notes:
-            say(complete_commands(note), "yellow")
+            say(complete_commands(with_broker(note, self._place.broker)), "yellow")
         return removed.count
 
 
@@ -220,7 +232,7 @@ def _forget_unread(url: str | None, app: str | None, group: str | None, unread_s
             count = (queue.waiting or 0) + (queue.delayed or 0) + (queue.in_work or 0)
             text = f"group {one_line(queue.group)} of {one_line(queue.name)}, unread for {age(queue.unread or 0.0)}"
             _warn_of_outbox(queue.name, count)
-            if yes or confirm(f"Discard the {count:,} messages for {text}?", abort=False):
+            if yes or confirm_on(broker, f"Discard the {count:,} messages for {text}?", abort=False):
                 discarded = remover.withdraw(queue.name, queue.group)
                 say(f"Forgotten: {text}; {counted(discarded, 'message')} discarded.")
         if not unread_queues:

@@ -15,6 +15,8 @@ import os
 import re
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from contextvars import ContextVar
 from functools import wraps
 from typing import TYPE_CHECKING, Annotated, ParamSpec, TypeAlias, TypeVar, cast
 
@@ -24,7 +26,9 @@ from rich import box
 from rich.console import Console
 from rich.text import Text
 
+from streamfw.broker import Broker
 from streamfw.brokerkit.own_tables.options import QueueTable
+from streamfw.config.command_urls import command_url
 from streamfw.config.placeholders import placeholder_warnings
 from streamfw.errors import CommandError, StreamError, text_with_location
 from streamfw.util.json_text import indent_json
@@ -81,6 +85,7 @@ AsJson: TypeAlias = Annotated[bool, typer.Option("--json", help="Print JSON, for
 
 # The width if the output is not a terminal. It is large, because pipes and CI logs wrap long lines better than we can.
 _NON_TERMINAL_WIDTH = 200
+_command_cleanups: ContextVar[ExitStack | None] = ContextVar("cleanups", default=None)
 
 
 def console(stderr: bool = False) -> Console:
@@ -149,6 +154,11 @@ def confirm(question: str, abort: bool = True) -> bool:
     return typer.confirm(one_line(question), abort=abort)
 
 
+def confirm_on(broker: Broker, question: str, abort: bool = True) -> bool:
+    """Like `confirm`, before a deletion or another change on `broker`. The question names that broker."""
+    return confirm(f"On {command_url(broker)}: {question}", abort)
+
+
 def table(*columns: str, title: str | None = None, right: Sequence[str] = ()) -> FittingTable:
     """Return an empty table, which escapes control characters in its text. `right`: the columns with numbers."""
     output = FittingTable(title=title and one_line(title), title_justify="left", box=box.SIMPLE_HEAD, pad_edge=False)
@@ -186,7 +196,7 @@ def source_of(one: BuiltSubscriber) -> str:
 def show_errors(errors: Sequence[BaseException], heading: str = "") -> None:
     """Print errors on stderr. Without `heading`, print the first error alone. With one, print all, numbered below it.
 
-    `complete_commands` adds the current ``--app`` and ``--broker`` to any command that an error suggests.
+    `complete_commands` adds the current options to any command that an error suggests.
     """
     lines = [
         Text.assemble(
@@ -219,16 +229,23 @@ def errors_of(group: ExceptionGroup[Exception]) -> list[Exception]:
     return errors
 
 
+def at_command_end(callback: Callable[[], object]) -> None:
+    """Call `callback` when the running command ends. Outside of a command with `reporting`, it is never called."""
+    if (cleanups := _command_cleanups.get()) is not None:
+        cleanups.callback(callback)
+
+
 def reporting(command: Callable[P, T]) -> Callable[P, T]:
     """Decorate a command, so that it prints a `StreamError` without a traceback, and exits with 1.
 
     An `ExceptionGroup` is treated alike if it has only such errors. While the command runs, the commands that it
-    suggests get its own ``--app`` and ``--broker``.
+    suggests get its own options.
     """
 
     @wraps(command)
     def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
-        with suggesting_options(kwargs.get("app"), kwargs.get("broker")):
+        with suggesting_options(kwargs.get("app"), kwargs.get("broker"), kwargs.get("config")), ExitStack() as cleanups:
+            cleanups.callback(_command_cleanups.reset, _command_cleanups.set(cleanups))
             try:
                 return command(*args, **kwargs)
             except StreamError as error:

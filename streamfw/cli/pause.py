@@ -30,7 +30,15 @@ from streamfw.errors import Unsupported
 from streamfw.util.addresses import same_broker
 
 from .app_loading import django_tasks_app
-from .brokers import broker_of_command, build_if_app_or_store, built_of, not_memory, on_broker, subscriptions_of
+from .brokers import (
+    broker_of_command,
+    build_if_app_or_store,
+    built_of,
+    not_memory,
+    on_broker,
+    subscriptions_of,
+    url_if_elsewhere,
+)
 from .output import AppOption, BrokerUrl, CommandError, reporting, say
 from .suggested_commands import suggest_command
 
@@ -68,23 +76,28 @@ class _PauseTarget(NamedTuple):
 
 def set_paused(name: str, url: str | None, app: str | None, group: str | None, *, paused: bool) -> None:
     """Pause or resume the groups that the options name, and print the result."""
+    url = url_if_elsewhere(name, url, app)
     if app is not None or (url is None and django_tasks_app() is not None):
         targets = _targets_of_app(built_of(url, app, whole=True), name, group, url is not None)
     else:
         targets = [_target_of_broker(url, name, group)]
     if paused:
-        _pause(targets)
+        _pause(targets, group)
     else:
         _resume(targets)
 
 
-def _pause(targets: Sequence[_PauseTarget]) -> None:
+def _pause(targets: Sequence[_PauseTarget], group: str | None) -> None:
     for target in targets:
         on_broker(target.pause_store, partial(pausing.pause_groups, groups=target.pauses))
     asyncio.run(pausing.wait_until_noticed())  # sleeps a little longer than the processes' polling interval
     for target in targets:
         say(f"Paused: {target.describe([pause.group for pause in target.pauses])}.")
-    say(f"Running handlers finish. To continue, run {suggest_command('resume', next(iter(targets[0].pauses)).name)}")
+    words = ["resume", next(iter(targets[0].pauses)).name]
+    if group is not None:  # other groups may have been paused for another reason
+        words += ["--group", group]
+    commands = " && ".join(suggest_command(target.broker, *words) for target in targets)
+    say(f"Running handlers finish. To continue, run {commands}")
 
 
 def _resume(targets: Sequence[_PauseTarget]) -> None:

@@ -17,13 +17,14 @@ from typing import Annotated, TypeAlias
 import typer
 
 from streamfw import discarding
-from streamfw.broker import Connection, Subscription
+from streamfw.broker import Broker, Connection, Subscription
+from streamfw.config.command_urls import with_broker
 from streamfw.contracts.administration import Administration
 from streamfw.discarding.removing import outbox_refusal
 from streamfw.errors import Unsupported
 
-from .brokers import build_if_app_or_store, not_memory, on_broker, place_of
-from .output import AppOption, AsJson, BrokerUrl, CommandError, confirm, counted, reporting, say, say_json
+from .brokers import build_if_app_or_store, not_memory, on_broker, place_of, url_if_elsewhere
+from .output import AppOption, AsJson, BrokerUrl, CommandError, confirm_on, counted, reporting, say, say_json
 from .peek import resolve_subscription
 from .suggested_commands import complete_commands, suggest_command
 
@@ -65,7 +66,7 @@ def purge(
     say(f"{counted(removed.count, 'message')} discarded{_jobs_clause(removed, 'cancelled')}.")
     if removed.claimed:
         say(f"Workers keep {counted(removed.claimed, 'message')}. To discard those too, stop them and purge again.")
-    _print_notes(removed)
+    _print_notes(removed, queue.broker)
 
 
 @reporting
@@ -99,7 +100,8 @@ def discard(
     if json:
         say_json(removed)
     if not removed.count:
-        raise CommandError(" ".join([_explain_not_removed(queue, id, removed.claimed, force), *removed.notes]))
+        reason = " ".join([_explain_not_removed(queue, id, removed.claimed, force), *removed.notes])
+        raise CommandError(with_broker(reason, queue.broker))
     if json:
         return
     if dead_letter:
@@ -110,15 +112,13 @@ def discard(
         say(f"{counted(removed.count, 'message')} moved to {subscription.dead_letter}{jobs}.")
         if dead_letter_name != subscription.dead_letter:
             say(f"It is listed at {dead_letter_name} after on_dead_letter has run.")
-        say(
-            "To put it back: "
-            f"{suggest_command('dlq', 'requeue', dead_letter_name, '--id', id, '--group', subscription.group)}"
-        )
+        words = ("dlq", "requeue", dead_letter_name, "--id", id, "--group", subscription.group)
+        say(f"To put it back: {suggest_command(queue.broker, *words)}")
     else:
         say(f"{counted(removed.count, 'message')} discarded{_jobs_clause(removed, 'cancelled')}.")
     if removed.claimed:
         say(f"Workers keep {counted(removed.claimed, 'message')} with the same id.")
-    _print_notes(removed)
+    _print_notes(removed, queue.broker)
 
 
 def _explain_not_removed(queue: _TargetQueue, id: str, claimed: int, force: bool) -> str:
@@ -132,9 +132,9 @@ def _jobs_clause(removed: discarding.Removed, past_verb: str) -> str:
     return f", {counted(removed.jobs, 'job')} {past_verb}" if removed.jobs else ""
 
 
-def _print_notes(removed: discarding.Removed) -> None:
+def _print_notes(removed: discarding.Removed, broker: Broker) -> None:
     for note in removed.notes:
-        say(complete_commands(note), "yellow")  # adds --app and --broker to suggested commands
+        say(complete_commands(with_broker(note, broker)), "yellow")
 
 
 def _refuse_foreign_group(
@@ -162,6 +162,7 @@ class _TargetQueue:
     """
 
     def __init__(self, name: str, url: str | None, app: str | None, group: str | None, force: bool) -> None:
+        url = url_if_elsewhere(name, url, app)
         self.built = build_if_app_or_store(url, app, whole=True)
         place = place_of(name, url, app)
         self._place = place
@@ -186,7 +187,7 @@ class _TargetQueue:
             return discarding.refusal(connection, self.subscription, one=single_message, dead_letter=dead_letter)
 
         if refusal := on_broker(self.broker, find_refusal):
-            raise CommandError(refusal)
+            raise CommandError(with_broker(refusal, self.broker))
 
     async def count_unclaimed(self, connection: Connection) -> int | None:
         """Return the number of messages that no process has claimed, or None if the broker cannot count them."""
@@ -206,6 +207,4 @@ class _TargetQueue:
         """Ask, and end the command unless the answer is yes."""
         if json:
             raise CommandError("--json needs --yes, because a question would be a part of the output")
-        confirm(
-            f"On {self.broker.describe()}: Discard {messages_text} at {self.subscription.name} for {self.group_text}?"
-        )
+        confirm_on(self.broker, f"Discard {messages_text} at {self.subscription.name} for {self.group_text}?")

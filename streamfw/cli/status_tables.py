@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from streamfw.observe.depths import Depth
 from streamfw.observe.diagnosis import Diagnosis
-from streamfw.observe.findings import finding_of
+from streamfw.observe.findings import has_finding
 from streamfw.observe.http.activity import SubscriberActivity
 from streamfw.observe.http.reports import Report
 from streamfw.observe.outbox_queues import RELAY_GROUP, outbox_wait
@@ -47,7 +47,9 @@ class QueueReading(NamedTuple):
     @property
     def is_healthy_outbox(self) -> bool:
         """Whether a relay reads the queue, and nothing about it needs attention."""
-        if not self.is_outbox or self.diagnosis is None or finding_of(self.depth, self.diagnosis) is not None:
+        if not self.is_outbox or self.diagnosis is None:
+            return False
+        if has_finding(self.depth, self.diagnosis):
             return False
         # No relay is known to run, which matters only if messages wait.
         if self.diagnosis.state in ("unknown", "stopped"):

@@ -38,10 +38,11 @@ from streamfw.util.conversions import exact_text
 
 from .brokers import is_secret, options_for
 from .conversion import convert_options
+from .placeholders import has_placeholder, placeholder_errors
+from .settings import ENV_PREFIX as ENV_PREFIX
 from .settings import BrokerTable, Settings, SubscriberSettings
 from .toml_files import read_toml
 
-ENV_PREFIX: Final = "STREAMFW_"
 CONFIG_VARIABLE: Final = "STREAMFW_CONFIG"
 _KUBERNETES_VARIABLE: Final = re.compile(
     r"STREAMFW_(?P<service>\w+?_)??(SERVICE_(HOST|PORT(_\w+)?)|PORT(_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)"
@@ -106,11 +107,10 @@ def read(
     """Like `load`, but return all mistakes, and the settings without them. A broker may lack its URL, because an
     argument may provide it."""
     environ = os.environ if environ is None else environ
-    named_file = path if path is not None else strip_quotes(environ.get(CONFIG_VARIABLE, "")) or None
     reader = _ConfigReader()
-    file = Path(exact_text(named_file) or "streamfw.toml")
+    file, is_named = _file_of(path, environ)
     with reader.collecting_errors():
-        in_file = read_toml(file, required=named_file is not None)
+        in_file = read_toml(file, required=is_named)
         reader.tree = _merge_trees(_defaults, in_file)
         # Remember where the URL of each broker comes from, for messages to the user.
         reader.origins = dict.fromkeys(_brokers_with_url(_defaults), _defaults_origin)
@@ -128,6 +128,32 @@ def read(
     return reader.build_settings(), reader.errors
 
 
+def _file_of(path: str | Path | None, environ: Mapping[str, str]) -> tuple[Path, bool]:
+    """Return the configuration file, and whether an argument or a variable names it."""
+    named_file = path if path is not None else strip_quotes(environ.get(CONFIG_VARIABLE, "")) or None
+    return Path(exact_text(named_file) or "streamfw.toml"), named_file is not None
+
+
+def unexpanded_values(
+    settings: Settings, path: str | Path | None = None, brokers_in_code: Mapping[str, object] | None = None
+) -> list[ConfigError]:
+    """Return an error for each ``${NAME}`` of the file at `path` that takes effect in `settings`.
+
+    `brokers_in_code` has the URLs and brokers that override those of the settings.
+    """
+    brokers = dict(settings.brokers)
+    for name, broker in (brokers_in_code or {}).items():
+        brokers[name] = options_for(broker, brokers.get(name, {})) if isinstance(broker, str) else {}
+    in_effect = msgspec.structs.replace(settings, brokers=brokers)
+    if not has_placeholder(in_effect):
+        return []
+    file, _ = _file_of(path, os.environ)
+    try:
+        return placeholder_errors(in_effect, read_toml(file, required=False))
+    except ConfigError:  # `read` reports an unreadable file
+        return []
+
+
 def read_options(
     path: Path, option_types: Mapping[str, Any], brokers: Iterable[str], environ: Mapping[str, str]
 ) -> tuple[dict[str, Any], list[ConfigError]]:
@@ -140,6 +166,7 @@ def read_options(
     reader = _ConfigReader()
     options = {}
     tree = read_toml(path, required=True)
+    in_file = _merge_trees(tree, {})  # a copy without the variables
     reader.tree = tree
     brokers_by_variable = {f"{ENV_PREFIX}{name.upper()}": name for name in brokers}
     # Turn the short form ``name = "URL"`` into a table. A variable with the broker's name sets its URL, too.
@@ -148,6 +175,7 @@ def read_options(
     for variable, value in sorted(environ.items()):
         with reader.collecting_errors():
             reader.set_variable(f"{variable}__URL" if variable in brokers_by_variable else variable, value)
+    reader.errors += placeholder_errors(tree, in_file)
     # Take the brokers out of the tree. Their options are checked when the brokers are created.
     for variable, name in brokers_by_variable.items():
         options[name] = tree.pop(name)

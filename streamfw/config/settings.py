@@ -6,9 +6,11 @@ the file.
 
 from __future__ import annotations
 
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 import msgspec
+
+ENV_PREFIX: Final = "STREAMFW_"
 
 
 class BrokerTable(dict[str, Any]):
@@ -65,8 +67,8 @@ class Settings(msgspec.Struct, kw_only=True):
     - `log_level`: the lowest level to log.
     - `dead_letter_tracebacks`: whether a dead letter keeps the traceback of its error.
     - `transaction_warnings`: whether this process watches its ORMs, and warns of effects outside a transaction.
-    - `in_tests`: where a publish goes under Django's tests, outside a test app, if its broker is not one of Django's
-      databases. ``memory`` keeps the message in memory, and ``live`` sends it to that server.
+    - `in_tests`: ``live`` lets a test publish to a real broker that no test app replaces, which otherwise raises.
+      Under Django's tests, ``memory`` keeps such messages in memory.
     - `brokers`: each broker's name, with its URL and options.
     - `subscribers`: each handler's name, with its overrides.
     """

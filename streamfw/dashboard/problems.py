@@ -19,6 +19,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple
 
+from streamfw.config.command_urls import commands_on, with_broker
 from streamfw.observe.depths import keeps_topics
 from streamfw.observe.diagnosis import (
     SILENT_READER_REASON,
@@ -267,27 +268,28 @@ def _queue_problems(
         key=lambda queue: (-(queue.depth.oldest or 0.0), -(queue.depth.waiting or 0)),
     )
     read_names = sorted({queue.key.name for queue in queues if queue.key.group})
-    with_topics = {broker.name for broker in brokers if keeps_topics(broker.place.broker)}  # logs such as Kafka
+    brokers_by_name = {watcher.name: watcher.place.broker for watcher in brokers}
     slow = {subscriber.queue: (subscriber, flow) for subscriber, flow in flows.items() if flow.longest > late}
     for queue in queues:
         depth = queue.depth
         key = queue.key
+        broker = brokers_by_name[key.broker]
         finding: Finding | None = None
         if depth.dead_letters:
             if depth.waiting:
                 title = f"{counted(depth.waiting, 'dead letter')} in {key.name}"
                 yield Problem(False, title, "See their errors, and requeue them.", "letters", key, "dead letters")
         elif not key.group:
-            finding = no_group_finding(depth, read_names, key.broker not in with_topics)
+            finding = no_group_finding(depth, read_names, not keeps_topics(broker), commands_on(broker))
         # A queue whose reader is silent gets no problem of its own, because the problem of that process names it.
         elif key in diagnoses and diagnoses[key].reason != SILENT_READER_REASON:
-            finding = _with_trend(queue, diagnoses[key], finding_of(depth, diagnoses[key], late))
+            finding = _with_trend(queue, diagnoses[key], finding_of(depth, diagnoses[key], commands_on(broker), late))
             if finding is None and key in slow:
                 finding = _slow_call_finding(*slow[key])
         if finding is not None:
             is_paused_in_process = finding.word == "paused" and not depth.paused
             page = "subscribers" if is_paused_in_process else "queue"  # where the button to resume it is
-            yield Problem(finding.grave, finding.title, finding.reason, page, key, finding.word)
+            yield Problem(finding.grave, finding.title, with_broker(finding.reason, broker), page, key, finding.word)
 
 
 def _with_trend(queue: WatchedQueue, diagnosis: Diagnosis, finding: Finding | None) -> Finding | None:

@@ -18,12 +18,13 @@ from typing import Final, NamedTuple
 
 from streamfw.contracts.limits import TASK_LOCKS
 from streamfw.util.printable import one_line
+from streamfw.util.program import CommandFormatter
 from streamfw.util.quantities import age, counted, join_first_few
 from streamfw.util.wildcards import would_match
 
 from .depths import Depth
 from .diagnosis import SILENT_READER_REASON, Diagnosis, State, describe_log_backlog, has_no_reader
-from .left_behind import CommandFormatter, plain_command, takeover_advice
+from .left_behind import takeover_advice
 from .outbox_queues import RELAY_GROUP, outbox_wait
 
 LATE_SECONDS: Final = 60.0
@@ -62,7 +63,7 @@ def as_sentence(reason: str) -> str:
 
 
 def finding_of(
-    queue: Depth, diagnosis: Diagnosis, late_seconds: float = LATE_SECONDS, command: CommandFormatter = plain_command
+    queue: Depth, diagnosis: Diagnosis, command: CommandFormatter, late_seconds: float = LATE_SECONDS
 ) -> Finding | None:
     """Return what is wrong with the queue of a group, or None.
 
@@ -96,9 +97,12 @@ def finding_of(
     return None
 
 
-def no_group_finding(
-    queue: Depth, read_names: Sequence[str], can_discard: bool, command: CommandFormatter = plain_command
-) -> Finding:
+def has_finding(queue: Depth, diagnosis: Diagnosis) -> bool:
+    """Return whether something is wrong with the queue of a group."""
+    return finding_of(queue, diagnosis, lambda *words: "") is not None
+
+
+def no_group_finding(queue: Depth, read_names: Sequence[str], can_discard: bool, command: CommandFormatter) -> Finding:
     """Return the finding for messages that no group reads. `read_names`: the names that have groups."""
     if (wait := outbox_wait(queue.name, queue.refused_name)) is not None:
         return Finding(wait.state, wait.title, f"{_describe_backlog(queue)} {wait.advice}")

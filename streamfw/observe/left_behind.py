@@ -12,30 +12,22 @@ counts the messages that consumers have fetched and not yet settled.
 
 from __future__ import annotations
 
-import shlex
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Sequence, Set
 from typing import Final
 
 from streamfw.broker import Broker, Connection, Subscription
 from streamfw.contracts.administration import QueueStatus, Retrying
 from streamfw.contracts.broker import REPLY_PREFIX
 from streamfw.util.printable import one_line
-from streamfw.util.program import program_name
+from streamfw.util.program import CommandFormatter
 
 from .diagnosis import has_no_reader
 from .outbox_queues import outbox_wait
 from .promises import NEW_GROUP_PROMISE, standing_of
 
-CommandFormatter = Callable[..., str]
-"""A function that returns the command line ``streamfw`` with the given words."""
 TAKEN_WITHIN_SECONDS: Final = 2.0
 """Seconds after which an idle consumer has taken a waiting message: twice the longest default poll."""
 _UNNAMED_GROUP: Final = "default"  # the group of an app without a name
-
-
-def plain_command(*words: str) -> str:
-    """Return the command line ``streamfw`` with these words, quoted for a shell."""
-    return f"{program_name()} {shlex.join(words)}"
 
 
 def names_at_risk(broker: Broker, subscriptions: Sequence[Subscription]) -> set[str]:
@@ -125,7 +117,7 @@ async def is_left_behind(queue: QueueStatus, broker: Broker, connection: Connect
     return not await _has_blocked_key(queue, connection)
 
 
-def takeover_advice(queue: QueueStatus, own_groups: Sequence[str], command: CommandFormatter = plain_command) -> str:
+def takeover_advice(queue: QueueStatus, own_groups: Sequence[str], command: CommandFormatter) -> str:
     """Return how an app with `own_groups` at this name takes the messages over, in whole sentences."""
     name = one_line(queue.name)
     group = one_line(queue.group)

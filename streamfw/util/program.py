@@ -8,10 +8,13 @@ from __future__ import annotations
 
 import os
 import re
-from typing import Final
+from collections.abc import Callable
+from typing import Final, TypeAlias
 
 PROGRAM_VARIABLE: Final = "_STREAMFW_PROGRAM"
 """The environment variable that ``manage.py streamfw`` sets, also for its worker processes."""
+CommandFormatter: TypeAlias = Callable[..., str]
+"""A function that returns the command line ``streamfw`` with the given words, for one broker."""
 
 
 def program_name() -> str:

@@ -24,7 +24,7 @@ from streamfw.cli.output import (
     CommandError,
     age,
     cell,
-    confirm,
+    confirm_on,
     console,
     counted,
     number,
@@ -228,7 +228,7 @@ def forget(
             "yellow",
         )
     if not yes:
-        confirm(f"Forget group {one_line(group)}{f' in {one_line(topic)}' if topic else ''}?")
+        confirm_on(target, f"Forget group {one_line(group)}{f' in {one_line(topic)}' if topic else ''}?")
     unsettled = _KAFKA.on(
         target, lambda kafka: kafka.forget_group(group) if topic is None else kafka.withdraw(topic, group)
     )

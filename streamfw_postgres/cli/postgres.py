@@ -255,7 +255,7 @@ def explain(
             *map(cell, (result.statement, time, number(result.rows), number(result.pages), ", ".join(result.indexes)))
         )
     console().print(output)
-    advice = f"see `{suggest_command('postgres', 'status')}`."
+    advice = f"see `{suggest_command(target, 'postgres', 'status')}`."
     if any("message" in result.scanned for result in results):
         say(f"The whole table of messages was read: analyze it, and {advice}", "yellow")
     elif max(result.pages for result in results) > _MANY_PAGES:

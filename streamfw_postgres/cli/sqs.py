@@ -12,7 +12,7 @@ import typer
 
 from streamfw.cli.output import AppOption, BrokerUrl, CommandError, reporting, warn_of_placeholders
 from streamfw.cli.typer_program import Program
-from streamfw.config.reading import read
+from streamfw.config.reading import read, unexpanded_values
 from streamfw.features.sqs.queues import Options
 from streamfw.features.sqs.signatures import parse_keys
 from streamfw.observe.logs import configure_logging
@@ -58,6 +58,7 @@ def serve(
         if value is not None and not re.fullmatch(pattern, value):
             raise CommandError(f"{option} needs a value such as {example}")
     settings, errors = read()
+    errors += [error for error in unexpanded_values(settings) if error.path == "sqs_credentials"]
     if errors:
         raise errors[0]
     warn_of_placeholders(settings.sqs_credentials, "sqs_credentials")

@@ -20,7 +20,7 @@ from streamfw.cli.output import (
     BrokerUrl,
     CommandError,
     cell,
-    confirm,
+    confirm_on,
     console,
     needs_table,
     reporting,
@@ -28,7 +28,8 @@ from streamfw.cli.output import (
     say_json,
     table,
 )
-from streamfw.cli.suggested_commands import suggest_command
+from streamfw.cli.suggested_commands import complete_commands, suggest_command
+from streamfw.config.command_urls import with_broker
 from streamfw.observe.findings import as_sentence
 from streamfw.util.printable import printable
 from streamfw.util.quantities import format_mebibytes
@@ -118,7 +119,7 @@ def slots(
         return
     if drop is not None:
         if not yes:
-            confirm(f"Drop {drop}? Its reader misses all changes until it has a new slot")
+            confirm_on(target, f"Drop {drop}? Its reader misses all changes until it has a new slot")
         POSTGRES.on(target, lambda connection: connection.drop_slot(drop, on_primary=on_primary))
         if json:
             say_json({"dropped": drop})
@@ -135,25 +136,26 @@ def slots(
             output.add_row(*(cell(str(value)) for value in row))
         console().print(output)
     if not json:
-        _print_problems(listing)
+        _print_problems(listing, target)
     if listing.standby.error is not None:
         raise CommandError(listing.standby.problem)
 
 
-def _print_problems(listing: SlotListing) -> None:
+def _print_problems(listing: SlotListing, target: PostgresBroker) -> None:
     listed = listing.slots
     if listing.standby.problem and listing.standby.error is None:
         say(as_sentence(listing.standby.problem), "yellow")
     for _, reason in slot_problems((), listing.gaps):  # also of slots that are gone
-        say(reason, "yellow")
+        say(complete_commands(with_broker(reason, target)), "yellow")
     for title, reason in slot_problems(listed, ()):
-        say(f"{title}. {reason}", "yellow")
+        say(complete_commands(with_broker(f"{title}. {reason}", target)), "yellow")
     for slot in listed:
         if is_abandoned(slot) and not slot.left:
             flags = ["--on-primary"] if slot.server == "primary" else []
+            drop_command = suggest_command(target, "postgres", "slots", "--drop", slot.name, *flags)
             say(
                 f"Nobody reads {slot.name}, and the server keeps {format_mebibytes(slot.retained)} of its log for it. "
-                f"If it is no longer used: `{suggest_command('postgres', 'slots', '--drop', slot.name, *flags)}`.",
+                f"If it is no longer used: `{drop_command}`.",
                 "yellow",
             )
 
@@ -171,7 +173,7 @@ def _accept_gaps(target: PostgresBroker, slot: str, yes: bool, json: bool) -> No
         for gap in gaps:
             say(f"{gap.slot}: {gap.reason}.")
     if not yes:
-        confirm("Accept that these changes may be missed? This delivers nothing again")
+        confirm_on(target, "Accept that these changes may be missed? This delivers nothing again")
     POSTGRES.on(target, lambda connection: connection.accept_gaps(gaps))
     if json:
         say_json({"accepted": gaps})

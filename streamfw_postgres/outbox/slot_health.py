@@ -10,6 +10,7 @@ The slots are on the primary, or on a standby if the setting `log_host` names on
 from __future__ import annotations
 
 import logging
+import shlex
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, Protocol, cast
@@ -18,6 +19,7 @@ from streamfw.broker import Health
 from streamfw.brokerkit.signal import Signal
 from streamfw.component import Component, RunningApp
 from streamfw.errors import BrokerError
+from streamfw_postgres.addresses import address_of_dsn
 from streamfw_postgres.publish.emit_slots import MISSING, READY, STATE_SQL, USABLE_SQL, EmitSlots
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
@@ -70,10 +72,12 @@ class OutboxSlotHealth(Component):
     async def _warn_of_former_slots(self) -> None:
         for slot in self._former_slots:
             if await (self._standby or self._primary).value(STATE_SQL, slot) == READY:
+                settings = self._slots.settings
+                address = shlex.quote(f"{address_of_dsn(settings.dsn)}?schema={settings.schema}")
                 log.warning(
                     "the outbox has slot=%r, and its former slot %s still exists. Messages that wait there are only "
-                    "sent by a relay without slot=. Afterwards, run `streamfw postgres slots --drop %s`",
-                    *(self._slot_names[0], slot, slot),
+                    "sent by a relay without slot=. Afterwards, run `streamfw postgres slots --drop %s --broker %s`",
+                    *(self._slot_names[0], slot, slot, address),
                 )
 
     async def run(self) -> None:

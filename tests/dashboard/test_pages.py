@@ -70,7 +70,7 @@ def test_a_problem_has_its_reason(readings, title, reason):
 def test_no_purge_is_advised_for_a_name_that_has_a_group():
     """`purge` would discard the messages of that group, and not those that no group reads."""
     queue = Depth(broker="memory://", name="orders", group="", dead_letters=False, waiting=1)
-    finding = no_group_finding(queue, ["orders"], can_discard=True)
+    finding = no_group_finding(queue, ["orders"], can_discard=True, command=lambda *words: " ".join(words))
     assert "Its groups are on another broker, or were created while" in finding.reason
     assert "purge" not in finding.reason and "misspelt" not in finding.reason
 

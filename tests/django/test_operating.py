@@ -101,7 +101,7 @@ def test_a_hint_works_as_it_is_printed(shop):
     output += shop.manage("streamfw", "status", code=None)
     output += shop.manage("streamfw", "run", "--until-empty", "--supervise")
     output += shop.manage("streamfw", "resume", code=2)
-    assert "until `python manage.py streamfw resume tasks.default.default`" in output
+    assert "until `python manage.py streamfw resume tasks.default.default --group " in output
     assert not re.search(r"(?<!manage.py )streamfw resume", output), output
     assert "resumed" in shop.python(*shlex.split(hint[1])).lower()
 

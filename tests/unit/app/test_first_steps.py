@@ -73,7 +73,11 @@ def test_the_time_zone_of_a_broker_is_not_that_of_a_schedule() -> None:
 
 
 def test_the_group_to_forget_after_a_renaming_is_not_the_one_with_the_backlog() -> None:
-    advice = takeover_advice(QueueStatus(name="orders", group="shipping", waiting=1), ["billing", "dispatch"])
+    advice = takeover_advice(
+        QueueStatus(name="orders", group="shipping", waiting=1),
+        ["billing", "dispatch"],
+        lambda *words: " ".join(["streamfw", *words]),
+    )
     assert "GROUP is the one that you have replaced by 'shipping'" in advice
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from streamfw.cli import lines, main
+from streamfw.errors import redact
 from streamfw.message import Outgoing
 from tests.unit.kept_broker import kept, kept_url, put, runner
 
@@ -134,4 +135,4 @@ def test_a_proposed_command_reaches_the_same_broker(url, monkeypatch):
     put(url, Outgoing(name="my orders.dead", body=b"1", message_id="the-id"))
     proposal = re.search("streamfw (.*) shows them", run("dlq", "--app", write_app(url, "my orders"))[1])[1]
     assert "the-id" in run(*shlex.split(proposal))[1]
-    assert "--broker URL shows them" in run("dlq", "--broker", url)[1]
+    assert f"--broker {redact(url)} shows them" in run("dlq", "--broker", url)[1]

@@ -12,6 +12,7 @@ from uuid import UUID
 
 import pytest
 
+from streamfw.errors import redact
 from streamfw.message import ERROR, ERROR_PLACE, ORIGIN, ORIGIN_ATTEMPT, ORIGIN_GROUP, TRACEBACK, Headers, Outgoing
 from tests.unit.kept_broker import KeptBroker, Run, kept, kept_url, put, runner
 
@@ -299,7 +300,7 @@ def test_a_queue_that_is_alive_is_not_purged(run: Run, url: str) -> None:
     code, _, error = run("dlq", "purge", "orders", "--broker", url, "--all", "--yes")
     assert code == 1
     assert "1 of the first 1 messages in orders are no dead letters; nothing was discarded" in error
-    assert "`streamfw dlq --broker URL` shows where dead letters are" in error
+    assert f"`streamfw dlq --broker {redact(url)}` shows where dead letters are" in error
     assert len(kept(url, "orders")) == 1
 
 
@@ -309,7 +310,7 @@ def test_a_queue_that_is_alive_is_not_requeued(run: Run, url: str) -> None:
         code, out, error = run("dlq", "requeue", "orders", "--broker", url, *options)
         assert (code, out) == (1, "")
         assert "1 of the first 1 messages in orders are no dead letters; nothing was put back" in error
-        assert "`streamfw dlq --broker URL` shows where dead letters are" in error
+        assert f"`streamfw dlq --broker {redact(url)}` shows where dead letters are" in error
     code, out, _ = run("dlq", "list", "orders", "--broker", url)
     assert code == 0
     assert "1 of these 1 are no dead letters. `streamfw dlq --broker" in out

@@ -12,7 +12,10 @@ import pytest
 from msgspec.structs import replace
 
 from streamfw.broker import Subscription
+from streamfw.config.command_urls import commands_on
 from streamfw.contracts.administration import LogStatus
+from streamfw.errors import redact
+from streamfw.memory.broker import MemoryBroker
 from streamfw.message import Headers, Outgoing
 from streamfw.observe.depths import Depth
 from streamfw.observe.diagnosis import WITHHELD_REASON, Diagnosis, diagnose_group
@@ -22,6 +25,7 @@ from streamfw.outbox.ownership import Origin, digest
 from streamfw.outbox.routing import LEFT_SUFFIX, TARGET_GROUP, queue_of_target
 from tests.unit.kept_broker import KeptBroker, Run, kept_url, put, runner
 
+COMMAND = commands_on(MemoryBroker())
 _numbers = itertools.count()
 _TARGET = queue_of_target(queue_of("default"), Origin("shop", "kafka://localhost:9092"))
 _HELD = f"{_TARGET}.{digest('orders')}"
@@ -65,7 +69,7 @@ def test_status_shows_what_waits_and_for_whom(run: Run, shop: str) -> None:
     assert ["orders", "shop", "2", "0"] in rows
     assert ["orders.dead", "(none", "yet)", "1"] in rows
     assert "No group reads ordres. 1 message waiting" in out
-    assert "Is orders meant? `streamfw purge ordres --broker URL` discards" in out
+    assert f"Is orders meant? `streamfw purge ordres --broker {redact(shop)}` discards" in out
     assert run("purge", "ordres", "--broker", shop, "--yes")[0] == 0
     assert "ordres" not in run("status", "--broker", shop)[1]
 
@@ -98,7 +102,7 @@ def test_status_does_not_advise_to_forget_outbox_messages(run: Run, url: str, na
 )
 def test_nobody_advises_to_forget_a_relay_that_is_long_gone(name: str, group: str, words: str) -> None:
     depth = Depth(name=name, group=group, waiting=2, consumers=0, unread=1e7, broker="", dead_letters=False)
-    finding = finding_of(depth, diagnose_group(depth))
+    finding = finding_of(depth, diagnose_group(depth), COMMAND)
     assert finding is not None and words in finding.title
     assert "forget" not in finding.reason
 
@@ -130,7 +134,7 @@ def test_only_a_replica_in_trouble_changes_the_state_of_its_group(replica: Diagn
 def test_a_message_that_kills_its_process_is_named() -> None:
     facts = {"waiting": 9, "in_work": 0, "oldest": 99, "crashes": 4, "crashed": "poison"}
     depth = Depth(name="orders", group="shop", broker="", dead_letters=False, **facts)
-    finding = finding_of(depth, diagnose_group(depth))
+    finding = finding_of(depth, diagnose_group(depth), COMMAND)
     assert finding is not None and finding.title == "orders (shop) has a message that may kill its process"
     assert finding.reason.startswith("Message poison was in work during 4 crashes")
 
@@ -139,7 +143,7 @@ def test_a_process_names_its_suspect() -> None:
     depth = Depth(name="orders", group="shop", waiting=9, oldest=99, consumers=1, broker="", dead_letters=False)
     alone = Diagnosis("working", "message poison may have killed its process", suspect=True)
     finding = finding_of(
-        depth, diagnose_group(depth, process_diagnoses=[Diagnosis("busy", "all workers are busy"), alone])
+        depth, diagnose_group(depth, process_diagnoses=[Diagnosis("busy", "all workers are busy"), alone]), COMMAND
     )
     assert finding is not None and finding.word == "crashes" and "poison" in finding.reason
 
@@ -160,7 +164,7 @@ def test_a_process_does_not_hide_what_the_server_says_of_its_log(log) -> None:
 def test_a_log_that_waits_for_a_standby_is_blocked_and_not_grave(of_processes) -> None:
     log = LogStatus(behind=9, obstacle="no standby")
     depth = Depth(name="orders", group="shop", consumers=1, log=log, broker="", dead_letters=False)
-    finding = finding_of(depth, diagnose_group(depth, process_diagnoses=of_processes))
+    finding = finding_of(depth, diagnose_group(depth, process_diagnoses=of_processes), COMMAND)
     assert finding is not None and (finding.word, finding.grave) == ("blocked", False)
     assert finding.reason.endswith("no standby.")
 
@@ -210,7 +214,7 @@ def test_dlq_without_a_name_shows_every_one(run: Run, shop: str) -> None:
     code, out, _ = run("dlq", "--broker", shop)
     assert code == 0
     assert "orders.dead" in out and "ordres" not in out
-    assert "streamfw dlq list orders.dead --broker URL shows them." in out
+    assert f"streamfw dlq list orders.dead --broker {redact(shop)} shows them." in out
     assert [row["waiting"] for row in json.loads(run("dlq", "--broker", shop, "--json")[1])] == [1]
 
 
@@ -252,7 +256,7 @@ def test_forget_what_waits_at_a_misspelt_name(run: Run, shop: str) -> None:
 def test_forget_a_group(run: Run, shop: str) -> None:
     assert run("forget", "orders", "--broker", shop, "--yes") == (0, "Forgotten; 2 messages discarded.\n", "")
     code, _, error = run("forget", "orders.dead", "--broker", shop, "--yes")
-    command = "streamfw dlq purge orders.dead --all --broker URL"
+    command = f"streamfw dlq purge orders.dead --all --broker {redact(shop)}"
     assert (code, error) == (1, f"error: dead letters wait at 'orders.dead': discard them with {command}\n")
 
 

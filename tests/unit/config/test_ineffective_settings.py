@@ -1,11 +1,12 @@
 """The start warns of a variable that the code overrides, and of a placeholder that nothing expands."""
 
+import re
 from pathlib import Path
 from weakref import WeakValueDictionary
 
 import pytest
 
-from streamfw import App
+from streamfw import App, subscriber
 from streamfw.app import arguments
 from streamfw.memory import MemoryBroker
 from streamfw.testing import TestApp
@@ -61,7 +62,7 @@ def test_the_command_line_overrides_on_purpose(monkeypatch, outside_tests):
     assert warnings_of(app) == ""
 
 
-@pytest.mark.parametrize("value", ["${HUNTER}", "$HUNTER", "a${HUNTER:-2}", "key:$HUNTER", "user:$HUNTER@host"])
+@pytest.mark.parametrize("value", ["$HUNTER", "key:$HUNTER", "user:$HUNTER@host"])
 def test_a_placeholder_stays_text_and_the_named_variable_works(value, monkeypatch):
     Path("streamfw.toml").write_text(f'http_token = "{value}"')
     app = App(broker="memory://")
@@ -71,6 +72,49 @@ def test_a_placeholder_stays_text_and_the_named_variable_works(value, monkeypatc
 
     monkeypatch.setenv("STREAMFW_HTTP_TOKEN", "$2b$12$ABC")
     assert warnings_of(App(broker="memory://")) == ""
+
+
+@pytest.mark.parametrize(
+    ("line", "variable"),
+    [
+        ('http_token = "${HUNTER}"', "HTTP_TOKEN"),
+        ('name = "shop-${HUNTER:-dev}"', "NAME"),
+        ('outbox_aliases = ["kafka://old:9092", "kafka://${HUNTER}"]', "OUTBOX_ALIASES"),
+        ('subscribers.ship.group = "${HUNTER}"', "SUBSCRIBERS__SHIP__GROUP"),
+        ('brokers.db.url = "sqlite:///${HUNTER}.db"', "BROKERS__DB__URL"),
+        ('brokers.db = {url = "mysql://me@db/shop", password = "${HUNTER}"}', "BROKERS__DB__PASSWORD"),
+    ],
+)
+def test_braces_are_refused_in_a_file_and_are_text_in_the_environment(line, variable, monkeypatch):
+    @subscriber("orders")
+    async def ship(order: int) -> None: ...
+
+    Path("streamfw.toml").write_text(line)
+    with pytest.raises(ExceptionGroup, match=f"is not expanded: set STREAMFW_{variable} to") as refused:
+        App(ship, broker="memory://").build()
+    assert len(refused.value.exceptions) == 1 and "HUNTER" not in str(refused.value)
+
+    monkeypatch.setenv(f"STREAMFW_{variable}", re.findall('"(.*?)"', line)[-1])
+    App(ship, broker="memory://").build()
+
+
+def test_braces_that_the_code_overrides_are_accepted():
+    Path("streamfw.toml").write_text('name = "${NAME}"\nbrokers.default.url = "${URL}"')
+    assert App(name="shop", broker="memory://").build().refusals == []
+
+
+def test_a_command_reaches_what_is_stored_under_braces():
+    Path("streamfw.toml").write_text('store = "default"\nbrokers.default.url = "sqlite:///${NAME}.db"')
+    assert runner()("publish", "orders", "1")[0] == 0
+    assert "orders" in runner()("status")[1]
+
+
+def test_the_dashboard_does_not_take_braces_as_its_token(monkeypatch):
+    Path("streamfw.toml").write_text('http_token = "${TOKEN}"')
+    monkeypatch.setattr("uvicorn.Server.run", lambda server, sockets: None)
+    monkeypatch.setattr("streamfw.cli.dashboard.configure_logging", lambda *options: None)
+    _, out, error = runner()("dashboard", "--broker", "sqlite:///shop.db", "--listen", "127.0.0.1:0")
+    assert "It is read-only" in out and "set STREAMFW_HTTP_TOKEN" in error
 
 
 def test_a_placeholder_instead_of_a_url():
