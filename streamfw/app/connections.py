@@ -25,6 +25,7 @@ from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
 from streamfw.engine.listening.hub import BroadcastHub
 from streamfw.engine.publishing.replies import ReplyInbox
 from streamfw.engine.runtime.late_brokers import LateBrokers
+from streamfw.engine.runtime.pump import Pump
 from streamfw.errors import ConfigError, NotRunning
 from streamfw.errors.publishes import WHILE_RUNNING
 
@@ -124,6 +125,11 @@ class Connections:
                 raise ConfigError(f"brokers.{name}", f"{describe_unknown_broker(name)}{near(name, self.open)}")
             raise NotRunning(f"broker {name!r} is not connected: publish {WHILE_RUNNING}")
         return connection
+
+    async def open_source(self, subscriber: BuiltSubscriber, pump: Pump) -> None:
+        """Open the source of a subscriber's pump. Raises `BrokerError`."""
+        with naming_broker_in_errors(self._built.brokers[subscriber.broker]):
+            await pump.open(self.source_opener(subscriber))
 
     def source_opener(self, subscriber: BuiltSubscriber) -> Connection:
         """Return the object that opens a subscriber's source: its connection, or the hub for a broadcast."""

@@ -17,6 +17,7 @@ from contextlib import suppress
 
 from streamfw.broker import Position
 from streamfw.brokerkit.option_errors import near
+from streamfw.config.command_urls import resume_command
 from streamfw.config.settings import Settings
 from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
 from streamfw.engine.runtime.pump import GRACE_SECONDS
@@ -87,8 +88,9 @@ class RunControl:
                     logger.info("%s: resumed", subscriber.declaration.where)
                 if has_stored_pause(subscriber):  # also one that was stored while the source opened
                     subscriber.paused_here = False
-                    text = "%s: its group stays paused in all processes, until `streamfw resume %s`"
-                    logger.warning(text, subscriber.declaration.where, subscriber.subscription.name)
+                    command = resume_command(self._built.brokers[subscriber.broker], subscriber.subscription)
+                    text = "%s: its group stays paused in all processes, until `%s`"
+                    logger.warning(text, subscriber.declaration.where, command)
 
     async def seek(self, handler: str | Callable[..., object], to: Position) -> None:
         """Move the sources of a handler to another position, unless one of them is paused or cannot seek."""

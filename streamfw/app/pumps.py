@@ -93,8 +93,9 @@ class Pumps:
             await self._wait_until_closed(subscriber)
             del self.closing[subscriber.pump]
             self.create(subscriber)
-        opener = self._connections.source_opener(subscriber)
-        await backoff.retry(subscriber.declaration.where, partial(subscriber.pump.open, opener))
+        await backoff.retry(
+            subscriber.declaration.where, partial(self._connections.open_source, subscriber, subscriber.pump)
+        )
         self.open.append(subscriber.pump)
         if subscriber.paused:  # An open source would keep messages, partitions or a queue from other processes.
             self.close_sources([subscriber])
@@ -109,8 +110,7 @@ class Pumps:
     async def open_and_start(self, subscriber: BuiltSubscriber, backoff: StartBackoff) -> None:
         """Open and start a subscriber after the app's start, unless it is paused while its source opens."""
         pump = subscriber.pump
-        opener = self._connections.source_opener(subscriber)
-        await backoff.retry(subscriber.declaration.where, partial(pump.open, opener))
+        await backoff.retry(subscriber.declaration.where, partial(self._connections.open_source, subscriber, pump))
         has_resumed_meanwhile = subscriber.pump is not pump
         if subscriber.paused or has_resumed_meanwhile:
             await pump.source.close()
@@ -136,7 +136,7 @@ class Pumps:
         TEMPLATE_VALUES.set(subscriber.values)
         pump = self._new_pump(subscriber)
         pump.worker_pool.handler_timeouts.count = subscriber.pump.worker_pool.handler_timeouts.count
-        await pump.open(self._connections.source_opener(subscriber))
+        await self._connections.open_source(subscriber, pump)
 
         # Opening has taken time, so check again whether the subscriber should run.
         if self._status.draining:

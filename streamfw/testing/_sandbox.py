@@ -478,7 +478,7 @@ class _Sandbox:
                 return host if host.takes_publishes_of(app) else None
         return None
 
-    def path_of_publisher(self, publisher: Publisher[object], joins_transaction: bool = False) -> PublishPath | None:
+    def path_of_publisher(self, publisher: Publisher[object], joins_transaction: bool) -> PublishPath | None:
         """Like `path_for`, for a `Publisher`, which does not publish through its app."""
         if not SandboxState.host_count and not under_django_tests():
             return None

@@ -114,7 +114,7 @@ async def test_a_pause_of_one_process_and_a_stored_one_are_lifted_apart(shop, tm
             async with httpx.AsyncClient(headers={"Authorization": f"Bearer {TOKEN}"}, trust_env=False) as client:
                 answer = (await client.post(f"http://127.0.0.1:{port}/subscribers/ship/resume", timeout=None)).json()
         assert (answer["paused"], "streamfw resume" in answer["reason"]) == (True, True)
-        assert "stays paused in all processes, until `streamfw resume orders`" in caplog.text
+        assert "stays paused in all processes, until `streamfw resume orders --group " in caplog.text
 
         await app.publish("orders", 1)
         await shop.run("resume", "orders", *APP)

@@ -122,6 +122,6 @@ def test_waiters_are_shown_and_a_kill_costs_them_no_attempt(project):
     assert (row["waiting"], row["in_work"]) == (9, 1)
     limit = project.script("from streamfw.integrations.django.tasks import worker; print(worker._TASK_LOCK_LIMIT)")
     depth = msgspec.convert(row | {"limit": limit}, Depth)  # as the dashboard knows it from the app
-    finding = finding_of(depth, Diagnosis(row["state"], ""), late_seconds=0.0)
+    finding = finding_of(depth, Diagnosis(row["state"], ""), lambda *words: "", late_seconds=0.0)
     assert finding.reason.startswith("9 messages waiting, the oldest for")
     assert "wait for a lock" in finding.reason

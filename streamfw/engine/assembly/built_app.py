@@ -27,7 +27,7 @@ from streamfw.engine.publishing.replies import ReplyInbox
 from streamfw.engine.publishing.sync_publisher import SyncPublisher
 from streamfw.engine.runtime.offload.dispatch import Offload
 from streamfw.engine.runtime.pump_plan import PumpCounters, PumpPlan
-from streamfw.errors import StreamError
+from streamfw.errors import ConfigError, StreamError
 from streamfw.features.scheduling.scheduler import ScheduleEntry
 from streamfw.observe.metrics import Histogram
 from streamfw.observe.tracing import Observation
@@ -53,6 +53,7 @@ class AppDeclaration(msgspec.Struct, kw_only=True):
     - `tables_in_store`: see `TableLocations`.
     - `given_name`: the argument ``name`` before it became text. An inbox stores the ids of handled messages under its
       `repr`.
+    - `unexpanded_values`: a refusal for each ``${NAME}`` of the configuration file.
     - `is_inspected`: a command builds the app only to inspect it or to move its data, so the build ignores refusals.
     """
 
@@ -72,6 +73,7 @@ class AppDeclaration(msgspec.Struct, kw_only=True):
     tables_in_store: frozenset[str] = frozenset()
     given_name: str | None = None
     is_inspected: bool = False
+    unexpanded_values: Sequence[ConfigError] = ()
 
 
 class BuiltSubscriber(msgspec.Struct, kw_only=True):

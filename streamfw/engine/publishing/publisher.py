@@ -52,8 +52,8 @@ class Publisher(Generic[T]):
     `request`.
     """
 
-    # While a `TestApp` runs, this function may return the test app's path for a publisher.
-    _path_in_tests: ClassVar[Callable[[Publisher[Any]], PublishPath | None] | None] = None
+    # Set under tests. It takes a publisher and whether the call has ``using=``, and may return a test app's path.
+    _path_in_tests: ClassVar[Callable[[Publisher[Any], bool], PublishPath | None] | None] = None
 
     # `typing` sets ``__orig_class__`` on the result of ``Publisher[T](..)``, so it needs a slot.
     __slots__ = (
@@ -94,10 +94,12 @@ class Publisher(Generic[T]):
         """Set the path on which this publisher publishes. The app does that at build."""
         self._publish_path = path
 
-    def _bound_path(self) -> PublishPath:
+    def _bound_path(self, options: PublishOptions | None = None) -> PublishPath:
         """Return the path that takes this publisher's messages. Raises `NotRunning` if it belongs to no app."""
-        if Publisher._path_in_tests is not None and (path := Publisher._path_in_tests(self)) is not None:
-            return path
+        if Publisher._path_in_tests is not None:
+            joins_transaction = options is not None and options.get("using") is not None
+            if (path := Publisher._path_in_tests(self, joins_transaction)) is not None:
+                return path
         if self._publish_path is None:
             raise NotRunning(
                 f"publisher of {self.name!r} belongs to no app: App(.., publishers=[it]). If it stands there, that "
@@ -111,7 +113,7 @@ class Publisher(Generic[T]):
         See `PublishOptions`. Concurrent publishes are sent together. Raises `PublishError` or `NotRunning`, and
         `ValueError` or `TypeError` for malformed options.
         """
-        return await self._bound_path().publish(self.name, payload, self.allow_unroutable, **options)
+        return await self._bound_path(options).publish(self.name, payload, self.allow_unroutable, **options)
 
     async def publish_many(
         self,
@@ -131,7 +133,7 @@ class Publisher(Generic[T]):
         Also raises `NotRunning`, `TypeError` for a single dict, text or model as `payloads`, and `ValueError` or
         `TypeError` for malformed options, such as one `message_id` for several payloads.
         """
-        return await self._bound_path().publish_many(self.name, payloads, key_of, options, self.allow_unroutable)
+        return await self._bound_path(options).publish_many(self.name, payloads, key_of, options, self.allow_unroutable)
 
     async def publish_unique(
         self,
@@ -143,7 +145,7 @@ class Publisher(Generic[T]):
         **options: Unpack[PublishOptions],
     ) -> Placed:
         """Publish `payload`, unless a message with this key waits. See `App.publish_unique`."""
-        return await self._bound_path().publish_unique(
+        return await self._bound_path(options).publish_unique(
             self.name, payload, unique_key, if_waiting, window, options, self.allow_unroutable
         )
 

@@ -103,6 +103,8 @@ def test_a_broker_that_is_away() -> None:
 @pytest.mark.parametrize(("awaited", "blocking"), [(App, SyncApp), (Publisher, SyncPublisher)])
 def test_every_async_method_has_a_blocking_one(awaited: type, blocking: type) -> None:
     for name, method in inspect.getmembers(awaited, inspect.iscoroutinefunction):
+        if name.startswith("_"):
+            continue
         wanted, found = (inspect.signature(one).parameters.values() for one in (method, getattr(blocking, name)))
         assert [(p.name, p.kind, p.default) for p in found] == [(p.name, p.kind, p.default) for p in wanted], name
 
