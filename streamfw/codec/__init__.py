@@ -120,7 +120,8 @@ class JsonCodec:
     """JSON by msgspec: Structs, dataclasses, TypedDicts, and builtins. pydantic handles its own types: models anywhere
     in an annotation, types such as `AwareDatetime`, and constraints such as ``Field(gt=0)``.
 
-    Models use their aliases in both directions. ``bytes`` stands for the unchanged body.
+    Models are written by their aliases, and each field is also read under the name with which it is written. ``bytes``
+    stands for the unchanged body.
     """
 
     content_type: str | None = None

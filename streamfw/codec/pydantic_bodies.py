@@ -19,19 +19,18 @@ import dataclasses
 import sys
 import typing
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
-from typing import Any, Final, NamedTuple, get_args, get_origin
+from functools import cache, partial
+from typing import Any, Final, NamedTuple, TypeAlias, get_args, get_origin
 
 import msgspec
 
 from streamfw.util.lazy_text import translate_lazy_text
 
 from .frozen_time import decode_date, is_date_class
-from .type_hints import split_markers
+from .one_way_aliases import validator_of_written_names
 
 if typing.TYPE_CHECKING:
     from pydantic import TypeAdapter
-    from pydantic.fields import FieldInfo
     from pydantic_core import CoreConfig, CoreSchema
 
 __all__ = [
@@ -40,14 +39,12 @@ __all__ = [
     "classes_for_msgspec",
     "config_of",
     "describe_decode_error",
-    "fields_of",
     "find_pydantic_parts",
     "has_fields",
     "is_pydantic_constraint",
     "json_decoder",
     "json_encoder",
     "lenient_validator",
-    "models_in",
     "pydantic_dec_hook",
     "refuse_secrets",
     "takes_any_input",
@@ -57,6 +54,9 @@ __all__ = [
 
 _PYDANTIC_PACKAGES: Final = ("pydantic", "annotated_types")
 _SECRET_MASK: Final = "**********"  # pydantic writes this for a secret
+
+
+_Validate: TypeAlias = Callable[[Any], Any]
 
 
 class AnnotationParts(NamedTuple):
@@ -94,35 +94,16 @@ def classes_for_msgspec(annotation: object) -> list[type]:
     return [part for part in _walk_annotation(annotation) if isinstance(part, type) and not _has_pydantic_schema(part)]
 
 
-def models_in(annotation: object) -> list[Any]:
-    """Return the models and dataclasses in an annotation for which `fields_of` finds fields, including nested ones."""
+def _models_in(annotation: object) -> list[Any]:
+    """Return pydantic's models and dataclasses in an annotation, including nested ones."""
     models: list[Any] = []
     pending = [annotation]
     while pending:
         for part in _walk_annotation(pending.pop()):
-            if isinstance(part, type) and part not in models and (fields := fields_of(part)):
+            if isinstance(part, type) and part not in models and (fields := getattr(part, "__pydantic_fields__", None)):
                 models.append(part)
                 pending += [field.annotation for field in fields.values()]
     return models
-
-
-def fields_of(cls: type) -> Mapping[str, FieldInfo]:
-    """Return the fields of a class of pydantic, or those of a standard dataclass that have a serialization alias."""
-    if (own := getattr(cls, "__pydantic_fields__", None)) is not None:
-        return typing.cast("Mapping[str, FieldInfo]", own)
-    if not dataclasses.is_dataclass(cls) or "pydantic" not in sys.modules or not _field_annotations(cls):
-        return {}
-    from pydantic.fields import FieldInfo
-
-    hints = typing.get_type_hints(cls, include_extras=True)
-    aliased_fields = {}
-    for field in dataclasses.fields(cls):
-        # pydantic's `Field(..)` may be the field's default, or be in its `Annotated`.
-        markers = [field.default, *split_markers(hints[field.name])[1]]
-        if any(isinstance(marker, FieldInfo) and marker.serialization_alias for marker in markers):
-            default = field.default if isinstance(field.default, FieldInfo) else field
-            aliased_fields[field.name] = FieldInfo.from_annotated_attribute(hints[field.name], default)
-    return aliased_fields
 
 
 def config_of(model: type) -> Mapping[str, object]:
@@ -209,28 +190,24 @@ def type_adapter(annotation: Any) -> TypeAdapter[Any]:
         raise TypeError(str(error).partition("\n")[0]) from error
 
 
-def _naming_undefined(theirs: TypeAdapter[Any], validate: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Wrap `validate`, so that its error names the undefined type if a model has an unresolved forward reference.
+def _when_defined(adapter: TypeAdapter[Any], make: Callable[[TypeAdapter[Any]], _Validate]) -> _Validate:
+    """Return the function that `make` makes of an adapter. For an incomplete model, it is made at its first call.
 
-    `theirs` is pydantic's adapter of the annotation. The build cannot refuse such a model, because the type may be
-    defined later.
+    The build cannot refuse a model with an unresolved forward reference, because the type may be defined later.
     """
-    if theirs.pydantic_complete:
-        return validate
-    from pydantic import PydanticUndefinedAnnotation, PydanticUserError
+    if adapter.pydantic_complete:
+        return make(adapter)
+    from pydantic import PydanticUndefinedAnnotation
 
-    def validate_if_defined(value: object) -> object:
+    @cache
+    def make_once() -> _Validate:
         try:
-            return validate(value)
-        except PydanticUserError:
-            # pydantic's error only says that the model is not fully defined. A rebuild tells which name is missing.
-            try:
-                theirs.rebuild()
-            except PydanticUndefinedAnnotation as error:
-                raise TypeError(f"name {error.name!r} is not defined: import it outside `if TYPE_CHECKING:`") from None
-            raise
+            adapter.rebuild()
+        except PydanticUndefinedAnnotation as error:
+            raise TypeError(f"name {error.name!r} is not defined: import it outside `if TYPE_CHECKING:`") from None
+        return make(adapter)
 
-    return validate_if_defined
+    return lambda value: make_once()(value)
 
 
 def lenient_validator(annotation: Any) -> Callable[[Any], Any]:
@@ -239,23 +216,33 @@ def lenient_validator(annotation: Any) -> Callable[[Any], Any]:
     The mode is lax even for a strict model. Bodies and rows have fewer types than Python, so a strict model could never
     get a UUID, which arrives as text. Raises `TypeError` if pydantic does not support the annotation.
     """
-    theirs = type_adapter(annotation)
-    return _naming_undefined(theirs, partial(theirs.validate_python, strict=False))
+    return _when_defined(type_adapter(annotation), _lenient_validator_of)
+
+
+def _lenient_validator_of(adapter: TypeAdapter[Any]) -> _Validate:
+    validator = validator_of_written_names(adapter.core_schema) or adapter
+    return partial(validator.validate_python, strict=False)
 
 
 def json_decoder(annotation: Any) -> Callable[[bytes], Any]:
-    """Return pydantic's decoder of JSON. Raises `TypeError` if there is none.
+    """Return pydantic's decoder of JSON. Raises `TypeError` if there is none."""
+    return _when_defined(type_adapter(annotation), partial(_json_decoder_of, annotation))
+
+
+def _json_decoder_of(annotation: Any, adapter: TypeAdapter[Any]) -> _Validate:
+    """Return the decoder for a complete adapter.
 
     pydantic caches short strings while it parses. Where that is safe, a second validator is built that caches only the
     keys of objects, unless a model sets ``cache_strings`` itself. Values such as ids would keep replacing each other
     there, which costs more than creating them.
     """
-    adapter = type_adapter(annotation)
     from pydantic_core import SchemaValidator
 
-    is_plain = type(adapter.validator) is SchemaValidator  # no plugin watches it, and the model is complete
-    if not is_plain or any("cache_strings" in config_of(model) for model in models_in(annotation)):
-        return _naming_undefined(adapter, adapter.validate_json)
+    if (validator := validator_of_written_names(adapter.core_schema)) is not None:
+        return validator.validate_json
+    is_plain = type(adapter.validator) is SchemaValidator  # no plugin watches it
+    if not is_plain or any("cache_strings" in config_of(model) for model in _models_in(annotation)):
+        return adapter.validate_json
     # A model's own validator has the model's configuration, which the second validator must copy.
     is_of_model = adapter.validator is getattr(annotation, "__pydantic_validator__", None)
     config = _core_config(annotation, adapter.core_schema) if is_of_model else {}

@@ -175,6 +175,9 @@ def _model_fields(model: Any) -> tuple[dict[str, _RowField], AcceptedTypes | Non
         # each column that can fill it.
         alias = field.validation_alias or name
         choices = [*getattr(alias, "choices", [alias]), *([name] if by_name and alias != name else [])]
+        # A publish writes this column. If the field did not read it, its default would arrive instead.
+        if field.serialization_alias and field.serialization_alias not in choices and not field.is_required():
+            choices.append(field.serialization_alias)
         columns = tuple(choice if isinstance(choice, str) else choice.path[0] for choice in choices)
         for choice in choices:
             if isinstance(choice, str):

@@ -34,7 +34,7 @@ def places():
     return [
         name
         for name in files()
-        if name.startswith("streamfw.brokerkit.private.") or re.fullmatch(r"streamfw_\w+\.private", name)
+        if name.startswith("streamfw.brokerkit.private.") or re.fullmatch(r"streamfw(_\w+|\.codec)\.private", name)
     ]
 
 

@@ -1,0 +1,14 @@
+"""The private name of pydantic that the codecs use. It does not import pydantic."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from streamfw.errors.private_parts import PrivateParts
+
+PYDANTIC_VALIDATORS: Final = PrivateParts(
+    "pydantic",
+    "2.14.4",
+    "a field that is published under another name than its model reads would lose its value",
+    {"pydantic_core:SchemaValidator": "_use_prebuilt"},  # since pydantic 2.13
+)
