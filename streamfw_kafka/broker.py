@@ -77,7 +77,7 @@ class KafkaBroker(Broker):
     Raises `ValueError`, which names the option, for a wrong value.
     """
 
-    # A name such as ``orders.*`` is no pattern here, so the build warns and proposes `pattern_example`.
+    # A name such as ``orders.*`` is no pattern here, so the build refuses it and proposes `pattern_example`.
     literal_names = True
     pattern_example = r'Topic("all-orders", pattern=r"orders\..+")'
     connection_type = KafkaConnection

@@ -87,7 +87,7 @@ class RabbitBroker(Broker):
     Raises `ValueError`, which names the option, for a wrong value.
     """
 
-    # A name such as ``orders.*`` is no pattern here. The app warns of such a name, and proposes `pattern_example`.
+    # A name such as ``orders.*`` is no pattern here. The build refuses such a name, and proposes `pattern_example`.
     literal_names = True
     pattern_example = 'RabbitQueue("all-orders", exchange=Exchange("events", "topic"), bind="orders.*")'
     connection_type = RabbitConnection

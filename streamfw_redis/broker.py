@@ -62,7 +62,7 @@ class RedisBroker(Broker):
     Raises `ValueError`, which names the option, for a wrong value.
     """
 
-    literal_names = True  # A name such as ``orders.*`` is no pattern here, and the app warns of it.
+    literal_names = True  # A name such as ``orders.*`` is no pattern here, and the build refuses it.
     connection_type = RedisConnection
     capabilities = Capabilities(
         retry=True,

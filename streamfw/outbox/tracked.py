@@ -52,7 +52,7 @@ from streamfw.inbox.publish_marks import new_stamp
 from streamfw.message import SEND_HEADER, STAMP_HEADER, Message, MessageBatch, Outgoing
 from streamfw.outcome import ACK, Outcome
 from streamfw.unit_of_work import CURRENT_UNIT, add_step
-from streamfw.util.conversions import app_name_text
+from streamfw.util.conversions import app_name_text, exact_text
 from streamfw.vocabulary.middleware import Middleware, Next, NextPublish, PublishMiddleware
 
 from .acknowledger import Acknowledger, receipt_of
@@ -118,6 +118,8 @@ class Tracked(Sender):
     - `in_memory`: track messages even if their database is a memory broker, as in a `TestApp`. Memory is lost with the
       process, so by default `Tracked` stores nothing there, and messages are published as usual.
     - `aliases`: other URLs of this app's brokers, and names of other apps. Their messages are published again too.
+    - `acknowledged_elsewhere`: those of the `names` that a group of another app acknowledges. Without that, an app that
+      tracks a name and reads it without `Tracked` is refused.
 
     A publish returns when the message is stored. In a transaction of the store, it is stored with the commit or never.
     A message that goes into a transaction of its own broker or of an `Outbox`, or that waits in the app's `store`, is
@@ -134,9 +136,11 @@ class Tracked(Sender):
         again: float = 60.0,
         in_memory: bool = False,
         aliases: Sequence[str] = (),
+        acknowledged_elsewhere: Collection[str] = (),
     ) -> None:
         self._store = store  # the name of the broker that stores the messages
         self._names = frozenset(names)
+        self._acknowledged_elsewhere = frozenset(acknowledged_elsewhere)
         self._again = again
         self._in_memory = in_memory
         self._store_option = store  # as the user gave it; `use_store` resolves it into `_store`
@@ -173,6 +177,10 @@ class Tracked(Sender):
         self._outbox_stores = outboxes
         self._brokers_with_stored_delays = delayed
 
+    def _names_acknowledged_here(self) -> list[str]:
+        """Return the tracked names that this app must acknowledge if it reads them."""
+        return sorted(exact_text(name) for name in self._names - self._acknowledged_elsewhere if isinstance(name, str))
+
     # -- as a component
 
     def check(self, use: ComponentUse) -> Iterable[str]:
@@ -191,6 +199,8 @@ class Tracked(Sender):
             yield "as publish middleware it needs the queues to track: Tracked('db', ['orders'])"
         for name in filter(is_broadcast, self._names):
             yield f"{name!r} is a broadcast, which nobody acknowledges: remove it from the names"
+        if not self._acknowledged_elsewhere <= self._names:
+            yield "acknowledged_elsewhere: a list of some of the tracked names is needed"
         yield from (alias_errors := list(alias_mistakes(self._aliases)))
         if use.publishes and not alias_errors:
             for name, broker in use.brokers.items():

@@ -1,4 +1,4 @@
-"""Recognises a name that was meant as a pattern. The build warns of such a name, and ``status`` explains its effect.
+"""Recognises a name that was meant as a pattern. The build reports such a name, and ``status`` explains its effect.
 
 For example, a subscriber of ``orders.*`` gets nothing on a broker that takes names literally.
 """
@@ -18,9 +18,16 @@ _WILDCARD: Final = re.compile(
     """,
     re.VERBOSE,
 )
+# The wildcards that are hardly ever a part of a real name: ``*``, ``#`` and ``>`` as whole words.
+_WILDCARD_WORD: Final = re.compile(r"(?<![^./:])[*#>](?![^./:])")
 # Signs of a regular expression: a leading ``^``, an escaped dot, ``d`` or ``w``, a range such as ``[a-z``, or
 # alternatives such as ``(a|``.
 _REGEX_SYNTAX: Final = re.compile(r"^\^|\\[.dw]|\[\w-\w|\(.*\|")
+
+
+def has_wildcard_word(name: str) -> bool:
+    """Return whether a whole word of `name` is a wildcard. The build refuses that, and only warns of other patterns."""
+    return _WILDCARD_WORD.search(name) is not None
 
 
 def looks_like_pattern(name: str) -> bool:

@@ -70,7 +70,7 @@ async def test_a_value_that_does_not_fit_is_one_dead_letter(database, sql):
     async def follow(change: Change[Dated] | None) -> None:
         seen.append((change.operation, change.key, change.after))
 
-    @subscriber("t.dead")
+    @subscriber("t.dead", group="archive")
     async def bury(message: Message) -> None:
         dead.append((loads(message.body)["after"]["e"], "column 'a'" in str(message.headers)))
 
@@ -171,7 +171,7 @@ async def test_a_change_that_cannot_be_encoded_is_one_dead_letter(database, sql,
     await sql.execute("create table t (id int primary key)")
     app, sent = capturing(database, envelope="row")
 
-    @app.subscriber("t.dead")
+    @app.subscriber("t.dead", group="archive")
     async def bury(change: Change) -> None:
         dead.append(change.key)
 

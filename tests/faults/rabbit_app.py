@@ -68,7 +68,7 @@ def _subscribers(ledger: RabbitLedger, stream_url: str) -> list[Any]:
             raise Retry(after=1.0 if way else 0.05)  # by queues on the server, or here
         ledger.handled(began, message)
 
-    @subscriber(DEAD, workers=2)
+    @subscriber(DEAD, group=GROUP, workers=2)
     async def dead(message: Message) -> None:
         ledger.handled(time.monotonic_ns(), message)
 

@@ -84,7 +84,7 @@ async def test_a_subscriber_gets_the_letter_that_a_shared_group_cannot_requeue(k
     async def fail(number: int) -> None:
         raise DeadLetter("no")
 
-    @subscriber(f"{topic}.dead", dead_letter=None)
+    @subscriber(f"{topic}.dead", group="archive", dead_letter=None)
     async def mend(number: int, message: Message) -> None:
         letters.put_nowait((number, message.headers["streamfw-origin-group"]))
 

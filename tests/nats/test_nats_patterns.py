@@ -84,7 +84,7 @@ async def test_a_message_has_its_subject_as_its_name_in_a_test_app():
         names.append(message.name)
         raise ValueError
 
-    @subscriber("billing.dead")
+    @subscriber("billing.dead", group="archive")
     async def collect(message: Message) -> None:
         names.append(message.name)
 

@@ -203,7 +203,7 @@ async def test_a_message_that_kills_its_process_takes_no_other_along(project: Pa
 
     letters: list[Message] = []
 
-    @subscriber("work.dead")
+    @subscriber("work.dead", group="archive")
     async def bury(message: Message) -> None:
         letters.append(message)
 

@@ -85,7 +85,7 @@ async def test_messages_pass_retries_and_dead_letters(server, fills):
 
     dead = set()
 
-    @subscriber("orders.dead")
+    @subscriber("orders.dead", group="archive")
     async def collect(number: int) -> None:
         dead.add(number)
 

@@ -6,7 +6,6 @@ from uuid import uuid4
 import pytest
 
 from streamfw import App, DeadLetter, Message, Publisher, QueueTable, Shared, subscriber
-from streamfw.inbox import Inbox
 from streamfw.testing import TestApp
 from streamfw_kafka import Topic
 from streamfw_postgres import Log, Queue
@@ -33,16 +32,21 @@ def url(broker, request, tmp_path, migrated):
     return request.getfixturevalue(broker).url
 
 
-def new_queues(base="str"):
+def new_queues(base="str", keeps_names=True):
     """Return an enum with new values, because tests share a Kafka."""
     values = {name: f"{name.lower()}-{uuid4().hex}" for name in ("ORDERS", "EVENTS", "BILLING", "ADA")}
     if base == "StrEnum":
         return StrEnum("Queues", values)
-    return Enum("Queues", values, type=str if base == "str" else None)
+    queues = Enum("Queues", values, type=str if base == "str" else None)
+    queues.__keep_stored_names__ = keeps_names and base == "str"
+    return queues
 
 
-def enum_warnings(app):
-    return [text for text in app.build().warnings if "StrEnum" in text]
+def refusal_of(app):
+    """Return the text of the app's only refusal. A command can then inspect the app."""
+    app._ignore_refusals()
+    (refusal,) = app.build().refusals
+    return str(refusal)
 
 
 @pytest.mark.parametrize("base", ["str", "plain", "StrEnum"])
@@ -61,7 +65,6 @@ async def test_a_member_means_its_value_and_stored_names_stay(broker, url, base)
     app = App(ship, name="shop", broker=url, publishers=[publisher])
     stays = base == "str" and broker != "kafka"
     letters_at = "Queues.ORDERS.dead" if stays else f"{queues.ORDERS.value}.dead"
-    assert [repr(letters_at) in text for text in enum_warnings(app)] == [True] * stays
 
     async def letter_ids():
         letters = await (await app.connection().dead_letters(letters_at)).list()
@@ -76,12 +79,12 @@ async def test_a_member_means_its_value_and_stored_names_stay(broker, url, base)
 
 
 SOURCES = {
-    "postgres-Queue": lambda queues: (Queue(queues.ORDERS), "Queues.ORDERS"),
+    "postgres-Queue": lambda queues: (Queue(f"{queues.ORDERS}"), "Queues.ORDERS"),
     "postgres-Log": lambda queues: (Shared(Log(queues.ORDERS)), queues.ORDERS),
     "rabbit-Stream": lambda queues: (Stream(queues.ORDERS, store=MemoryOffsets()), queues.ORDERS),
-    "redis-Channel": lambda queues: (Channel(queues.ORDERS), "Queues.ORDERS"),
+    "redis-Channel": lambda queues: (Channel(f"{queues.ORDERS}"), "Queues.ORDERS"),
     "kafka-Topic": lambda queues: (Topic(queues.ORDERS), queues.ORDERS),
-    "rabbit-RabbitQueue": lambda queues: (RabbitQueue(queues.BILLING), "Queues.BILLING"),
+    "rabbit-RabbitQueue": lambda queues: (RabbitQueue(f"{queues.BILLING}"), "Queues.BILLING"),
     "rabbit-Exchange": lambda queues: (
         RabbitQueue(queues.ORDERS, exchange=Exchange(queues.EVENTS, "fanout")),
         queues.EVENTS,
@@ -151,7 +154,7 @@ async def test_a_dead_letter_returns_to_a_queue_that_is_named_after_a_member(url
     message_id = uuid4().hex
     seen = []
 
-    @subscriber(RabbitQueue(new_queues().BILLING))
+    @subscriber(RabbitQueue("Queues.BILLING"))
     async def bill(order: int) -> DeadLetter | None:
         seen.append(order)
         return DeadLetter("no card") if len(seen) == 1 else None
@@ -230,26 +233,19 @@ READ_ELSEWHERE = {
 
 @pytest.mark.parametrize(("production", "make"), WORKED.values(), ids=WORKED)
 def test_a_source_that_has_worked_keeps_its_stored_name(production, make):
-    app = app_on(production, make(new_queues().ORDERS))
-    assert app.build().subscribers[0].subscription.name == "Queues.ORDERS"
-    assert "it is stored as 'Queues.ORDERS'" in enum_warnings(app)[0]
+    refused = app_on(production, make(new_queues(keeps_names=False).ORDERS))
+    assert "the queue 'Queues.ORDERS', its dead letters at 'Queues.ORDERS.dead'" in refusal_of(refused)
+    for app in (refused, app_on(production, make(new_queues().ORDERS))):
+        assert app.build().subscribers[0].subscription.name == "Queues.ORDERS"
 
 
 @pytest.mark.parametrize(("production", "make"), READ_ELSEWHERE.values(), ids=READ_ELSEWHERE)
-def test_a_source_that_no_publish_of_its_member_reaches_keeps_its_name_and_says_so(production, make):
+def test_a_source_that_no_publish_of_its_member_reaches_is_refused(production, make):
     orders = new_queues().ORDERS
     app = app_on(production, make(orders))
+    assert f"goes to {orders.value!r}. To keep the queue" in refusal_of(app)
+    assert f"write {make.__name__}('Queues.ORDERS')" in refusal_of(app)
     assert app.build().subscribers[0].subscription.name == "Queues.ORDERS"
-    assert f"a publish of the member goes to {orders.value!r}" in enum_warnings(app)[0]
-
-
-def test_a_group_keeps_its_offsets():
-    app = app_on("kafka://127.0.0.1:1", "orders", group=new_queues().BILLING)
-    assert "write group='Queues.BILLING'" in enum_warnings(app)[0]
-
-
-def test_a_named_queue_for_the_letters_ends_the_warning():
-    assert enum_warnings(app_on("memory://", new_queues().ORDERS, dead_letter="Queues.ORDERS.dead")) == []
 
 
 @pytest.mark.parametrize("production", ["sqlite:///shop.db", "kafka://127.0.0.1:1"], ids=["stays", "converted"])
@@ -258,8 +254,3 @@ async def test_a_test_app_has_the_names_of_production(production):
     expected = app.build().subscribers[0].subscription.dead_letter
     async with TestApp(app):
         assert app.build().subscribers[0].subscription.dead_letter == expected
-
-
-def test_a_plain_member_as_the_scope_of_an_inbox_gets_a_warning():
-    member = new_queues("plain").BILLING
-    assert repr(member) in enum_warnings(app_on("memory://", "orders", middleware=[Inbox(scope=member)]))[0]

@@ -45,7 +45,7 @@ async def check(site, way, kind, count):
             async def sold(n: int):
                 events.append(n)
 
-            @app.subscriber("orders.dead")
+            @app.subscriber("orders.dead", group="archive")
             async def buried(n: int):
                 dead.append(n)
 

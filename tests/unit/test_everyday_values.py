@@ -74,7 +74,7 @@ TEXTS = ("subclass", "StrEnum", "str-Enum", "Enum")
 NAME = (TEXTS, ("Path", "SecretStr"))
 ANY_NAME = (TEXTS, ())  # 0.9.0 took any value there, so nothing is refused
 OPTION = ((*TEXTS, "Path"), ("SecretStr",))
-# A member of `class Names(str, Enum)` keeps the stored name that it had in 0.9.0: see tests/publishing.
+# A member of `class Names(str, Enum)` would give another stored name: see tests/publishing.
 STORED = (("subclass", "StrEnum", "Enum"), ())
 URL = ((*TEXTS, "SecretStr", "Dsn"), ("Path",))
 PASSWORD = ((*TEXTS, "SecretStr"), ())
@@ -219,7 +219,7 @@ PARAMETERS = {
     "App(config=)": (FILE, "shop.toml", lambda path: App(config=path).settings.name),
     "App.use": (URL, POSTGRES, used),
     "App.broker": (NAME, "db", lambda name: App(brokers={"db": "memory://"}).broker(name).url),
-    "subscriber": (ANY_NAME, "orders", delivered),
+    "subscriber": (STORED, "orders", delivered),
     "subscriber(group=)": (NAME, "billing", lambda group: built(group=group)),
     "subscriber(broker=)": (NAME, "db", lambda name: built(broker=name)),
     "subscriber(transactional=)": (NAME, "db", lambda name: built(transactional=name)),

@@ -1,31 +1,13 @@
-"""Decides whether an enum member in a subscriber's source is replaced by its value, and warns where that matters.
+"""Decides whether an enum member in a subscriber's source is replaced by its value.
 
-A member means its value. But an f-string turns a member of ``class Queues(str, Enum)`` into ``Queues.ORDERS``, and up
-to 0.9.0 that text went into stored names: those of dead letters, inbox marks, limits, and some sources themselves.
-Where such a subscriber has worked, the member stays in its declaration, so that those names stay too.
+A member means its value. But an f-string turns a member of ``class Queues(str, Enum)`` into ``Queues.ORDERS``, and
+brokers have stored names with that text. So such a member stays in its declaration, and is never converted in silence.
+`checks.stored_enum_names` refuses it where its text is stored. The commands that inspect or move data still find those
+names.
 
 Only two kinds of sources get the member's value as their name: a plain name on Kafka, and a `Topic` without a pattern.
 Any other source keeps the member as its name. A `Shared` is treated like its log. Members in the `_EXTRA_NAME_FIELDS`
-of a source are always replaced.
-
-A "member" in this module is always a member of such an enum, whose f-string differs from its value (`is_misformatted`).
-`exact_text` returns a member's value as a plain `str`.
-
-These are the stored names for ``Queues.ORDERS``, a member of ``class Queues(str, Enum)``:
-
-- As a plain queue, except on Kafka and RabbitMQ: the dead letters go to ``Queues.ORDERS.dead``. Naming that queue in
-  ``dead_letter=`` keeps it, and ends the warning.
-- As a plain queue on RabbitMQ: the queue of the group ``shop`` is ``Queues.ORDERS.shop``, and the dead letters go to
-  ``Queues.ORDERS.dead``. The exchange has the member's value. ``dlq requeue`` finds that queue only with the default
-  ``dead_letter=`` and a member in capitals.
-- As the name of a `QueueTable`, `Log`, `Stream`, `RabbitQueue` with bindings, or similar source: the subscriber is
-  stored as ``Queues.ORDERS``, and its dead letters go to ``Queues.ORDERS.dead``.
-- As the name of a `Queue`, `Channel` or `RabbitQueue` without bindings: the subscriber reads ``Queues.ORDERS``, but a
-  publish of the member goes to its value.
-- As a group or an app's name, on Kafka: the group is ``Queues.ORDERS``.
-
-The marks of an inbox depend on the class of its ``scope``, or else of the app's name. If a member there is replaced by
-its value, earlier messages count as new.
+of a source are always replaced. `exact_text` returns a member's value as a plain `str`.
 """
 
 from __future__ import annotations
@@ -38,11 +20,9 @@ import msgspec
 
 from streamfw.broker import Broker
 from streamfw.brokerkit.spelling import strip_quotes
-from streamfw.util.conversions import exact_text, is_misformatted, name_text
-from streamfw.util.functions import location_of
-from streamfw.vocabulary.declaration import DEFAULT_DEAD_LETTER, Declaration
+from streamfw.util.conversions import exact_text, name_text
+from streamfw.vocabulary.declaration import Declaration
 
-from .findings import Findings
 from .own_classes import is_streamfw_object
 
 T = TypeVar("T")
@@ -52,19 +32,20 @@ _EXTRA_NAME_FIELDS: Final = ("exchange", "bind", "retry_topic")
 
 
 def with_plain_names(
-    declared: Sequence[Declaration], brokers: Mapping[str, Broker], app_name: str, findings: Findings
+    declared: Sequence[Declaration], brokers: Mapping[str, Broker], *_: object
 ) -> Iterator[Declaration]:
-    """Yield the declarations with values in the place of members, and warn of the stored names that stay."""
+    """Yield the declarations with values in the place of members, unless stored names depend on the member."""
     for original in declared:
         broker = brokers.get(original.broker) if isinstance(original.broker, str) else None
         if broker is None or original.template is not None:
             yield original
             continue
-        url = strip_quotes(getattr(broker, "real_url", broker.url)).lower()  # A test app shows the names of production.
-        converted = msgspec.structs.replace(original, source=_plain_source(original.source, url))
-        for text in (*_source_warnings(converted, url), *_group_warnings(converted.group or app_name, url)):
-            findings.warn(f"{converted.where} ({location_of(converted.handler)}): {text}")
-        yield converted
+        yield msgspec.structs.replace(original, source=_plain_source(original.source, production_url(broker)))
+
+
+def production_url(broker: Broker) -> str:
+    """Return a broker's URL in lower case. In a test app, it is that of the replaced broker, so the names are equal."""
+    return strip_quotes(getattr(broker, "real_url", broker.url)).lower()
 
 
 def _plain_source(source: object, url: str) -> object:
@@ -105,43 +86,3 @@ def with_plain_fields(value: T, keeps_name: bool = False) -> T:
         if plain is not original:
             changes[field] = plain
     return msgspec.structs.replace(value, **changes) if changes else value
-
-
-def _source_warnings(converted: Declaration, url: str) -> Iterator[str]:
-    """Yield a warning if a member has stayed as the source's name, so that its queue or its dead letters are named
-    ``Queues.ORDERS``, and not after its value.
-    """
-    member = _name_in(converted.source)
-    if not is_misformatted(member):
-        return
-    value = exact_text(member)
-    formatted = f"{member}"
-    cause = f"{member!r} is no member of a StrEnum"
-    if type(converted.source).__name__ in ("Queue", "Channel", "RabbitQueue"):
-        cause = f"a publish of the member goes to {value!r}, and not to this source's name. {cause}"
-    if not isinstance(converted.source, str) or url.startswith("amqp"):  # RabbitMQ names the queue after it
-        letters = "" if converted.listed_at is None else f", and its dead letters go to {converted.listed_at!r}"
-        yield (
-            f"{cause}, so it is stored as {formatted!r}{letters}. A StrEnum gives {value!r} instead, but moves "
-            "nothing that is stored"
-        )
-    elif converted.dead_letter == DEFAULT_DEAD_LETTER:
-        yield (
-            f"{cause}, so its dead letters go to {converted.listed_at!r}. A StrEnum gives '{value}.dead' instead, but "
-            f"moves no dead letters, and an inbox forgets its ids. dead_letter={converted.listed_at!r} ends this "
-            "warning too"
-        )
-
-
-def _name_in(source: object) -> object:
-    source = getattr(source, "log", source)  # of a `Shared`
-    return source if isinstance(source, str) else getattr(source, "name", None)
-
-
-def _group_warnings(group: str, url: str) -> Iterator[str]:
-    """Yield a warning if the group on Kafka is named after the member instead of its value."""
-    if is_misformatted(group) and url.startswith("kafka"):
-        yield (
-            f"{group!r} is no member of a StrEnum, so the group on Kafka is '{group}'. A StrEnum gives the new group "
-            f"{exact_text(group)!r}, without offsets. To keep the offsets, write group='{group}'"
-        )

@@ -41,7 +41,7 @@ class AppBacklogConformance(AppKit):
                 await asyncio.sleep(SLOW_HANDLER_SECONDS)
             handled.append(number)
 
-        @subscriber(f"{name}.dead")
+        @subscriber(f"{name}.dead", group="shop")
         async def bury(message: Message) -> None:
             dead_letters.append(message)
 

@@ -72,7 +72,7 @@ class AppFailureConformance(AppKit):
             attempts.append(message.attempt)
             raise LookupError("no such item")
 
-        @subscriber(f"{name}.dead")
+        @subscriber(f"{name}.dead", group="shop")
         async def bury(message: Message) -> None:
             dead_letters.append(message)
 
@@ -158,7 +158,7 @@ class AppFailureConformance(AppKit):
             # The 1-second delay is long enough for a broker to store the retry.
             raise Retry(after=1.0) if message.attempt == 1 else DeadLetter("broken")
 
-        @subscriber(f"{name}.dead")
+        @subscriber(f"{name}.dead", group="shop")
         async def bury(message: Message) -> None:
             dead_letters.append(message)
 
@@ -206,7 +206,7 @@ class AppFailureConformance(AppKit):
         app.subscriber(name, **options)(handle)
         app.subscriber(f"{name}.tx", transactional=capabilities.transactions, **options)(handle)
 
-        @app.subscriber(f"{name}.dead")
+        @app.subscriber(f"{name}.dead", group="shop")
         async def bury(message: Message) -> None:
             dead_letters.append(message)
 
@@ -236,7 +236,7 @@ class AppFailureConformance(AppKit):
         async def handle(number: int) -> None:
             handled.append(number)
 
-        @subscriber(f"{name}.dead")
+        @subscriber(f"{name}.dead", group="shop")
         async def bury(message: Message) -> None:
             dead_letters.append(message)
 
@@ -386,7 +386,7 @@ class AppFailureConformance(AppKit):
                 raise DeadLetter("raised")
             return None
 
-        @subscriber(f"{name}.dead")
+        @subscriber(f"{name}.dead", group="shop")
         async def bury(message: Message) -> None:
             dead_letters.append(message)
 
@@ -408,7 +408,7 @@ class AppFailureConformance(AppKit):
             attempts.append(message.attempt)
             raise ValueError("always")
 
-        @subscriber(f"{name}.dead")
+        @subscriber(f"{name}.dead", group="shop")
         async def bury(message: Message) -> None:
             dead_letters.append(message)
 
@@ -428,7 +428,7 @@ class AppFailureConformance(AppKit):
             failed.append(message)
             raise DeadLetter("later")
 
-        @subscriber(f"{name}.dead")
+        @subscriber(f"{name}.dead", group="shop")
         async def bury(message: Message) -> None:
             dead_letters.append(message)
 

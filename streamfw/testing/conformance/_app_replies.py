@@ -125,7 +125,7 @@ class AppRepliesConformance(AppKit):
             handled.append(number)
             return object()
 
-        @subscriber(f"{name}.dead")
+        @subscriber(f"{name}.dead", group="shop")
         async def bury(message: Message) -> None:
             dead_letters.append(message)
 

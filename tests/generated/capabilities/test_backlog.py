@@ -78,7 +78,7 @@ class Service:
 
         app.subscriber("jobs", attempts=ATTEMPTS, **self._options)(many if "batch" in self._options else one)
 
-        @app.subscriber("jobs.dead")
+        @app.subscriber("jobs.dead", group="archive")
         async def bury(number: int) -> None:
             self.letters.append(number)
 

@@ -438,7 +438,7 @@ async def test_dead_letters_are_json(server: Postgres, sql: asyncpg.Connection[A
     async def handle(order: Order) -> None:
         raise ValueError("no stock")
 
-    @subscriber("orders.dead")
+    @subscriber("orders.dead", group="archive")
     async def bury(message: Message) -> None:
         letters.append(message)
 

@@ -185,7 +185,7 @@ async def test_the_tables_of_an_earlier_release_need_no_migration(server, sql, c
 async def test_a_change_that_is_too_large_for_its_dead_letter(server, sql, caplog):
     letters = []
 
-    @subscriber("orders.dead")
+    @subscriber("orders.dead", group="archive")
     async def bury(message: Message) -> None:
         letters.append(message)
 

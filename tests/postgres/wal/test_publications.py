@@ -189,7 +189,7 @@ async def test_a_column_that_was_restored(server, sql):
     async def handle(order: Order) -> None:
         seen.append(order.id)
 
-    @subscriber("orders.dead")
+    @subscriber("orders.dead", group="archive")
     async def bury(message: Message) -> None:
         letters.append(message.key)
 

@@ -562,7 +562,7 @@ async def test_retries_are_in_place_and_dead_letters_tell_their_offset(rabbit: R
         if number == 1:
             raise Retry(after=0.01)
 
-    @subscriber(f"{NAME}.dead")
+    @subscriber(f"{NAME}.dead", group="archive")
     async def bury(message: Message) -> None:
         letters.append(message)
 

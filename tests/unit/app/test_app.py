@@ -379,7 +379,7 @@ async def test_a_value_that_cannot_be_published_is_a_dead_letter_after_one_run()
         runs.append(order.id)
         return object()
 
-    @subscriber("orders.dead")
+    @subscriber("orders.dead", group="archive")
     async def bury(message: Message) -> None:
         letters.append(message)
 

@@ -17,7 +17,6 @@ import pytest
 
 from streamfw import App, Router, cron, every, subscriber
 from streamfw.config.reading import read
-from streamfw.testing import TestApp
 from tests.helpers import eventually
 from tests.unit.app.test_first_steps import mistakes
 
@@ -86,16 +85,18 @@ def test_a_wrong_mark(mark: Callable[..., object], args: list[object], options: 
     assert said in str(caught.value)
 
 
-async def test_publishes_of_a_handler_that_returns_nothing(caplog: Log) -> None:
+def test_publishes_of_a_handler_that_returns_nothing() -> None:
     @subscriber("orders", publishes="receipts")
     async def ship(order: int) -> None: ...
 
     @subscriber("returns", publishes="receipts")
     async def refund(order: int) -> int | None: ...
 
-    async with TestApp(App(ship, refund)):
-        (warning,) = warnings_in(caplog)
-    assert f".py:{ship.__code__.co_firstlineno}) has publishes='receipts', but by its annotation" in warning
+    with pytest.raises(ExceptionGroup) as raised:
+        App(ship, refund, broker="memory://").build()
+    (refusal,) = raised.value.exceptions
+    assert "has publishes='receipts', but by its annotation" in str(refusal)
+    assert refusal.location.endswith(f".py:{ship.__code__.co_firstlineno}")
 
 
 async def test_name_and_payload_in_the_wrong_order() -> None:

@@ -212,7 +212,7 @@ async def test_the_error_of_a_model_names_the_field_and_not_its_value() -> None:
     @subscriber("accounts")
     async def handle(account: Account) -> None: ...
 
-    @subscriber("accounts.dead")
+    @subscriber("accounts.dead", group="archive")
     async def dead(message: Message) -> None:
         letters.append(message)
 

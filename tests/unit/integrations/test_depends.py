@@ -347,7 +347,7 @@ def test_without_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
         App(ship).build()
 
 
-def test_a_sole_parameter_is_the_body_only_where_it_could_be() -> None:
+def test_a_sole_parameter_whose_provider_cannot_be_called_is_refused() -> None:
     class Basket(BaseModel):
         orders: list[Order]
 
@@ -359,17 +359,17 @@ def test_a_sole_parameter_is_the_body_only_where_it_could_be() -> None:
     @subscriber("mails")
     def send(message: Message, mailer: Mailer = Depends(user_of)) -> None: ...
 
-    assert App(pack).build().subscribers[0].compiled.body is Basket
-    with pytest.raises(ExceptionGroup, match="which a message cannot give"):
-        App(send).build()
+    for handler in (pack, send):
+        with pytest.raises(ExceptionGroup, match="Remove Depends from a parameter that should get the body"):
+            App(handler, broker="memory://").build()
 
 
-async def test_released_handlers_with_such_a_default_get_what_they_got(tmp_path: Path) -> None:
+async def test_a_marker_or_a_session_wins_over_a_default_with_depends(tmp_path: Path) -> None:
     seen: list[object] = []
 
     @subscriber("orders", transactional=True)
     async def ship(
-        order: Order = Depends(user_of),
+        order: Order,
         pool: Annotated[dict, State] = Depends(user_of),
         session: AsyncSession = Depends(user_of),
     ) -> None:
@@ -379,6 +379,4 @@ async def test_released_handlers_with_such_a_default_get_what_they_got(tmp_path:
     async with TestApp(app, live=True, state=[{}]) as tb:
         await tb.publish("orders", Order(id=1))
         await tb.settle()
-        (warning,) = app.build().warnings
     assert seen == [Order(id=1), {}, True]
-    assert "parameter 'order' takes the body, and its provider is not called" in warning

@@ -73,7 +73,7 @@ async def test_middleware_behind_a_tracker_sees_its_messages():
     async def handle(message: Message):
         got.append(message.headers.get("tenant"))
 
-    layers = [Tracked("db", ["sold"], in_memory=True), stamp]
+    layers = [Tracked("db", ["sold"], in_memory=True, acknowledged_elsewhere=["sold"]), stamp]
     async with App(
         handle, brokers={"default": "memory://", "db": "memory://"}, publish_middleware=layers
     ).running() as app:

@@ -243,7 +243,7 @@ async def test_the_retry_of_an_original_does_not_run_after_its_copy_has_succeede
 @pytest.mark.parametrize("marker", ["tracked", "inbox"])
 async def test_a_wait_for_the_mark_of_a_success_is_no_timeout(marker, monkeypatch) -> None:
     runs, add = [], MemoryMarks.add
-    tracked = Tracked("db", ["orders"], in_memory=True)
+    tracked = Tracked("db", ["orders"], in_memory=True, acknowledged_elsewhere=["orders"] * (marker == "inbox"))
 
     async def slowly(self, *arguments):
         await asyncio.sleep(0.5)

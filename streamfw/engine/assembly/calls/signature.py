@@ -7,18 +7,15 @@ decides where each argument comes from. `provider_arguments` does the same for t
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Any
 
 from streamfw.codec import Codec
-from streamfw.codec.type_hints import split_markers, union_members
+from streamfw.codec.type_hints import union_members
 from streamfw.component import Component
 from streamfw.engine.assembly.compiled import Compiled
 from streamfw.engine.assembly.parameters.parameter_reader import ParameterReader
-from streamfw.engine.assembly.parameters.provider_arguments import CompiledProviders, read_providers
-from streamfw.engine.assembly.parameters.providers import dependency_in
+from streamfw.engine.assembly.parameters.provider_arguments import read_providers
 from streamfw.outcome import Outcome
 from streamfw.util.functions import RunLocation, function_of
 from streamfw.util.signatures import hints_of, undefined_name_in
@@ -39,7 +36,6 @@ def compile_call(
     decoder: SourceDecoderLookup = lambda annotation: None,
     components: Sequence[Component] = (),
     attempts: int | None = None,
-    periodic: bool = False,
     answers: bool = False,
     transactional: bool = False,
     dependencies: Sequence[object] = (),
@@ -51,14 +47,12 @@ def compile_call(
     - `decoder`: returns the source's own decoder for an annotation, or None to use the codec.
     - `components`: those of the app. They may fill parameters.
     - `attempts`: the subscriber's limit of attempts. A `LastAttempt` parameter is True when a message has reached it.
-    - `periodic`: the handler is periodic work, so a parameter with ``Depends`` is never taken for the body.
     - `answers`: messages may ask for a reply, so a handler that returns nothing replies with null.
 
     `dependencies` are the providers whose values no parameter takes. `placeholders` are the names in the subscriber's
     template, which parameters may take. `where` names the handler in errors.
     """
-    new_reader = partial(
-        ParameterReader,
+    reader = ParameterReader(  # reads all parameters except those with `Depends`
         handler,
         where,
         batch=batch,
@@ -68,21 +62,9 @@ def compile_call(
         components=components,
         placeholders=placeholders,
     )
-    reader = new_reader()  # reads all parameters except those with `Depends`
-    providers = CompiledProviders()
+    call_with_providers = None
     if reader.depends_parameters or dependencies:
-        # If the only candidate for the body has `Depends`, an old program may mean it as the body; see
-        # `_depends_as_body`.
-        may_be_body = not periodic and reader.body is None and len(reader.depends_parameters) == 1 and not dependencies
-        providers = read_providers(reader, dependencies)
-        # Try that reading with a fresh reader. Use it if the body can be decoded into the parameter's type.
-        if may_be_body and (plain_reader := _depends_as_body(new_reader(), reader)) is not None:
-            choose_body_decoding(plain_reader, codec, decoder)
-            if not plain_reader.errors:
-                reader = plain_reader
-                providers = CompiledProviders()
-    for mistake in providers.context_mistakes:
-        reader.add_error(mistake)
+        call_with_providers = read_providers(reader, dependencies)
     reader.check_single_body()
     body = choose_body_decoding(reader, codec, decoder)
     if reader.errors:
@@ -90,7 +72,7 @@ def compile_call(
     returns_value = any(part is not type(None) for part in return_types(handler))
     replies_null = answers and not batch and not returns_value
     return Compiled(
-        call=generate_call(reader, body, by_keyword=providers.call is not None, sends_replies=replies_null),
+        call=generate_call(reader, body, by_keyword=call_with_providers is not None, sends_replies=replies_null),
         names=reader.names,
         body=body.body_type,
         decode=body.decode if batch else None,
@@ -105,33 +87,10 @@ def compile_call(
         raw_body=reader.body[0] if body.in_child and reader.body is not None else None,
         returns_value=returns_value,
         components=reader.injected.components(),
-        provided=providers.call,
+        provided=call_with_providers,
         template_values=reader.template_values,
         warnings=reader.warnings,
     )
-
-
-def _depends_as_body(reader: ParameterReader, provider_reader: ParameterReader) -> ParameterReader | None:
-    """Decide whether the handler's only parameter with ``Depends`` takes the body instead of its provider's value.
-
-    If so, give it the body in `reader` and return `reader`. Otherwise return None.
-
-    Releases that did not know ``Depends`` passed the body to such a parameter, and their programs must keep working. So
-    the parameter still takes the body if its provider cannot be called, does not read the message, or is just the
-    parameter's own class. `provider_reader` is a second reader of the same handler, which has also read the provider's
-    parameters.
-    """
-    parameter, hint = reader.depends_parameters[0]
-    # `Depends()` or `Depends(its own class)`.
-    is_own_class = dependency_in(hint, parameter.default).dependency in (None, split_markers(hint)[0])
-    reads_message = provider_reader.body is not None or provider_reader.takes_message
-    provider_fits = reads_message and not provider_reader.errors and not is_own_class
-    if hint is inspect.Parameter.empty or provider_fits:
-        return None
-    reader.give_body_to(parameter.name, hint)
-    reason = provider_reader.errors[0] if provider_reader.errors else "no other parameter of the handler takes the body"
-    reader.warn(f"parameter {parameter.name!r} takes the body, and its provider is not called: {reason}")
-    return reader
 
 
 def return_types(handler: Callable[..., Any]) -> tuple[Any, ...]:

@@ -1,5 +1,7 @@
 """Finds handlers that can run, but probably do not do what their author meant.
 
+A correct program can look the same, so these are only warnings. `handler_refusals` has the cases that are certain.
+
 Each check yields the texts of its warnings, and `handler_warnings` runs all of them when the app is built. A *rule* is
 an entry of ``on_error=``, which maps a type of exception to an outcome or to a function.
 """
@@ -12,33 +14,22 @@ from collections.abc import Callable, Iterator
 from types import FunctionType
 from typing import Any
 
-import msgspec
-
 from streamfw.contracts.broadcasts import is_broadcast
-from streamfw.engine.assembly.compiled import Compiled
-from streamfw.engine.assembly.transaction_plan import TransactionPlan
-from streamfw.errors import DecodeError, MessageError
-from streamfw.outcome import Ack, DeadLetter, Drop, Reject
+from streamfw.errors import DecodeError
+from streamfw.outcome import Drop, Reject
 from streamfw.outcome.verdicts import is_catch_all
-from streamfw.util.functions import is_async, location_of, name_of
+from streamfw.util.functions import location_of
 from streamfw.vocabulary.declaration import Declaration
 
-from .ignored_constraints import ignored_constraints
-from .lost_outcomes import lost_outcomes
-from .unread_fields import unread_fields
+from .lost_outcomes import decorators_that_drop_results
 
 
-def handler_warnings(declaration: Declaration, compiled: Compiled, transaction: TransactionPlan) -> list[str]:
+def handler_warnings(declaration: Declaration) -> list[str]:
     """Return the warnings for a subscriber that has no mistakes."""
     texts = [
-        *lost_outcomes(declaration.handler, declaration.publishes is not None),
+        *decorators_that_drop_results(declaration.handler, declaration.publishes is not None),
         *_skipped_decorator(declaration.handler),
-        *ignored_constraints(declaration.handler, compiled),
-        *unread_fields(compiled.body),
-        *_async_rules(declaration),
-        *_rules_that_discard_batches(declaration, transaction),
         *_catch_all_without_dead_letters(declaration),
-        *_argument_of_schedule(declaration, compiled),
     ]
     return [f"{declaration.where} ({location_of(declaration.handler)}): {text}" for text in texts]
 
@@ -57,34 +48,6 @@ def _skipped_decorator(handler: Callable[..., Any]) -> Iterator[str]:
         return
     if inspect.unwrap(in_module, stop=lambda function: function is handler) is handler:
         yield "a decorator above its @subscriber does not run for messages: put the decorator below"
-
-
-def _async_rules(declaration: Declaration) -> Iterator[str]:
-    """Warn of each rule in ``on_error=`` that is ``async def``, because rules are not awaited."""
-    for error_type, rule in declaration.on_error.items():
-        if not isinstance(rule, type | BaseException) and is_async(rule):
-            yield (
-                f"on_error: the rule {name_of(rule)} for {error_type.__name__} is never awaited, so such messages are "
-                "retried: make it a plain `def` that returns an outcome, or catch the error in middleware"
-            )
-
-
-def _rules_that_discard_batches(declaration: Declaration, transaction: TransactionPlan) -> Iterator[str]:
-    """Warn of each rule in ``on_error=`` that would discard a whole batch because of one message.
-
-    Without a transaction, the messages cannot run again one by one, because their effects would be repeated.
-    """
-    if declaration.batch is None or declaration.batch.size == 1 or transaction.database:
-        return
-    discarding = (Ack, Drop, DeadLetter) if declaration.dead_letter is None else (Ack, Drop)
-    for error_type, rule in declaration.on_error.items():
-        outcome = rule if isinstance(rule, type) else type(rule)
-        if issubclass(outcome, discarding) and not issubclass(error_type, MessageError | BaseExceptionGroup):
-            yield (
-                f"on_error: if the handler raises {error_type.__name__}, the rule {outcome.__name__} discards every "
-                "message "
-                "of its batch: raise PartialFailure({index: error}) for the one at fault, or set transactional=True"
-            )
 
 
 def _catch_all_without_dead_letters(declaration: Declaration) -> Iterator[str]:
@@ -106,20 +69,4 @@ def _catch_all_without_dead_letters(declaration: Declaration) -> Iterator[str]:
         yield (
             "on_error: with dead_letter=None, a message that cannot be decoded is discarded, unless the rule for "
             f"{error_types[0].__name__} gives Reject: add rules for DecodeError and ArgumentError, or set dead_letter="
-        )
-
-
-def _argument_of_schedule(declaration: Declaration, compiled: Compiled) -> Iterator[str]:
-    """Warn if periodic work takes a body that can never be decoded.
-
-    The body of a firing (one run of a schedule) is its time as text, so a number, a collection or a Struct can never
-    take it.
-    """
-    body_type = compiled.body
-    if declaration.schedule is None or not isinstance(body_type, type):
-        return
-    if body_type in (int, float, bool, dict, list) or issubclass(body_type, msgspec.Struct):
-        yield (
-            f"periodic work gets only the time of its firing, not {body_type.__name__}, so each firing becomes a dead "
-            "letter: annotate the parameter as datetime, or remove it"
         )

@@ -1,8 +1,7 @@
 """Finds constraints that are written as a default value, as in ``amount: int = Field(gt=0)``.
 
-Only pydantic's own classes enforce such a constraint. In a handler's parameter, a Struct or a dataclass, it is silently
-ignored. streamfw warns and does not enforce it, because messages that a program handles today would become dead
-letters.
+Only pydantic's own classes enforce such a constraint. In a handler's parameter, a Struct or a dataclass, it is only a
+default value, so the handler would get the values that it is meant to exclude. The build refuses it.
 """
 
 from __future__ import annotations
@@ -18,15 +17,15 @@ from streamfw.util.signatures import signature_of
 
 
 def ignored_constraints(handler: Callable[..., object], compiled: Compiled) -> Iterator[str]:
-    """Yield a warning for each such parameter of a handler, and for each such field of its body."""
+    """Yield a refusal for each such parameter of a handler, and for each such field of its body."""
     for name, parameter in signature_of(handler).parameters.items():
         if name in compiled.arguments and _is_constraint(parameter.default):
             marker = "msgspec.Meta" if isinstance(parameter.default, msgspec.Meta) else "Field"
-            yield _warning(f"parameter {name!r}", name, marker)
+            yield _refusal(f"parameter {name!r}", name, marker)
     for cls in classes_for_msgspec(compiled.body):
         for name, default in _field_defaults(cls).items():
             if _is_constraint(default):
-                yield _warning(f"field {name!r} of {cls.__name__}", name, "msgspec.Meta")
+                yield _refusal(f"field {name!r} of {cls.__name__}", name, "msgspec.Meta")
 
 
 def _field_defaults(cls: type) -> dict[str, object]:
@@ -47,7 +46,7 @@ def _is_constraint(default: object) -> bool:
     )
 
 
-def _warning(subject: str, name: str, marker: str) -> str:
+def _refusal(subject: str, name: str, marker: str) -> str:
     return (
         f"{subject}: a constraint in a default value is not checked: write {name}: Annotated[<its type>, {marker}(..)]"
     )

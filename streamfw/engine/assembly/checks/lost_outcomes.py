@@ -1,10 +1,10 @@
 """Finds code that makes an outcome and then loses it, so that a message is acknowledged although it has failed.
 
 Inside a handler and its decorators, nothing shows that while the app runs. So the build reads the bytecode, which costs
-a message nothing. Its findings are warnings.
+a message nothing.
 
-There are two ways to lose one: a statement such as ``Retry(5)`` without ``raise`` or ``return``, and a decorator that
-does not return the handler's result.
+There are two ways to lose one. A statement such as ``Retry(5)`` without ``raise`` or ``return`` is refused. A decorator
+that does not return the handler's result gets a warning, because that can be meant.
 """
 
 from __future__ import annotations
@@ -32,8 +32,21 @@ class _OutcomeUse(NamedTuple):
     next_opname: str
 
 
-def lost_outcomes(handler: Callable[..., Any], publishes: bool) -> Iterator[str]:
-    """Yield a warning for each way in which an outcome of `handler` is lost, in it or in its decorators.
+def unused_outcomes(handler: Callable[..., Any]) -> Iterator[str]:
+    """Yield a refusal for each statement in `handler` or its decorators that makes an outcome and throws it away."""
+    for function in _wrapper_chain(handler):
+        if not isinstance(function, FunctionType):
+            continue
+        for use in _outcome_uses(function):
+            if use.next_opname == "POP_TOP":
+                yield (
+                    f"{use.outcome} in line {use.line} of {function.__code__.co_qualname} is neither raised nor "
+                    "returned, so it has no effect and the message would be acknowledged: write `raise` before it"
+                )
+
+
+def decorators_that_drop_results(handler: Callable[..., Any], publishes: bool) -> Iterator[str]:
+    """Yield a warning for each decorator that loses what `handler` returns.
 
     `publishes`: the subscriber publishes what the handler returns.
     """
@@ -41,12 +54,6 @@ def lost_outcomes(handler: Callable[..., Any], publishes: bool) -> Iterator[str]
     if not isinstance(function, FunctionType):
         return
     uses = list(_outcome_uses(function))
-    for use in uses:
-        if use.next_opname == "POP_TOP":  # the value is thrown away
-            yield (
-                f"{use.outcome} in line {use.line} is neither raised nor returned, so it has no effect and the message "
-                "is acknowledged: write `raise` before it"
-            )
     for decorator in decorators:
         if not isinstance(decorator, FunctionType) or not drops_results(decorator):
             continue

@@ -1,4 +1,4 @@
-"""Warns of sources that are not what they seem, and adds the remedy to a broker's refusal of one.
+"""Reports sources that are not what they seem, and adds the remedy to a broker's refusal of one.
 
 There are two cases: a name with a wildcard that the broker takes literally, and a source object of another library.
 
@@ -11,19 +11,19 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from streamfw.broker import Broker, Routed
 from streamfw.config.brokers import schemes
 from streamfw.engine.assembly.own_classes import is_streamfw_object
 from streamfw.util.functions import location_of
-from streamfw.util.wildcards import looks_like_pattern
+from streamfw.util.wildcards import has_wildcard_word, looks_like_pattern
 from streamfw.vocabulary.declaration import Declaration
 
 from .bindings import bindings_of
 
-# FastStream's ``{name}``. The braces of a regular expression hold digits, so they do not match.
-_PLACEHOLDER: Final = re.compile(r"\{[A-Za-z_]\w*\}")
+# FastStream's ``{name}``. The braces of a regular expression hold digits or follow ``\N``, so they do not match.
+_PLACEHOLDER: Final = re.compile(r"(?<!\\N)(?<!\\)\{[A-Za-z_]\w*\}")
 _BOUND_QUEUE: Final = "{amqp}.RabbitQueue(.., exchange={amqp}.Exchange(..))"
 # streamfw's class, by the name of the other library's class. A scheme in braces stands for its broker's package.
 _EQUIVALENTS: Final = {
@@ -39,44 +39,84 @@ _EQUIVALENTS: Final = {
 }
 
 
-def wildcard_warnings(declaration: Declaration, broker: Broker) -> Iterator[str]:
-    """Yield a warning if the name has a wildcard that `broker` ignores. A program may mean such a name literally.
+class _LiteralRule(NamedTuple):
+    """A pattern, subject or binding key with a wildcard that its server does not know.
+
+    `remedy` is what to write instead. `unknown` are those of ``*``, ``#`` and ``>`` that the server takes literally.
+    """
+
+    rule: str
+    remedy: str
+    unknown: tuple[str, ...]
+
+    @property
+    def text(self) -> str:
+        """The refusal or warning."""
+        return f"a wildcard in {self.rule!r} only matches itself here: write {self.remedy}"
+
+    @property
+    def is_certain(self) -> bool:
+        """Whether the wildcard cannot be meant literally. A ``+`` can."""
+        return any(_PLACEHOLDER.search(word) or word in self.unknown for word in self.rule.split("."))
+
+
+def wildcard_refusals(declaration: Declaration, broker: Broker) -> Iterator[str]:
+    """Refuse each wildcard that `broker` would take literally, so that the subscriber would miss its messages.
 
     A `Routed` source gets its messages by its own rules, whatever its name is.
     """
-    if _has_wildcard(declaration, broker) and not isinstance(declaration.source, Routed):
+    if _has_literal_name(declaration, broker) and has_wildcard_word(declaration.name):
         yield (
-            f"{declaration.where} ({location_of(declaration.handler)}): the name is literal and no pattern, so it only "
-            "gets messages that "
-            f"are published to exactly {declaration.name!r}: {_wildcard_remedy(broker)}"
+            f"{_describe_literal_name(declaration, broker)}. If messages were published to that very name, let them "
+            "be handled before you rename it"
         )
-    for rule, remedy in _literal_rules(declaration.source):
-        yield (
-            f"{declaration.where} ({location_of(declaration.handler)}): a wildcard in {rule!r} only "
-            f"matches itself here: write {remedy}"
-        )
+    for literal in _literal_rules(declaration.source):
+        if literal.is_certain:
+            yield literal.text
 
 
-def _literal_rules(source: object) -> Iterator[tuple[str, str]]:
-    """Yield each pattern, subject or binding key with a wildcard that its server does not know, and what to write."""
+def wildcard_warnings(declaration: Declaration, broker: Broker) -> Iterator[str]:
+    """Warn of the other signs of a pattern, such as ``%`` or ``+``. A program may mean those literally."""
+    where = f"{declaration.where} ({location_of(declaration.handler)})"
+    is_refused = has_wildcard_word(declaration.name)
+    if _has_literal_name(declaration, broker) and _has_wildcard(declaration, broker) and not is_refused:
+        yield f"{where}: {_describe_literal_name(declaration, broker)}"
+    for literal in _literal_rules(declaration.source):
+        if not literal.is_certain:
+            yield f"{where}: {literal.text}"
+
+
+def _has_literal_name(declaration: Declaration, broker: Broker) -> bool:
+    return broker.literal_names and declaration.schedule is None and not isinstance(declaration.source, Routed)
+
+
+def _describe_literal_name(declaration: Declaration, broker: Broker) -> str:
+    return (
+        f"the name is literal and no pattern, so it only gets messages that are published to exactly "
+        f"{declaration.name!r}: {_wildcard_remedy(broker)}"
+    )
+
+
+def _literal_rules(source: object) -> Iterator[_LiteralRule]:
+    """Yield each pattern, subject or binding key with a wildcard that its server does not know."""
     if not isinstance(source, Routed):
         return
     # The core must not import a back end, so it goes by attributes: Kafka's `pattern`, NATS's `subject`, RabbitMQ's
     # bindings.
     pattern = getattr(source, "pattern", None)
     if isinstance(pattern, str) and _PLACEHOLDER.search(pattern):
-        yield pattern, f"'{_PLACEHOLDER.sub('[^.]+', pattern)}'"
+        yield _LiteralRule(pattern, f"'{_PLACEHOLDER.sub('[^.]+', pattern)}'", unknown=())
 
     subject = getattr(source, "subject", None)
     if isinstance(subject, str) and (intended := _with_server_wildcards(subject, multi_word=">")) != subject:
-        yield subject, repr(intended)
+        yield _LiteralRule(subject, repr(intended), unknown=("#",))
 
     for binding in bindings_of(source):
         intended = _with_server_wildcards(binding.key, multi_word="#")
         if binding.exchange.type == "topic" and intended != binding.key:
-            yield binding.key, repr(intended)
+            yield _LiteralRule(binding.key, repr(intended), unknown=(">",))
         elif binding.exchange.type == "direct" and {"*", "#"}.intersection(intended.split(".")):
-            yield binding.key, f'{intended!r} on an exchange of type "topic"'
+            yield _LiteralRule(binding.key, f'{intended!r} on an exchange of type "topic"', unknown=("*", "#", ">"))
 
 
 def _with_server_wildcards(rule: str, multi_word: str) -> str:

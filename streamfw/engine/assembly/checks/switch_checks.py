@@ -14,7 +14,7 @@ from streamfw.engine.assembly.findings import Findings
 from streamfw.features.scheduling.schedule import Schedule
 from streamfw.util.functions import is_async, location_of, name_of
 from streamfw.util.signatures import signature_of
-from streamfw.util.wildcards import looks_like_pattern
+from streamfw.util.wildcards import has_wildcard_word, looks_like_pattern
 from streamfw.vocabulary.cases import OTHERWISE, Case, Cases, is_outcome
 from streamfw.vocabulary.declaration import CaseOptions, Declaration, SubscriberOptions
 from streamfw.vocabulary.parameters import Header
@@ -35,11 +35,14 @@ def check_switch(declaration: Declaration, switch: Cases, is_transactional: bool
         ]
         findings.add_for_subscriber(case_declaration, *_case_mistakes(case, switch), *own_mistakes)
         if isinstance(case.value, str) and looks_like_pattern(case.value):
-            findings.warn(
-                f"{case_declaration.where} ({location_of(case.handler)}): a case is no pattern, so {case.value!r} only "
-                'matches itself, and the other types go to otherwise=: list them, as in .case("paid", "refunded"), '
-                "or give by= a function that returns their common part"
+            text = (
+                f"a case is no pattern, so {case.value!r} only matches itself, and the other types go to otherwise=: "
+                'list them, as in .case("paid", "refunded"), or give by= a function that returns a common name for them'
             )
+            if has_wildcard_word(case.value):
+                findings.refuse_subscriber(case_declaration, text)
+            else:
+                findings.warn(f"{case_declaration.where} ({location_of(case.handler)}): {text}")
 
 
 def _switch_mistakes(declaration: Declaration, switch: Cases, is_transactional: bool) -> Iterator[str]:

@@ -163,14 +163,6 @@ class ParameterReader:
         """Record that the body is decoded into `hint`, the annotation of the parameter `name`. It sets no argument."""
         self.body = (name, hint)
 
-    def give_body_to(self, name: str, hint: Any) -> None:
-        """Pass the body to a parameter of the handler that was read earlier and has no argument yet."""
-        self.decode_body_as(name, hint)
-        self.set_argument(name, BODY_VARIABLE)
-        # Restore the order of the parameters, because arguments are passed by position.
-        order = signature_of(self.handler).parameters
-        self.arguments = {parameter: self.arguments[parameter] for parameter in order if parameter in self.arguments}
-
     def check_single_body(self) -> None:
         """Report a mistake if several parameters have no marker, so that each of them looks like the body."""
         if self.body is None or not self.further_bodies:

@@ -23,9 +23,10 @@ from contextlib import suppress
 from copy import deepcopy
 from functools import partial
 from inspect import Parameter
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any
 
 from streamfw.brokerkit.private.other_libraries import FAST_DEPENDS
+from streamfw.codec.pydantic_bodies import has_fields
 from streamfw.codec.type_hints import split_markers, without_none
 from streamfw.errors import ArgumentError
 from streamfw.vocabulary.parameters import Header
@@ -38,17 +39,6 @@ from .transaction_hints import class_of, session_base
 
 _HTTP_MODULES = ("starlette.", "fastapi.")
 _QUERY_TYPES = (str, int, float, bool)  # The types that FastAPI reads from a query string, and not from the body.
-
-
-class CompiledProviders(NamedTuple):
-    """The providers of one handler. `call` runs them and then the handler, and is None if there are none.
-
-    `context_mistakes` are the errors for uses of FastStream's ``Context(..)``. They apply only if the providers are
-    called, so the caller decides whether to report them.
-    """
-
-    call: Callable[..., Any] | None = None
-    context_mistakes: Sequence[str] = ()
 
 
 class _ArgumentName(str):
@@ -73,40 +63,41 @@ class _ArgumentName(str):
         return f"{self.written!r} of provider {self._provider}"
 
 
-def read_providers(reader: ParameterReader, dependencies: object) -> CompiledProviders:
+def read_providers(reader: ParameterReader, dependencies: object) -> Callable[..., Any] | None:
     """Add the arguments that the providers need to `reader`, and report the providers' mistakes to `reader` too.
 
-    `dependencies` is the subscriber's option: providers whose values no parameter takes.
+    Return the function that runs the providers and then the handler, or None after a mistake. `dependencies` is the
+    subscriber's option: providers whose values no parameter takes.
     """
     if reader.place == "process":
-        return _refuse_providers(
-            reader, "Depends: providers stay in the app's own process; let the handler call them itself"
-        )
+        reader.add_error("Depends: providers stay in the app's own process; let the handler call them itself")
+        return None
     if not isinstance(dependencies, list | tuple):
-        return _refuse_providers(reader, "dependencies: a list is needed: write dependencies=[Depends(..)]")
+        reader.add_error("dependencies: a list is needed: write dependencies=[Depends(..)]")
+        return None
     if FAST_DEPENDS.problem:
-        return _refuse_providers(reader, FAST_DEPENDS.problem)
+        reader.add_error(FAST_DEPENDS.problem)
+        return None
     try:
         from .provider_calls import with_providers
     except ImportError as error:
-        return _refuse_providers(reader, f"Depends needs fast-depends 3 ({error}): pip install 'streamfw[depends]'")
+        reader.add_error(f"Depends needs fast-depends 3 ({error}): pip install 'streamfw[depends]'")
+        return None
+
     providers = _direct_providers(reader, dependencies)
     context_mistakes = list(_context_mistakes("", providers))
     for provider in (nested for direct in providers.values() for nested in direct.walk()):
         context_mistakes += _context_mistakes(f"provider {provider.name}: ", provider.dependencies)
         _fill_provider(reader, provider)
-    call = None
+    for mistake in context_mistakes:
+        reader.add_error(mistake)
+    if reader.errors:
+        return None
     try:
-        call = None if reader.errors else with_providers(reader.handler, providers)
+        return with_providers(reader.handler, providers)
     except Exception as error:  # Pydantic raises several kinds of errors for a type that it cannot validate.
         reader.add_error(f"the value of a provider cannot be validated, so write Depends(.., cast=False): {error}")
-    return CompiledProviders(call, context_mistakes)
-
-
-def _refuse_providers(reader: ParameterReader, mistake: str) -> CompiledProviders:
-    """Report `mistake`, and return the result for a handler without providers."""
-    reader.add_error(mistake)
-    return CompiledProviders()
+        return None
 
 
 def _direct_providers(reader: ParameterReader, dependencies: Sequence[object]) -> dict[str, Provider]:
@@ -184,7 +175,8 @@ def _fill_parameter(reader: ParameterReader, provider: Provider, parameter: Para
         reader.add_error(
             f"provider {provider.name} takes {parameter.name}: {getattr(value_type, '__name__', value_type)}, which a "
             "message cannot give. A provider can take the body by its type, and what a handler can (Message, "
-            "list[Message], Header, State, ..): give the parameter a default, or use another provider"
+            "list[Message], Header, State, ..): give the parameter a default, or use another provider. Remove "
+            "Depends from a parameter that should get the body"
         )
 
 
@@ -275,13 +267,9 @@ def _fill_from_body(
     """
     is_query_type = class_of(value_type) in _QUERY_TYPES
     is_required = parameter.default is Parameter.empty
+    may_be_body = not (is_query_type and provider.is_fastapi) and not _is_setting(provider, is_query_type)
     # If the handler takes no body, this parameter may decide the body's type.
-    if (
-        reader.body is None
-        and is_required
-        and value_type is not Parameter.empty
-        and not (is_query_type and provider.is_fastapi)
-    ):
+    if reader.body is None and is_required and value_type is not Parameter.empty and may_be_body:
         reader.decode_body_as(parameter.name, value_type)
     if reader.body is None:
         return
@@ -295,6 +283,14 @@ def _fill_from_body(
         parameter.name == reader.body[0] and value_type in (body, Any, Parameter.empty)
     ):
         reader.set_argument(name, BODY_VARIABLE)
+
+
+def _is_setting(provider: Provider, is_query_type: bool) -> bool:
+    """Return whether a provider's parameter is a setting of a class, as in ``Depends(Settings)``, and so is no body.
+
+    That holds for a number or a text, and for each field of a pydantic model.
+    """
+    return isinstance(provider.call, type) and (is_query_type or has_fields(provider.call))
 
 
 def _has_field(body: Any, name: str, is_query_type: bool) -> bool:

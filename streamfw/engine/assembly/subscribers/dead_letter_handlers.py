@@ -238,18 +238,22 @@ def batch_mistakes(main: BuiltSubscriber, dead_letter_handler: BuiltSubscriber) 
         yield "on_dead_letter gets one message at a time, also from a batch: take one body instead of a list"
 
 
+def dead_letter_handler_refusals(declaration: Declaration) -> Iterator[str]:
+    """Refuse an ``on_dead_letter=`` that can never be called."""
+    if declaration.on_dead_letter is not None and declaration.dead_letter is None:
+        yield "on_dead_letter is never called, because dead_letter=None discards the message: remove one of the two"
+
+
 def dead_letter_handler_warnings(declaration: Declaration) -> Iterator[str]:
     """Warn of the options with which a failing message never reaches ``on_dead_letter=``."""
-    if declaration.on_dead_letter is None:
+    if declaration.on_dead_letter is None or declaration.dead_letter is None:
         return
     never_called = f"{declaration.where}: on_dead_letter is never called for a failing handler, because"
     has_deadline = declaration.max_age is not None and declaration.expired is DeadLetter
-    if declaration.dead_letter is None:
-        yield f"{never_called} dead_letter=None discards the message: remove that option"
     # A rule or the handler itself may make dead letters.
-    elif any(map(_may_dead_letter, declaration.on_error.values())) or _code_mentions_dead_letter(declaration):
+    if any(map(_may_dead_letter, declaration.on_error.values())) or _code_mentions_dead_letter(declaration):
         return
-    elif _never_dead_letters(declaration.on_error.get(Exception, declaration.on_error.get(BaseException))):
+    if _never_dead_letters(declaration.on_error.get(Exception, declaration.on_error.get(BaseException))):
         yield f"{never_called} on_error gives every error another outcome: narrow that rule"
     elif declaration.attempts is None and not has_deadline:
         yield f"{never_called} the message is retried for ever: set attempts="

@@ -107,7 +107,7 @@ class HandlerCompiler:
         place_handler(services.offload, declaration, declaration.codec or services.app.codec, compiled, uses_orm)
         call = compiled.call
         if declaration.publishes is not None:
-            self._check_published_result(declaration, compiled)
+            self._check_published_result(declaration)
             call = with_result_publishing(
                 call,
                 self._publishers.for_handler(
@@ -151,7 +151,6 @@ class HandlerCompiler:
             decoder=decoder,
             components=app.components,
             attempts=declaration.attempts,
-            periodic=declaration.schedule is not None,
             transactional=is_transactional,
             dependencies=declaration.dependencies,
             placeholders=placeholders_in(declaration.template.name) if declaration.template else (),
@@ -172,20 +171,12 @@ class HandlerCompiler:
             return None
         return compiled
 
-    def _check_published_result(self, declaration: Declaration, compiled: Compiled) -> None:
-        """Report a return type that the codec cannot encode for ``publishes=``, and warn of a handler that returns
-        nothing.
-        """
+    def _check_published_result(self, declaration: Declaration) -> None:
+        """Report a return type that the codec cannot encode for ``publishes=``."""
         if (mistake := encoding_mistake(self._services.app.codec, return_types(declaration.handler))) is not None:
             self._findings.add_for_subscriber(
                 declaration,
                 f"publishes={declaration.publishes!r}: what the handler returns cannot be published: {mistake}",
-            )
-        if not compiled.returns_value:
-            self._findings.warn(
-                f"{declaration.where} ({location_of(declaration.handler)}) has publishes={declaration.publishes!r}, "
-                "but by its annotation it "
-                "returns nothing to publish: return the payload and annotate its type, or remove publishes="
             )
 
 

@@ -73,7 +73,6 @@ def test_refusals(options, words):
         ({"attempts": None, "on_error": {ValueError: DeadLetter}}, None),
         ({"attempts": None, "max_age": 60}, None),
         ({"attempts": None}, "set attempts="),
-        ({"dead_letter": None}, "dead_letter=None discards"),
         ({"on_error": {Exception: Drop}}, "narrow that rule"),
         ({"on_error": {Exception: Retry(counted=False)}}, "narrow that rule"),
         ({"broker": "amqp://127.0.0.1:1"}, "no inbox can remember"),

@@ -46,8 +46,10 @@ def bound(key: str, kind: str = "topic", queue=RabbitQueue, **options):
     ],
 )
 def test_a_wildcard_that_the_server_does_not_know(scheme, source, remedy):
-    warnings = app_of(source=source, broker=f"{scheme}://127.0.0.1:1").build().warnings
-    assert [remedy in text for text in warnings] == ([True] if remedy else [])
+    app = app_of(source=source, broker=f"{scheme}://127.0.0.1:1")
+    app._ignore_refusals()
+    findings = [*app.build().refusals, *app.build().warnings]
+    assert [remedy in str(finding) for finding in findings] == ([True] if remedy else [])
 
 
 class InStruct(msgspec.Struct):
@@ -75,8 +77,8 @@ async def annotated(amount: Annotated[int, Field(gt=0)] = Field(description="in 
 
 @pytest.mark.parametrize("handler", [body, meta, header, in_struct, in_dataclass])
 def test_a_constraint_in_a_default_value(handler):
-    [warning] = app_of(handler).build().warnings
-    assert "is not checked: write amount: Annotated[" in warning
+    with pytest.raises(ExceptionGroup, match=r"is not checked: write amount: Annotated\["):
+        app_of(handler).build()
 
 
 @pytest.mark.parametrize(("handler", "payload"), [(annotated, -1), (in_model, {"amount": -1})])

@@ -354,7 +354,14 @@ def test_mistakes_of_a_case(value, options, words):
     assert mistake.location.endswith(f"test_switch.py:{reserve.__code__.co_firstlineno}")
 
 
-@pytest.mark.parametrize(("value", "warns"), [("order.*", 1), ("order.#", 1), ("^order", 1), ("order.paid", 0)])
+@pytest.mark.parametrize("value", ["*", "order.*", "order.#", "order.>"])
+def test_a_wildcard_as_a_word_of_a_case_is_refused(value):
+    orders = switch()
+    orders.case(value)(reserve)
+    assert "a case is no pattern" in str(mistake_of(App(orders, broker="memory://")))
+
+
+@pytest.mark.parametrize(("value", "warns"), [("order*", 1), ("^order", 1), ("order.paid", 0)])
 async def test_a_case_is_no_pattern(value, warns, caplog):
     orders = switch()
     orders.case(value)(reserve)

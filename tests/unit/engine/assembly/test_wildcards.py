@@ -1,4 +1,4 @@
-"""A name that looks like a pattern gets a warning where it is literal."""
+"""A name that looks like a pattern is refused, or gets a warning, where it is literal."""
 
 import pytest
 
@@ -17,14 +17,17 @@ def app_of(source, broker="memory://"):
     return App(subscriber(source)(ship), name="default", broker=broker)
 
 
-def is_warned(source, broker="memory://"):
-    return any("the name is literal" in text for text in app_of(source, broker).build().warnings)
+def is_reported(source, broker="memory://"):
+    app = app_of(source, broker)
+    app._ignore_refusals()
+    built = app.build()
+    return any("the name is literal" in str(finding) for finding in (*built.refusals, *built.warnings))
 
 
 def test_the_spellings():
     patterns = ["orders.*", "*", "orders.#", "orders/+/new", "orders.>", "orders%", "logs.{level}", "^orders", r"a\d"]
-    assert [name for name in [*patterns, "a[0-9]", "a.(b|c)"] if not is_warned(name)] == []
-    assert [name for name in ("orders.new", "c#", "c++", "{eu}:orders", "a->b", "orders[1]") if is_warned(name)] == []
+    assert [name for name in [*patterns, "a[0-9]", "a.(b|c)"] if not is_reported(name)] == []
+    assert [name for name in ("orders.new", "c#", "c++", "{eu}:orders", "a->b", "orders[1]") if is_reported(name)] == []
 
 
 def test_which_names_a_pattern_was_meant_to_get():
@@ -40,7 +43,7 @@ def test_which_names_a_pattern_was_meant_to_get():
         r"orders\.\w+",
     ]
     for pattern in [*patterns, "orders.[a-z]+", "orders.(new|old)"]:
-        assert is_warned(pattern)
+        assert is_reported(pattern)
         assert would_match(pattern, "orders.new") and not would_match(pattern, "returns.old"), pattern
     assert would_match("orders/+/+", "orders/eu/new")
     assert not would_match("c#", "cobol") and not would_match("^(orders", "orders")
@@ -50,26 +53,26 @@ def test_which_names_a_pattern_was_meant_to_get():
     "url", ["sqlite:///db", "postgres://localhost/db", "mysql://me@localhost/db", "redis://localhost"]
 )
 def test_the_brokers(url):
-    assert is_warned("orders.*", url)
+    assert is_reported("orders.*", url)
 
 
 def test_a_broker_with_patterns_shows_its_spelling():
-    assert 'bind="orders.*")' in app_of("orders.#", "amqp://localhost").build().warnings[0]
+    assert 'bind="orders.*")' in mistakes(app_of("orders.#", "amqp://localhost"))
     assert 'bind="orders.*")' in mistakes(app_of("orders.*", "amqp://localhost"))
     assert r'pattern=r"orders\..+")' in mistakes(app_of("orders.*", "kafka://localhost"))
 
 
 def test_source_objects():
-    assert is_warned(Channel("prices.*"), "redis://localhost")
-    assert not is_warned(RabbitQueue("a.#", exchange=Exchange("events", "topic"), bind="a.#"), "amqp://localhost")
+    assert is_reported(Channel("prices.*"), "redis://localhost")
+    assert not is_reported(RabbitQueue("a.#", exchange=Exchange("events", "topic"), bind="a.#"), "amqp://localhost")
 
 
-def test_neither_a_schedule_nor_an_unknown_broker_is_warned():
+def test_neither_a_schedule_nor_an_unknown_broker_is_reported():
     class WithWildcards(MemoryBroker):
         literal_names = Broker.literal_names
 
     @cron("* * * * *")
     async def tick(): ...
 
-    assert not is_warned("orders.*", WithWildcards())
+    assert not is_reported("orders.*", WithWildcards())
     assert App(tick, broker="memory://").build().warnings == []

@@ -24,7 +24,7 @@ async def test_a_retry_holds_only_its_key_until_it_is_a_dead_letter(source, brok
         seen.append((text, message.attempt))
         return Retry() if text == "a1" else None
 
-    @subscriber("jobs.dead", broker=broker)
+    @subscriber("jobs.dead", group="archive", broker=broker)
     async def mourn(text: str) -> None:
         dead.append(text)
 

@@ -1,0 +1,78 @@
+"""Finds handlers that could run, but would then lose messages, or accept those that they are meant to reject.
+
+Each check yields the texts of its refusals; see `Findings`. A *rule* is an entry of ``on_error=``, which maps a type of
+exception to an outcome or to a function.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import is_dataclass
+from types import NoneType
+from typing import Final, get_origin, is_typeddict
+
+import msgspec
+
+from streamfw.codec import pydantic_bodies
+from streamfw.codec.type_hints import split_markers, union_members
+from streamfw.engine.assembly.compiled import Compiled
+from streamfw.util.functions import is_async, name_of
+from streamfw.vocabulary.declaration import Declaration
+
+from .ignored_constraints import ignored_constraints
+from .lost_outcomes import unused_outcomes
+
+_NEVER_TEXT: Final = (int, float, bool, dict, list, set, frozenset, tuple, Mapping, Sequence, NoneType)
+
+
+def handler_refusals(declaration: Declaration, compiled: Compiled) -> Iterator[str]:
+    """Yield the refusals of one handler, which may be a case of a switch."""
+    yield from unused_outcomes(declaration.handler)
+    yield from ignored_constraints(declaration.handler, compiled)
+    yield from _async_rules(declaration)
+    yield from _argument_of_schedule(declaration, compiled)
+    if declaration.publishes is not None and not compiled.returns_value:
+        yield (
+            f"it has publishes={declaration.publishes!r}, but by its annotation it returns nothing to publish: return "
+            "the payload and annotate its type, or remove publishes="
+        )
+
+
+def _async_rules(declaration: Declaration) -> Iterator[str]:
+    """Refuse each rule in ``on_error=`` that is ``async def``, because rules are not awaited."""
+    for error_type, rule in declaration.on_error.items():
+        if not isinstance(rule, type | BaseException) and is_async(rule):
+            yield (
+                f"on_error: the rule {name_of(rule)} for {error_type.__name__} is never awaited, so it has no effect: "
+                "make it a plain `def` that returns an outcome, or catch the error in middleware"
+            )
+
+
+def _argument_of_schedule(declaration: Declaration, compiled: Compiled) -> Iterator[str]:
+    """Refuse periodic work that takes a body which can never be decoded.
+
+    The body of a firing (one run of a schedule) is its time as text, so a number, a collection or a class with fields
+    can never take it.
+    """
+    if declaration.schedule is None or compiled.body is None:
+        return
+    if any(map(pydantic_bodies.is_pydantic_constraint, split_markers(compiled.body)[1])):
+        return  # A validator may convert the text.
+    if not any(map(_may_take_text, union_members(compiled.body))):
+        name = compiled.body.__name__ if isinstance(compiled.body, type) else repr(compiled.body)
+        yield (
+            f"periodic work gets only the time of its firing, not {name}, so each firing would become a dead letter: "
+            "annotate the parameter as datetime, or remove it"
+        )
+
+
+def _may_take_text(annotation: object) -> bool:
+    """Return False if the time of a firing certainly cannot be decoded as this type, which is no union."""
+    value_type = split_markers(annotation)[0]
+    if pydantic_bodies.has_fields(value_type):
+        return pydantic_bodies.takes_any_input(value_type)
+    cls = get_origin(value_type) or value_type
+    if not isinstance(cls, type):
+        return True
+    has_fields = issubclass(cls, msgspec.Struct) or is_dataclass(cls) or is_typeddict(cls)
+    return not has_fields and cls not in _NEVER_TEXT
