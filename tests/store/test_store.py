@@ -373,7 +373,7 @@ async def test_one_rejected_publish_makes_no_dead_letters_of_the_rest_of_its_bat
             await app.publish("sold", object() if number == 3 else number)
         done.extend(numbers)
 
-    dead, letters = collector("orders.dead")
+    dead, letters = collector("orders.dead", group="shop")
     async with bare.app(sell, dead).running() as app:
         await app.publish_many("orders", range(6), key="k")
         await eventually(lambda: len(done + letters) == 6)

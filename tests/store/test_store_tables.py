@@ -105,7 +105,7 @@ async def test_its_dead_letters_reach_their_subscriber(store, default):
     async def send(mail: Mail) -> None:
         raise DeadLetter("no such address")
 
-    @subscriber("mail.dead")
+    @subscriber("mail.dead", group="archive")
     async def mourn(mail: Mail) -> None:
         got.append(mail.number)
 

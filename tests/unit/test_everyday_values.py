@@ -355,11 +355,10 @@ def test_a_header_name_that_encodes_itself_stays():
 
 
 @pytest.mark.parametrize("name", [lazystr("shop"), SecretStr("shop"), 1.5], ids=["lazy", "secret", "float"])
-async def test_an_app_whose_name_is_not_text_runs_with_a_warning(name):
+def test_an_app_whose_name_is_not_text_is_refused(name):
     app = App(subscriber("orders", group="billing")(handler()), name=name, broker="sqlite:///shop.db")
-    async with app.running():
-        await app.publish("orders", 1)
-    assert any("a default group needs text; write" in text for text in app.build().warnings)
+    with pytest.raises(ExceptionGroup, match="a default group needs text; write"):
+        app.build()
 
 
 class Task(Enum):

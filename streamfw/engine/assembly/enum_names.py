@@ -31,9 +31,7 @@ _EXTRA_NAME_FIELDS: Final = ("exchange", "bind", "retry_topic")
 """The fields of sources with the names of further exchanges or topics. No stored name is derived from those."""
 
 
-def with_plain_names(
-    declared: Sequence[Declaration], brokers: Mapping[str, Broker], *_: object
-) -> Iterator[Declaration]:
+def with_plain_names(declared: Sequence[Declaration], brokers: Mapping[str, Broker]) -> Iterator[Declaration]:
     """Yield the declarations with values in the place of members, unless stored names depend on the member."""
     for original in declared:
         broker = brokers.get(original.broker) if isinstance(original.broker, str) else None

@@ -87,7 +87,7 @@ async def fail(handler: Callable[..., Any], payload: object = None) -> None:
     """Give `handler` one message, and wait until the message has become a dead letter."""
     letters: list[Message] = []
 
-    @subscriber("orders.dead")
+    @subscriber("orders.dead", group="archive")
     async def bury(message: Message) -> None:
         letters.append(message)
 

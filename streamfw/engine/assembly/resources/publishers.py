@@ -20,6 +20,7 @@ from streamfw.engine.assembly.tables.table_locations import TableLocations
 from streamfw.engine.assembly.tables.table_routes import route_publisher
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.engine.publishing.sync_publisher import SyncPublisher
+from streamfw.util.wildcards import has_wildcard_word
 from streamfw.vocabulary.declaration import Declaration, PublishTarget
 
 from .services import Services
@@ -94,6 +95,14 @@ class PublisherBuilder:
         if publisher.requests and not broker.capabilities.replies:
             self._findings.add_mistake(
                 where, f"requests=True: broker {name!r} ({broker.describe()}) has no replies; use another for it"
+            )
+        # Where a broker has patterns, a subscriber can still match such a name.
+        has_no_patterns = broker.literal_names and broker.pattern_example is None
+        if has_no_patterns and isinstance(publisher.name, str) and has_wildcard_word(publisher.name):
+            self._findings.refuse(
+                where,
+                f"the name {publisher.name!r} is literal and no pattern, so no subscriber would get its messages: "
+                "publish to each queue by its name",
             )
         keeper = self._services.jobs.keeper  # None unless the app has `Jobs`
         if publisher.allow_unroutable and keeper is not None and publisher.name in keeper.sender.names:

@@ -77,14 +77,15 @@ def make_services(
     settings = original_app.settings
     app_name: object = settings.name
     if not isinstance(app_name, str):
-        findings.warn(
+        findings.refuse(
+            "name",
             f"the name of the app is a {type(app_name).__name__}, but a default group needs "
-            f"text{text_remedy(app_name)}. An inbox forgets its message ids if the name changes"
+            f"text{text_remedy(app_name)}. If an inbox has stored marks, keep them with Inbox(scope=<the former value>)",
         )
     # The brokers, then the store, and then the tables and the outbox, which depend on the store.
     brokers = make_brokers(settings, original_app.brokers, findings.errors)
     # Replaces the members of enums in names by their values.
-    declared = list(with_plain_names(declared, brokers, settings.name, findings))
+    declared = list(with_plain_names(declared, brokers))
     in_middleware = components_among(
         original_app.middleware, original_app.publish_middleware, *(declaration.middleware for declaration in declared)
     )

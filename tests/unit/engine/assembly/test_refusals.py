@@ -11,7 +11,7 @@ import pytest
 from fast_depends import Depends
 from pydantic import BaseModel, BeforeValidator, Field, RootModel
 
-from streamfw import App, Batch, Header, Message, Retry, Router, Switch, Template, every, subscriber
+from streamfw import App, Batch, Header, Message, Publisher, Retry, Router, Switch, Template, every, subscriber
 from streamfw.inbox import Inbox
 from streamfw.outbox import Tracked
 from streamfw.testing import TestApp
@@ -272,3 +272,12 @@ def test_a_plain_member_is_refused_as_a_scope():
     member = names((Enum,))
     assert_refused("scope", reader(middleware=[Inbox(scope=member)]))
     assert_refused("scope", reader(middleware=[Inbox()]), name=member)
+
+
+def test_a_publisher_to_a_wildcard_is_refused_where_no_pattern_can_match_it():
+    async def ship(order: int) -> int:
+        return order
+
+    assert_refused("no subscriber would get", publishers=[Publisher("orders.*")])
+    assert_refused("no subscriber would get", subscriber("orders", publishes="paid.#")(ship))
+    assert refusals(publishers=[Publisher("orders.#")], broker=RABBIT) == []

@@ -127,7 +127,7 @@ async def test_transactions_leave_expired_messages_out(tmp_path, options):
 async def test_a_subscriber_of_dead_letters_gets_an_expired_one():
     letters = []
 
-    @subscriber("jobs.dead")
+    @subscriber("jobs.dead", group="archive")
     async def dead(message: Message) -> None:
         letters.append(message.headers["streamfw-error-type"])
 
