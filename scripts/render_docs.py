@@ -79,8 +79,8 @@ export STREAMFW_SUBSCRIBERS__SHIP__WORKERS=8
 
 Subscribers and publishes use the broker called `default` unless they name another. If it has no URL, an app refuses
 to start a subscriber there, or to publish there. Test apps need no URL, and neither do publishes that
-[only write to the outbox](../databases/outbox.md#an-app-that-only-stores-messages). A second broker is one more table, such
-as `[brokers.db]` for a [store](../databases/store.md).
+[only write to the outbox](../databases/outbox.md#an-app-that-only-stores-messages). A second broker is one more table,
+such as `[brokers.db]` for a [store](../databases/store.md).
 
 - In code, a URL may also be one of pydantic, such as a `PostgresDsn`. A URL or a password may be a `SecretStr`.
 - Arguments of `App` override the environment, and the environment overrides the file. The app warns if its code

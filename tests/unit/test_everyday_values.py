@@ -91,7 +91,7 @@ def handler():
 def built(source="orders", url="memory://", app=None, **options):
     """Return what the broker learns of a subscriber."""
     brokers = {"default": url, "db": "memory://db"}
-    app = App(subscriber(source, **options)(handler()), name="default", brokers=brokers, **(app or {}))
+    app = App(subscriber(source, **options)(handler()), brokers=brokers, **{"name": "default", **(app or {})})
     found = app.build().subscribers[0]
     return found.broker, found.subscription.name, found.subscription.group, found.transaction.database
 

@@ -428,9 +428,9 @@ async def poll(number: int) -> None:
     await app.publish_unique("mails", number, "a")
     await app.publish_unique("mails", number, "b", delay=5)
 
-app = App(poll, name="default", brokers={"default": "postgres://localhost/x", "db": "postgres://localhost/x"}, store="db")
-moved = App(poll, name="default", brokers={"default": "kafka://there", "db": "postgres://localhost/x"}, store="db")
-alone = App(poll, name="default", broker="postgres://localhost/x")
+app = App(poll, name="shop", brokers={"default": "postgres://localhost/x", "db": "postgres://localhost/x"}, store="db")
+moved = App(poll, name="shop", brokers={"default": "kafka://there", "db": "postgres://localhost/x"}, store="db")
+alone = App(poll, name="shop", broker="postgres://localhost/x")
 """
 
 
