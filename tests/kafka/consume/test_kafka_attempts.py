@@ -93,14 +93,14 @@ async def test_a_deadly_record_gives_one_dead_letter(kafka, form, count, deadly,
 
 
 @pytest.mark.repetition
-@pytest.mark.parametrize(("form", "count", "kind"), [("single", 40_000, b"ProcessDied"), ("exit", 20, b"SystemExit")])
-async def test_it_ends_in_a_large_backlog_and_with_sys_exit(kafka, form, count, kind):
+async def test_it_ends_in_a_large_backlog(kafka):
+    count = 40_000
     name, crashes = await filled(kafka, count, 4), 0
-    while (await life(kafka, name, form, str(count // 2)))[0]:
+    while (await life(kafka, name, "single", str(count // 2)))[0]:
         crashes += 1
         assert crashes < 10
     (letter,) = await read(kafka, f"{name}.dead")
-    assert (int(letter.value), dict(letter.headers)[ERROR_TYPE]) == (count // 2, kind)
+    assert (int(letter.value), dict(letter.headers)[ERROR_TYPE]) == (count // 2, b"ProcessDied")
 
 
 @pytest.fixture

@@ -404,7 +404,7 @@ async def a_cron_hour_without_a_minute() -> None:
     await start(clean)
 
 
-@reported(CELERY + "issues/2220", "is due every 60 minutes", "@every(minutes=120)")
+@reported(CELERY + "issues/2220", "is not due every 120 minutes", "@every(minutes=120)")
 async def a_cron_step_beyond_its_field() -> None:
     @cron("*/120 * * * *")
     async def clean() -> None: ...

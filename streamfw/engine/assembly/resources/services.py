@@ -80,7 +80,8 @@ def make_services(
         findings.refuse(
             "name",
             f"the name of the app is a {type(app_name).__name__}, but a default group needs "
-            f"text{text_remedy(app_name)}. If an inbox has stored marks, keep them with Inbox(scope=<the former value>)",
+            f"text{text_remedy(app_name)}. If an inbox has stored marks, keep them with "
+            "Inbox(scope=<the former value>)",
         )
     # The brokers, then the store, and then the tables and the outbox, which depend on the store.
     brokers = make_brokers(settings, original_app.brokers, findings.errors)
