@@ -1,9 +1,11 @@
 """Processes that are killed in an app with two brokers. The conformance kit has the promises for one."""
 
 import re
+from functools import partial
 
 import pytest
 
+from streamfw import Batch
 from streamfw.testing.conformance._promises_crashes import MAX_DEATHS, harmless_dead_letters, restart_until
 
 from .cell import MORTAL, cells
@@ -36,6 +38,25 @@ async def test_a_killer_spares_the_other_broker(cell, killer_is):
         await cell.start(static=True, **options)
         await cell.until("both messages have ended", both_ended, tick=0.2)
     assert await dead() == ({killer} if ends else set())
+
+
+@cells("sqlite_lease-none", [name for name in MORTAL if not UNRECORDED.fullmatch(name) and "rowlock" not in name])
+async def test_a_killer_in_a_batch_ends_alone_without_attempts(cell):
+    options = {"batch": Batch(16)}
+    await cell.register(static=True, **options)
+    killer = cell.item("killer", "kill")
+    items = await cell.publish(*cell.items(8), killer, *cell.items(8))
+    assert await restart_until(cell, partial(cell.have_ended, items), 18, **options)
+    assert (await cell.letters()).keys() == {killer}
+
+
+@cells("sqlite_lease-none", ["sqlite_lease-none", "redis-key"])
+async def test_a_killer_is_never_discarded_without_attempts(cell):
+    options = {"dead_letter": None}
+    await cell.register(static=True, **options)
+    items = await cell.publish(cell.item("killer", "kill " * 15 + "pass"))
+    await restart_until(cell, partial(cell.have_ended, items), 16, **options)
+    await cell.until_handled(items)
 
 
 async def until_all_run(cell, member, jobs):

@@ -10,7 +10,6 @@ from streamfw_kafka import KafkaBroker
 url, name, form, *deadly = sys.argv[1:]
 FORMS = {
     "single": {},
-    "exit": {},
     "workers": {"workers": 8},
     "ordered": {"workers": 8, "ordered_by": "partition"},
     "transactional": {"workers": 2, "transactional": True, "publishes": f"{name}.out"},
@@ -24,7 +23,7 @@ async def handle(number: int) -> int:
     os.write(1, b"%d\n" % number)
     await asyncio.sleep(0 if form == "single" else 0.001)
     if str(number) in deadly:
-        (sys.exit if form == "exit" else os._exit)(9)
+        os._exit(9)
     return number
 
 

@@ -282,6 +282,8 @@ async def test_an_interrupt_in_a_handler_ends_the_process_as_one(tmp_path: Path)
 @pytest.mark.slow
 async def test_a_handler_that_exits_leaves_the_process_running(tmp_path: Path) -> None:
     source = """
+    import os, signal
+
     async def stop(order: int) -> None:
         os.kill(os.getpid(), signal.SIGTERM)
 
