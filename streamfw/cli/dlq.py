@@ -27,6 +27,7 @@ from typing import Annotated, Generic, TypeVar
 import msgspec
 import typer
 
+from streamfw.app.suggested_commands import complete_commands, suggest_command
 from streamfw.broker import Broker, Connection, DeadLetters, Subscription
 from streamfw.config.command_urls import with_broker
 from streamfw.contracts.administration import Administration
@@ -82,7 +83,6 @@ from .output import (
     warn,
 )
 from .status import depths_with_brokers, raise_all
-from .suggested_commands import complete_commands, suggest_command
 from .typer_program import Program
 
 T = TypeVar("T")

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from streamfw import discarding
 from streamfw.app import pausing
+from streamfw.app.suggested_commands import complete_commands, suggest_command
 from streamfw.broker import Connection, QueueStatus, Subscription
 from streamfw.config.command_urls import with_broker
 from streamfw.contracts.administration import Administration
@@ -44,7 +45,6 @@ from .brokers import (
 )
 from .output import AppOption, BrokerUrl, CommandError, age, confirm_on, counted, reporting, say, warn
 from .peek import resolve_subscription
-from .suggested_commands import complete_commands, suggest_command
 
 
 @reporting

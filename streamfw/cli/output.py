@@ -26,6 +26,7 @@ from rich import box
 from rich.console import Console
 from rich.text import Text
 
+from streamfw.app.suggested_commands import complete_commands, suggesting_options
 from streamfw.broker import Broker
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.config.command_urls import command_url
@@ -38,7 +39,6 @@ from streamfw.util.quantities import age, counted, number
 
 from .completion import complete_app
 from .fitting_table import FittingTable
-from .suggested_commands import complete_commands, suggesting_options
 
 if TYPE_CHECKING:
     from streamfw.engine.assembly.built_app import BuiltSubscriber

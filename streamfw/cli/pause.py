@@ -19,6 +19,7 @@ from typing import Annotated, NamedTuple, TypeAlias
 import typer
 
 from streamfw.app import pausing
+from streamfw.app.suggested_commands import suggest_command
 from streamfw.app.templates import subscriptions_for
 from streamfw.broker import Broker, Connection, Subscription
 from streamfw.brokerkit.option_errors import near
@@ -40,7 +41,6 @@ from .brokers import (
     url_if_elsewhere,
 )
 from .output import AppOption, BrokerUrl, CommandError, reporting, say
-from .suggested_commands import suggest_command
 
 NameArgument: TypeAlias = Annotated[str, typer.Argument(metavar="NAME", help="The queue or topic.")]
 GroupOption: TypeAlias = Annotated[

@@ -17,6 +17,7 @@ from typing import Annotated, TypeAlias
 import typer
 
 from streamfw import discarding
+from streamfw.app.suggested_commands import complete_commands, suggest_command
 from streamfw.broker import Broker, Connection, Subscription
 from streamfw.config.command_urls import with_broker
 from streamfw.contracts.administration import Administration
@@ -26,7 +27,6 @@ from streamfw.errors import Unsupported
 from .brokers import build_if_app_or_store, not_memory, on_broker, place_of, url_if_elsewhere
 from .output import AppOption, AsJson, BrokerUrl, CommandError, confirm_on, counted, reporting, say, say_json
 from .peek import resolve_subscription
-from .suggested_commands import complete_commands, suggest_command
 
 NameArgument: TypeAlias = Annotated[str, typer.Argument(metavar="NAME", help="The queue or topic.")]
 GroupOption: TypeAlias = Annotated[

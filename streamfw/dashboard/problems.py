@@ -19,6 +19,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple
 
+from streamfw.app.suggested_commands import complete_commands
 from streamfw.config.command_urls import commands_on, with_broker
 from streamfw.observe.depths import keeps_topics
 from streamfw.observe.diagnosis import (
@@ -289,7 +290,8 @@ def _queue_problems(
         if finding is not None:
             is_paused_in_process = finding.word == "paused" and not depth.paused
             page = "subscribers" if is_paused_in_process else "queue"  # where the button to resume it is
-            yield Problem(finding.grave, finding.title, with_broker(finding.reason, broker), page, key, finding.word)
+            reason = complete_commands(with_broker(finding.reason, broker))
+            yield Problem(finding.grave, finding.title, reason, page, key, finding.word)
 
 
 def _with_trend(queue: WatchedQueue, diagnosis: Diagnosis, finding: Finding | None) -> Finding | None:

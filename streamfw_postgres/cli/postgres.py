@@ -14,6 +14,7 @@ from typing import Annotated
 import msgspec
 import typer
 
+from streamfw.app.suggested_commands import suggest_command
 from streamfw.cli.brokers import Place, built_of, require_queue, subscriptions_of
 from streamfw.cli.output import (
     AppOption,
@@ -33,7 +34,6 @@ from streamfw.cli.output import (
 )
 from streamfw.cli.pause import set_paused
 from streamfw.cli.peek import resolve_subscription
-from streamfw.cli.suggested_commands import suggest_command
 from streamfw.cli.typer_program import Program
 from streamfw.errors import BrokerRefused
 from streamfw.util.printable import one_line

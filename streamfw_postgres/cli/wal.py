@@ -13,6 +13,7 @@ from typing import Annotated
 
 import typer
 
+from streamfw.app.suggested_commands import complete_commands, suggest_command
 from streamfw.cli.brokers import places_to_change
 from streamfw.cli.output import (
     AppOption,
@@ -28,7 +29,6 @@ from streamfw.cli.output import (
     say_json,
     table,
 )
-from streamfw.cli.suggested_commands import complete_commands, suggest_command
 from streamfw.config.command_urls import with_broker
 from streamfw.observe.findings import as_sentence
 from streamfw.util.printable import printable

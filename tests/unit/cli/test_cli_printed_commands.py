@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from streamfw import App, subscriber
-from streamfw.cli.suggested_commands import suggesting_options
+from streamfw.app.suggested_commands import suggesting_options
 from streamfw.config import make_broker
 from streamfw.config.command_urls import broker_named_by, command_url, naming_broker_in_errors, with_broker
 from streamfw.errors import BrokerRefused
