@@ -168,7 +168,7 @@ def _with_check_of_names(node: _Node, original: _Node, definitions: Mapping[str,
         return node
     check = partial(_refuse_unread_names, original["cls"].__name__, own_fields, nested_fields)
     ref = node.pop("ref", None)
-    return core_schema.no_info_before_validator_function(check, node, ref=ref)  # type: ignore[arg-type]
+    return core_schema.no_info_before_validator_function(check, node, ref=ref)
 
 
 def _reachable_nodes(start: _Node, definitions: Mapping[str, _Node]) -> Iterator[tuple[_Node, _Node]]:

@@ -139,6 +139,8 @@ def joined_options(outer: Mapping[str, Any], inner: Mapping[str, Any]) -> dict[s
     Inner options override outer ones, but `middleware` and `dependencies` are concatenated.
     """
     joined = {**outer, **inner}
+    if "dead_letter" in inner and inner["dead_letter"] is None and "on_dead_letter" not in inner:
+        joined.pop("on_dead_letter", None)  # It makes no dead letters, so the outer handler for them does not apply.
     # A limit of the outer router is a default for each subscriber. Subscribers with the same `Limit` object could count
     # together, so each gets a copy, unless the limit is meant to be shared.
     if "limit" in outer and "limit" not in inner:

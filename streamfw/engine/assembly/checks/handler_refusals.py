@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import is_dataclass
-from types import NoneType
+from types import FunctionType, NoneType
 from typing import Final, get_origin, is_typeddict
 
 import msgspec
 
 from streamfw.codec import pydantic_bodies
 from streamfw.codec.type_hints import split_markers, union_members
+from streamfw.engine.assembly.calls.signature import return_types
 from streamfw.engine.assembly.compiled import Compiled
 from streamfw.util.functions import is_async, name_of
 from streamfw.vocabulary.declaration import Declaration
@@ -31,11 +32,41 @@ def handler_refusals(declaration: Declaration, compiled: Compiled) -> Iterator[s
     yield from ignored_constraints(declaration.handler, compiled)
     yield from _async_rules(declaration)
     yield from _argument_of_schedule(declaration, compiled)
-    if declaration.publishes is not None and not compiled.returns_value:
+
+
+def middleware_refusals(middleware: Sequence[object]) -> Iterator[str]:
+    """Yield the refusals of the functions among the middleware of an app or a subscriber."""
+    for layer in middleware:
+        if isinstance(layer, FunctionType):
+            yield from unused_outcomes(layer)
+
+
+def unpublished_result_refusals(subscriber: Declaration, declared: Sequence[Declaration]) -> Iterator[str]:
+    """Refuse ``publishes=`` for a handler that, by its annotation, returns nothing.
+
+    As an option of a switch or a router, it only needs one handler that returns something.
+    """
+    for handler in subscriber.per_handler():
+        if handler.publishes is None or _returns_value(handler):
+            continue
+        if _inherits_publishes(handler):
+            others = [case for other in declared for case in other.per_handler() if _inherits_publishes(case)]
+            if any(other.publishes == handler.publishes and _returns_value(other) for other in others):
+                continue
         yield (
-            f"it has publishes={declaration.publishes!r}, but by its annotation it returns nothing to publish: return "
-            "the payload and annotate its type, or remove publishes="
+            f"{handler.handler_name} has publishes={handler.publishes!r}, but by its annotation it returns nothing to "
+            "publish: return the payload and annotate its type, or remove publishes="
         )
+
+
+def _inherits_publishes(handler: Declaration) -> bool:
+    if handler.case is not None:
+        return "publishes" not in handler.case.options
+    return False
+
+
+def _returns_value(handler: Declaration) -> bool:
+    return any(part is not NoneType for part in return_types(handler.handler))
 
 
 def _async_rules(declaration: Declaration) -> Iterator[str]:

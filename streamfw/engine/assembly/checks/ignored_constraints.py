@@ -33,7 +33,7 @@ def _field_defaults(cls: type) -> dict[str, object]:
         return dict(zip(reversed(cls.__struct_fields__), reversed(cls.__struct_defaults__), strict=False))
     if dataclasses.is_dataclass(cls):
         return {field.name: field.default for field in dataclasses.fields(cls)}
-    return {}
+    return getattr(cls, "_field_defaults", {})  # those of a NamedTuple
 
 
 def _is_constraint(default: object) -> bool:

@@ -4,7 +4,7 @@ import dataclasses
 import functools
 from datetime import datetime
 from enum import Enum, StrEnum
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import msgspec
 import pytest
@@ -61,7 +61,7 @@ def test_all_refusals_come_in_one_run():
         Retry(5)
 
     texts = refusals(pay, reader("mail", on_dead_letter=refund, attempts=1), reader("mail.dead"))
-    expected = ["dead_letter=None", "is literal", "`raise`", "constraint", "never awaited", "nothing to publish"]
+    expected = ["dead_letter=None", "nothing to publish", "is literal", "`raise`", "constraint", "never awaited"]
     expected += ["`raise`", "of all groups"]
     assert [words in text for words, text in zip(expected, texts, strict=True)] == [True] * len(expected)
 
@@ -86,6 +86,36 @@ def test_a_case_and_a_decorator_are_checked():
     assert_refused("retrying.<locals>.call is neither raised nor returned", orders)
 
 
+def test_middleware_is_checked():
+    async def retrying(message, call_next):
+        if not await call_next(message):
+            Retry(5)
+
+    assert_refused("write `raise`", reader(middleware=[retrying]))
+    assert_refused("write `raise`", reader(), reader("mail"), middleware=[retrying])
+
+
+def test_publishes_of_a_switch_needs_one_case_with_a_result():
+    async def bill(order: int) -> int: ...
+    async def note(order: int) -> None: ...
+
+    orders = Switch("orders", by=Header("type"), otherwise=Retry, publishes="receipts")
+    orders.case("placed")(note)
+    assert_refused("nothing to publish", orders)
+    orders.case("paid")(bill)
+    assert refusals(orders) == []
+    orders.case("shipped", publishes="receipts")(note)
+    assert_refused("nothing to publish", orders)
+
+
+def test_a_subscriber_of_a_router_may_do_without_dead_letters():
+    async def ship(order: int) -> None: ...
+
+    router = Router(on_dead_letter=ship, attempts=1)
+    router.subscriber("orders", dead_letter=None)(ship)
+    assert refusals(router) == []
+
+
 @dataclasses.dataclass
 class Settings:
     debug: bool = False
@@ -99,11 +129,16 @@ class Payment(msgspec.Struct):
     cents: int = Field(gt=0)
 
 
-def test_a_constraint_in_a_batch_is_refused():
-    @subscriber("payments", batch=Batch(5))
-    def pay(payments: list[Payment]) -> None: ...
+class Pair(NamedTuple):
+    cents: int = Field(gt=0)
 
-    assert_refused("field 'cents' of Payment", pay)
+
+@pytest.mark.parametrize("body", [Payment, Pair])
+def test_a_constraint_in_a_batch_is_refused(body):
+    @subscriber("payments", batch=Batch(5))
+    def pay(payments: list[body]) -> None: ...
+
+    assert_refused(f"field 'cents' of {body.__name__}", pay)
 
 
 @pytest.mark.parametrize(
@@ -207,6 +242,8 @@ def test_the_configuration_or_a_router_may_state_that_group(monkeypatch):
 
 def test_a_queue_that_the_app_has_named_for_its_own_letters_needs_no_group():
     assert refusals(reader(dead_letter="shop.orders.dead"), reader("shop.orders.dead")) == []
+    of_two_groups = [reader(group=group, dead_letter="failures") for group in ("billing", "mail")]
+    assert_refused("of all groups", *of_two_groups, reader("failures"))
 
 
 def test_an_app_acknowledges_what_it_tracks_and_reads():

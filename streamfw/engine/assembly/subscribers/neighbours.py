@@ -28,8 +28,11 @@ def foreign_letter_refusals(
     """
     if declaration.group is not None or is_broadcast(declaration.name):
         return
-    for other in declared:
-        if other.broker == declaration.broker and _reads_letters_of(declaration, other):
+    neighbours = [other for other in declared if other.broker == declaration.broker]
+    # The groups that send their dead letters to its name, whatever that name is.
+    senders = {selection.group_of(other) for other in neighbours if other.listed_at == declaration.name}
+    for other in neighbours:
+        if _reads_letters_of(declaration, other) or (len(senders) > 1 and other.listed_at == declaration.name):
             yield (
                 f"it gets the dead letters of all groups that read {other.name!r}, not only those of {other.where}, "
                 "and most brokers then remove them from `dlq list`. To collect all of them on purpose, write "
