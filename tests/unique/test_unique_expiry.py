@@ -62,7 +62,12 @@ class Shop:
 
         self.work = work
         self.app = App(
-            work, request, committed, brokers={"default": url, "inputs": MemoryBroker()}, components=components
+            work,
+            request,
+            committed,
+            name="default",
+            brokers={"default": url, "inputs": MemoryBroker()},
+            components=components,
         )
 
     async def _publish(self, options):
@@ -97,7 +102,7 @@ kinds = pytest.mark.parametrize("options", [{}, {"if_waiting": "reject"}, {"wind
 @ways
 @kinds
 async def test_an_expired_message_keeps_no_new_one_out(url, in_transaction, options):
-    shop = Shop(url, name="default")
+    shop = Shop(url)
     async with shop.app.running():
         await shop.publish_old(expires=1e-6, **options)
         assert await shop.publish_new(in_transaction, expires=HOUR, **options) == "new"
@@ -108,7 +113,7 @@ async def test_an_expired_message_keeps_no_new_one_out(url, in_transaction, opti
 @ways
 @kinds
 async def test_a_publish_that_gives_way_revives_no_body_beyond_max_age(url, in_transaction, options):
-    shop = Shop(url, name="default", max_age=HOUR / 2)
+    shop = Shop(url, max_age=HOUR / 2)
     async with shop.app.running():
         await shop.publish_old(headers=an_hour_old(), **options)
         assert await shop.publish_new(in_transaction, **options) == "kept"
@@ -117,7 +122,7 @@ async def test_a_publish_that_gives_way_revives_no_body_beyond_max_age(url, in_t
 
 async def test_the_job_of_an_expired_message_expires_and_the_new_one_runs(url):
     jobs = Jobs("q")
-    shop = Shop(url, [jobs], name="default")
+    shop = Shop(url, [jobs])
     async with shop.app.running():
         old = await shop.publish_old(expires=1e-6)
         new = await shop.app.publish_unique("q", "new", "key")

@@ -222,28 +222,24 @@ class PublishPath:
                 "one could be taken for duplicates. Leave it out, or call publish() for each payload with its own id"
             )
 
-        results: list[str | PublishError] = []
-        checked: dict[int, Outgoing] = {}  # by the index of their payload
+        errors: dict[int, PublishError] = {}  # by the index of their payload
+        checked: dict[int, Outgoing] = {}
         for index, message in enumerate(messages):
             message.allow_unroutable |= allow_unroutable
             try:
                 checked[index] = self.preparer.make_ready(message, unit)
             except Rejected as error:
                 self.transmitter.count_unsent(1)
-                results.append(error)
-            else:
-                results.append(message.message_id)
+                errors[index] = error
         if checked:
             self.note_publish(name, using, unit)
-            errors = await self._send_many(name, list(checked.values()), options.get("message_id"))
-            for index, refusal in zip(checked, errors, strict=True):
-                if refusal is not None:
-                    results[index] = refusal
+            refusals = await self._send_many(name, list(checked.values()), options.get("message_id"))
+            errors |= {index: refusal for index, refusal in zip(checked, refusals, strict=True) if refusal is not None}
 
-        message_ids = [result for result in results if not isinstance(result, PublishError)]
-        if len(message_ids) < len(results):
-            raise error_of_many([result for result in results if isinstance(result, PublishError)], results)
-        return message_ids
+        if errors:
+            results = [errors.get(index, message.message_id) for index, message in enumerate(messages)]
+            raise error_of_many(list(errors.values()), results)
+        return [message.message_id for message in messages]
 
     def _encode_many(
         self,
