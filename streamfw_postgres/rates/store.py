@@ -25,6 +25,7 @@ from streamfw.contracts.limits import (
     RateStore,
     StoredPermits,
 )
+from streamfw.errors import BrokerRefused
 from streamfw_postgres.access import DatabaseAccess
 from streamfw_postgres.schema.identifiers import with_schema
 from streamfw_postgres.schema.migrations import MigrationSeries, current_version
@@ -36,6 +37,10 @@ from streamfw_postgres.wal.change import LogSource
 
 RATES: Final = MigrationSeries.read("rates")  # the table with the handlers that each process has started, or may start
 RESERVE_SQL: Final = "select granted, pause from {schema}.reserve_rates($1, $2, $3::text::jsonb)"
+# Returns the current role if it lacks one of these rights on the table $1, and otherwise null.
+_ROLE_WITHOUT_RIGHTS_SQL: Final = """
+select case when not bool_and(has_table_privilege(to_regclass($1), privilege)) then quote_ident(current_user) end
+from unnest(array['select', 'insert', 'update', 'delete']) privilege"""
 
 
 class PostgresRates:
@@ -77,8 +82,13 @@ class PostgresRateStore(RateStore, PermitStore):
         self._schema = access.settings.schema
 
     async def rates(self) -> Rates:
-        """See `RateStore.rates`."""
+        """See `RateStore.rates`. Raises `BrokerRefused` if the role lacks a right that a reservation needs."""
         await self._access.require_tables(RATES)
+        table = with_schema("{schema}.rate", self._schema)
+        if role := await self._access.admin_connection.value(_ROLE_WITHOUT_RIGHTS_SQL, table):
+            raise BrokerRefused(
+                f"Postgres: a right is missing: run `grant select, insert, update, delete on {table} to {role}`"
+            )
         connection = SharedConnection("reserving rates", self._access.renewal_pool)
         connection.register_lease(term_of(PERMIT_LEASE_SECONDS))
         return PostgresRates(connection, self._schema)

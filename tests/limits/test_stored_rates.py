@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from uuid import uuid4
 
 import pytest
 
@@ -161,6 +162,27 @@ async def test_without_its_table(database):
     with pytest.raises(BrokerRefused, match=r"(?s)postgres migrate.*each_process=True"):
         async with App(work, broker=broker, name="default").running():
             pass
+
+
+@pytest.mark.postgres
+async def test_without_a_right_on_its_table(database):
+    seen, sql, role = [], await database.connect(), f"limited_{uuid4().hex}"
+    await migrate(PostgresBroker(database.dsn))
+    await sql.execute(f"""
+        create role {role} login password '{database.password}';
+        grant usage on schema streamfw to {role};
+        grant select, insert, update, delete on all tables in schema streamfw to {role};
+        revoke update on streamfw.rate from {role}""")
+    url = database.dsn.replace(f"//{database.user}", f"//{role}", 1)
+    work = counting(seen, Limit(5, per=3600))
+    with pytest.raises(BrokerRefused, match="each_process=True") as refusal:
+        async with App(work, broker=url, name="shop").running():
+            pass
+    await sql.execute(str(refusal.value).split("`")[1])
+    await sql.close()
+    async with App(work, broker=url, name="shop").running() as app:
+        await app.publish("q", 0)
+        await eventually(lambda: seen)
 
 
 async def test_another_broker_may_store_the_rate():
