@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Annotated, Protocol, runtime_checkable
 
 import typer
@@ -104,6 +105,7 @@ def _describe_transaction(plan: TransactionPlan) -> str:
 def check(
     app: AppName = None,
     broker: BrokerUrl = None,
+    config: Annotated[Path | None, typer.Option(metavar="FILE", help="The configuration file.")] = None,
     all_: Annotated[bool, typer.Option("--all", help="Show every guarantee, also the usual ones.")] = False,
     connect: Annotated[
         bool, typer.Option("--connect", help="Also read the servers, and show why a start would fail.")
@@ -116,7 +118,7 @@ def check(
     With --connect, also list what a start would refuse, such as a missing migration or topic. It changes nothing.
     """
     app = app_name_or_default(app)
-    loaded_app = load_app(app)
+    loaded_app = load_app(app, config)
     as_configured = _build_or_errors(loaded_app)
     built = as_configured
     if broker is not None:

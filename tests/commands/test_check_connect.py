@@ -59,6 +59,14 @@ def test_only_the_start_needs_a_url(check, tmp_path):
     assert check(App(reader("orders"), name="shop"), "--connect", "--broker", f"sqlite:///{tmp_path}/a.db") == (0, "")
 
 
+def test_a_configuration_file_names_the_servers(check, tmp_path, monkeypatch):
+    monkeypatch.setenv("STREAMFW_CONFIG", "")  # the command sets it
+    (tmp_path / "production.toml").write_text('brokers.default.url = "sqlite:///missing/shop.db"')
+    code, errors = check(App(reader("orders"), name="shop"), "--connect", "--config", "production.toml")
+    assert code == 1
+    assert "missing/shop.db" in errors
+
+
 def test_the_refusals_of_the_build_and_the_start_come_in_one_run(check, tmp_path):
     for name in ("a", "b"):
         sql(tmp_path / f"{name}.db", MAIL)

@@ -32,6 +32,14 @@ _CELLS = (
     "redis-none nats-none"
 )
 _PLAIN_CELLS = "sqlite_lease-none postgres_lease-none kafka_plain-none rabbit_quorum-none redis-none nats-none"
+_PASSIVE_CELLS = "postgres_wal-none mysql_lease-none kafka_retry-none rabbit_quorum-none nats-none"
+_PASSIVE_OPTIONS = {
+    "postgres": "auto_migrate=false",
+    "mysql": "auto_migrate=false&ssl_mode=disabled",
+    "kafka": "create_topics=false",
+    "rabbit": "declare=passive",
+    "nats": "declare=passive",
+}
 _POSTGRES_STATE = """
 select oid::regclass::text from pg_class where relnamespace::regnamespace::text !~ '^(pg_|information_schema)'
 union all select pubname from pg_publication
@@ -126,7 +134,7 @@ class Shop:
                 return Topic(name, partitions=[7])
             case "rabbit":
                 queue = f"{name}.shop_{name}" if self.source == name else self.source.name
-                return RabbitQueue(queue, type="classic", durable=True, arguments={"x-max-length": 5})
+                return RabbitQueue(queue, type="classic", max_length=5)
             case "redis":
                 return Channel(name)
             case "nats":
@@ -150,7 +158,7 @@ async def refusal_of_start(app):
     with pytest.raises(BrokerError) as refusal:
         async with app.running():
             pass
-    return str(refusal.value)
+    return str(refusal.value).replace(" --app MODULE:APP", "")
 
 
 @cells(_CELLS, among=_CELLS.split())
@@ -164,6 +172,19 @@ async def test_the_check_changes_nothing_and_agrees_with_the_start(shop):
     code, errors = await shop.check(shop.app(shop.unfit_source()))
     assert code == 1
     assert await refusal_of_start(shop.app(shop.unfit_source())) in errors
+
+
+@cells(_PASSIVE_CELLS, among=_PASSIVE_CELLS.split())
+async def test_what_is_missing_is_refused_if_the_start_may_not_create_it(shop):
+    def app():
+        url = f"{shop.site.url}{'&' if '?' in shop.site.url else '?'}{_PASSIVE_OPTIONS[shop.form.server]}"
+        return shop.app(shop.source, brokers={"default": url})
+
+    code, errors = await shop.check(app())
+    assert code == 1
+    assert await refusal_of_start(app()) in errors
+    await shop.app(shop.source).create_groups()
+    assert await shop.check(app()) == (0, "")
 
 
 @cells(_PLAIN_CELLS, among=_PLAIN_CELLS.split())
