@@ -65,24 +65,21 @@ def compose(call: Next, middleware: Sequence[Middleware]) -> Next:
     The layers are closures, because a `partial` with a keyword costs twice as much.
     """
     for layer in reversed(middleware):
-        call = _wrap(_guarded(layer), call)
+        if is_builtin_layer(layer):
+            call = _wrap(layer, call)
+        else:
+            call = with_standing_answer(with_await_check(layer), call, layer)
     return call
 
 
 def compose_publish(send: NextPublish, middleware: Sequence[PublishMiddleware]) -> NextPublish:
     """Return `send` inside publish middleware, the first one outermost."""
     for layer in reversed(middleware):
-        if not is_builtin_layer(layer):
-            layer = with_standing_publish_error(with_await_check(layer), layer)
-        send = _wrap(layer, send)
+        if is_builtin_layer(layer):
+            send = _wrap(layer, send)
+        else:
+            send = with_standing_publish_error(with_await_check(layer), send, layer)
     return send
-
-
-def _guarded(layer: Middleware) -> Middleware:
-    """Return middleware of a handler so that it loses no failure and no result."""
-    if is_builtin_layer(layer):
-        return layer
-    return with_standing_answer(with_await_check(layer), layer)
 
 
 def _wrap(layer: Middleware, inner: Next) -> Next:
@@ -95,8 +92,14 @@ def _wrap(layer: Middleware, inner: Next) -> Next:
 def compose_batch(call: Next, middleware: Sequence[Middleware]) -> Next:
     """Like `compose`, for a batch handler. Its middleware may remove messages from the batch."""
     for layer in reversed(middleware):
-        call = _wrap_batch(_guarded(layer), call)
+        call = _wrap_batch(layer if is_builtin_layer(layer) else _with_standing_answers(layer), call)
     return call
+
+
+def _with_standing_answers(layer: Middleware) -> Middleware:
+    """Return the user's batch middleware so that it loses no failure. Each batch has its own ``call_next``."""
+    checked = with_await_check(layer)
+    return lambda batch, call_next: with_standing_answer(checked, call_next, layer)(batch)
 
 
 def _wrap_batch(layer: Middleware, inner: Next) -> Next:

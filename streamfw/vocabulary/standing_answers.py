@@ -115,20 +115,20 @@ class _Calls(msgspec.Struct):
 _Resolve: TypeAlias = Callable[[Any, _Calls, object], object]  # takes the message, its calls and the layer's result
 
 
-def with_standing_answer(layer: _Layer, original: Callable[..., object]) -> _Layer:
-    """Return `layer`, middleware of a handler, with the rules of this module. Errors name the function `original`."""
-    return _wrap(layer, _resolve_for_handler, original)
+def with_standing_answer(layer: _Layer, inner: _Call, original: Callable[..., object]) -> _Call:
+    """Return `inner` inside `layer`, which is middleware of a handler. Errors name the user's function `original`."""
+    return _wrap(layer, inner, _resolve_for_handler, original)
 
 
-def with_standing_publish_error(layer: _Layer, original: Callable[..., object]) -> _Layer:
-    """Return publish middleware that raises the error of its publish, unless `layer` returns `Ack`."""
-    return _wrap(layer, _resolve_for_publish, original)
+def with_standing_publish_error(layer: _Layer, inner: _Call, original: Callable[..., object]) -> _Call:
+    """Return `inner` inside publish middleware. The error of a publish is raised, unless `layer` returns `Ack`."""
+    return _wrap(layer, inner, _resolve_for_publish, original)
 
 
-def _wrap(layer: _Layer, resolve: _Resolve, original: Callable[..., object]) -> _Layer:
-    """Return a layer whose result `resolve` makes, unless `layer` returns the answer of its only call."""
+def _wrap(layer: _Layer, inner: _Call, resolve: _Resolve, original: Callable[..., object]) -> _Call:
+    """Return `inner` inside `layer`. `resolve` makes the result, unless `layer` returns the answer of its only call."""
 
-    async def call(message: object, inner: _Call) -> object:
+    async def call(message: object) -> object:
         calls = _Calls(inner)
         try:
             result = await layer(message, calls.call_next)

@@ -364,6 +364,7 @@ class KafkaTransaction(UnitOfWork):
             self._source.membership.fail(error)  # joining the group again shows who owns the partition
             raise
         self.connection.forget_sends()  # a task may have sent a record during the last abort
+        self.connection.watch = self.watch
         self._is_open = True
         return self
 

@@ -16,6 +16,8 @@ from typing import Any, NamedTuple, NoReturn
 from aiokafka import AIOKafkaProducer
 from aiokafka.errors import IllegalOperation
 
+from streamfw.contracts.store.watch import StatementWatch
+
 CURRENT_CALLS: ContextVar[tuple[str, ...]] = ContextVar("streamfw_kafka_calls", default=())
 """The names of the calls of ``call_next`` in which the current code runs, the outermost first. A task inherits them."""
 
@@ -32,12 +34,14 @@ class UndoingProducer(AIOKafkaProducer):  # type: ignore[misc, unused-ignore]  #
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
+        self.watch = StatementWatch()  # that of the current transaction, which counts each send as a use
         self._sends: list[_RecordedSend] = []
         self._undone_calls: set[str] = set()
         self._send_lock = asyncio.Lock()  # keeps sends out while `undo` replaces the transaction
 
     async def send(self, *arguments: Any, **options: Any) -> asyncio.Future[object]:
         """Send a record and remember it. Raises `IllegalOperation` in a task of a call that was undone."""
+        self.watch.uses += 1
         send = partial(super().send, *arguments, **options)
         async with self._send_lock:
             if not self._undone_calls.isdisjoint(CURRENT_CALLS.get()):
@@ -48,6 +52,7 @@ class UndoingProducer(AIOKafkaProducer):  # type: ignore[misc, unused-ignore]  #
 
     async def send_batch(self, *arguments: Any, **options: Any) -> Any:
         """Send a batch. It cannot be repeated, so a later `undo` fails unless it also removes this batch."""
+        self.watch.uses += 1
         async with self._send_lock:
             self._sends.append(_RecordedSend(CURRENT_CALLS.get(), _refuse_batch))
             return await super().send_batch(*arguments, **options)

@@ -20,7 +20,7 @@ from sqlalchemy.orm import (
     sessionmaker,
 )
 
-from streamfw import App, Drop, Message
+from streamfw import Ack, App, Drop, Message
 from streamfw.brokerkit.store.callers import maybe_await
 from streamfw.unit_of_work import after_commit
 from tests.helpers import PATIENCE, eventually
@@ -248,11 +248,12 @@ async def test_the_objects_of_another_engine_stay(site, blocking_maker, binds, c
 
 
 @on("sqlite")
-async def test_middleware_can_commit_what_a_failed_handler_has_added(site, blocking_maker):
+async def test_middleware_cannot_commit_what_a_failed_handler_has_added(site, blocking_maker):
     async def records_failures(message, call_next):
         with suppress(ConnectionError):
             await call_next(message)
         await asyncio.to_thread(session.commit)
+        return Ack()
 
     def handler(n: int):
         session.add(Charge(amount=0))
@@ -260,7 +261,7 @@ async def test_middleware_can_commit_what_a_failed_handler_has_added(site, block
 
     with blocking_maker() as session:
         await sales(site, blocking_maker, handler, middleware=[records_failures])
-    assert charges(site) == [0]
+    assert charges(site) == []
 
 
 @on("sqlite")

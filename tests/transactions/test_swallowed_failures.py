@@ -14,7 +14,8 @@ from streamfw.testing import TestApp
 
 from .sites import KINDS
 
-pytestmark = pytest.mark.parametrize("site", ["sqlite", "postgres"], indirect=True)
+everywhere = pytest.mark.parametrize("site", ["sqlite", "postgres", "mysql"], indirect=True)
+locally = pytest.mark.parametrize("site", ["sqlite", "postgres"], indirect=True)
 
 
 async def forgets(message, call_next):
@@ -60,13 +61,14 @@ class Transfers:
         return None
 
     async def run(self, site, kind, middleware, **options):
-        """Return the app after it has handled the orders 1 to 5."""
+        """Handle the orders 1 to 5, and check that only the successful ones have left effects."""
         async with site.subscriber(kind, self.work, attempts=1, middleware=middleware, **options) as (handler, parts):
             self.app = App(handler, name="bank", broker=site.with_options(), components=parts)
             await site.handled(self.app, [1, 2, 3, 4, 5])
         assert (site.sales(), site.waiting("sold"), sorted(self.steps)) == ([10, 11, 50, 51], [1, 5], [1, 5])
 
 
+@everywhere
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(
     ("middleware", "dead"), [([forgets, swallows], [2, 3, 4]), ([returns_ack], []), ([forgets, raises_ack], [])]
@@ -78,12 +80,14 @@ async def test_half_a_transfer_is_rolled_back(site, kind, middleware, dead):
     assert sorted(transfers.calls) == [1, 2, 3, 4, 5]
 
 
+@everywhere
 @pytest.mark.parametrize(("layer", "dead"), [(swallows, [2, 3, 4]), (returns_ack, [])])
 async def test_in_a_shared_commit_with_an_inbox(site, layer, dead):
     await Transfers().run(site, "raw", [Inbox(), layer], commit=SharedCommit(5, 600))
     assert site.waiting("orders.dead") == dead
 
 
+@everywhere
 @pytest.mark.parametrize("kind", KINDS)
 async def test_what_middleware_publishes_in_place_of_the_work_commits(site, kind):
     transfers = Transfers()
@@ -111,6 +115,7 @@ async def acknowledges_parts(batch, call_next):
     return Ack()
 
 
+@locally
 @pytest.mark.parametrize("failing", [1, 3])
 @pytest.mark.parametrize(
     ("middleware", "options"),
@@ -132,6 +137,7 @@ async def test_the_other_messages_of_a_batch_commit_once(site, middleware, optio
     assert (site.sales(), site.waiting("orders.dead")) == (sorted({1, 2, 3} - {failing}), [])
 
 
+@locally
 @pytest.mark.parametrize(("result", "dead"), [(None, [1]), (Ack(), [])])
 async def test_a_call_that_middleware_cancels_is_rolled_back(site, result, dead):
     timeouts = []
@@ -153,6 +159,7 @@ async def test_a_call_that_middleware_cancels_is_rolled_back(site, result, dead)
     assert (site.sales(), site.waiting("orders.dead")) == ([], dead)
 
 
+@locally
 @pytest.mark.parametrize(("result", "dead"), [(None, [2]), (Ack(), [])])
 async def test_a_component_that_fills_parameters_commits_no_failed_call(site, result, dead):
     class Supplier(Component):
@@ -174,19 +181,21 @@ async def test_a_component_that_fills_parameters_commits_no_failed_call(site, re
     assert (site.sales(), site.waiting("orders.dead")) == ([1], dead)
 
 
-async def test_a_test_app_keeps_what_middleware_publishes_in_place_of_the_work(site):
+@pytest.mark.parametrize("live", [False, True])
+@pytest.mark.parametrize("site", ["sqlite"], indirect=True)
+async def test_what_middleware_publishes_in_place_of_the_work_passes_the_outbox(site, live):
     async def parks(message, call_next):
         await swallows(message, call_next)
         await app.publish("parked", 1)
         return Ack()
 
-    @subscriber("orders", transactional=True, middleware=[parks])
+    @subscriber("orders", transactional="db", middleware=[parks])
     async def sell(number: int):
         await app.publish("sold", number)
         raise KeyError
 
-    app = App(sell, name="bank", broker=site.with_options())
-    async with TestApp(app, transaction=nullcontext) as test:
+    app = App(sell, name="bank", brokers={"default": "memory://", "db": site.with_options()}, outbox="db")
+    async with TestApp(app, live=True) if live else TestApp(app, transaction=nullcontext) as test:
         await test.publish("orders", 1)
         await test.settle()
         assert (len(test.published("sold")), len(test.published("parked"))) == (0, 1)

@@ -9,7 +9,7 @@ import sqlalchemy
 from aiokafka import AIOKafkaProducer
 from aiokafka.errors import KafkaError
 
-from streamfw import Batch, Message, PartialFailure, subscriber
+from streamfw import Ack, Batch, Message, PartialFailure, subscriber
 from streamfw.errors import BrokerRefused, Rejected
 from streamfw.orm.current import current_connection
 from streamfw.unit_of_work import after_commit, current_unit
@@ -74,6 +74,23 @@ async def test_only_the_failed_call_is_undone(shop):
 
     assert await shop.committed(handle, again, noting, count=2) == sorted([1, 2, 3, 4, 5] * 2)
     assert steps == [0, 1]
+
+
+@pytest.mark.parametrize("parks", [False, True])
+async def test_an_acknowledged_failure_commits_only_what_middleware_publishes_after_it(shop, parks):
+    async def acknowledges(message, call_next):
+        with suppress(LookupError):
+            return await call_next(message)
+        if parks:
+            await shop.publish(9)
+        return Ack()
+
+    async def handle(number: int) -> None:
+        await shop.publish(number)
+        if number == 0:
+            raise LookupError
+
+    assert await shop.committed(handle, acknowledges, count=2) == ([1, 9] if parks else [1])
 
 
 async def test_a_task_of_the_failed_call_publishes_nothing_later(shop):

@@ -84,8 +84,13 @@ def _as_layer(component: Component, claimed: tuple[object, ...]) -> Middleware |
     """
     if is_builtin_layer(component.fill):
         return None
-    fill = with_standing_answer(lambda message, handler: component.fill(message, claimed, handler), component.fill)
     guard = SavepointGuard(None)
+
+    def call_fill(message: object, handler: Next) -> Awaitable[object]:
+        return component.fill(message, claimed, handler)
+
+    def fill(message: object, handler: Next) -> Awaitable[object]:
+        return with_standing_answer(call_fill, handler, component.fill)(message)
 
     def layer(message: Any, handler: Next) -> Awaitable[object]:
         if current_unit() is None:
