@@ -121,10 +121,10 @@ class Router:
         """Return all declarations of this router and the included ones, with prefixes and options."""
         prefix = prefix + self.prefix
         defaults = joined_options(options or {}, self._options)
-        collected = [
-            declare(handler, prefixed(source, prefix), joined_options(defaults, own_options))
-            for handler, source, own_options in self._marked
-        ]
+        collected = []
+        for handler, source, own_options in self._marked:
+            declaration = declare(handler, prefixed(source, prefix), joined_options(defaults, own_options))
+            collected.append(msgspec.structs.replace(declaration, inherits_publishes="publishes" not in own_options))
         for router in self._included:
             collected.extend(router.declarations(prefix, defaults))
         return collected

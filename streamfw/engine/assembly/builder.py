@@ -57,11 +57,11 @@ class AppBuilder:
         declared = list(mark_templates(declared, findings))
         selection = SubscriberSelection(self._app.settings, declared, findings)
         services = make_services(self._app, declared, selection, findings)
-        for refusal in self._app.unexpanded_values:
-            table, _, rest = refusal.path.partition(".")
+        for unexpanded in self._app.unexpanded_values:
+            table, _, rest = unexpanded.path.partition(".")
             # The error of a broker that cannot be created names the placeholder already.
             if table != "brokers" or rest.partition(".")[0] in services.brokers:
-                findings.refusals.append(refusal)
+                findings.refusals.append(unexpanded)
         publisher_builder = PublisherBuilder(services, findings)
         subscriber_builder = SubscriberBuilder(
             services, selection, HandlerCompiler(services, publisher_builder, findings), findings

@@ -62,7 +62,7 @@ def unpublished_result_refusals(subscriber: Declaration, declared: Sequence[Decl
 def _inherits_publishes(handler: Declaration) -> bool:
     if handler.case is not None:
         return "publishes" not in handler.case.options
-    return False
+    return handler.inherits_publishes
 
 
 def _returns_value(handler: Declaration) -> bool:

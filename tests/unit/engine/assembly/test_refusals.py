@@ -108,6 +108,17 @@ def test_publishes_of_a_switch_needs_one_case_with_a_result():
     assert_refused("nothing to publish", orders)
 
 
+def test_publishes_of_a_router_needs_one_subscriber_with_a_result():
+    async def bill(order: int) -> int: ...
+    async def note(order: int) -> None: ...
+
+    router = Router(publishes="receipts")
+    router.subscriber("placed")(note)
+    assert_refused("nothing to publish", router)
+    router.subscriber("paid")(bill)
+    assert refusals(router) == []
+
+
 def test_a_subscriber_of_a_router_may_do_without_dead_letters():
     async def ship(order: int) -> None: ...
 
