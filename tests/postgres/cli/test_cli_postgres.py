@@ -120,7 +120,7 @@ def test_a_missing_schema_says_what_to_do(run: Run, command: list[str]) -> None:
     code, out, error = run(*command)
     assert (code, out) == (1, "")
     assert "schema 'streamfw' does not exist" in error
-    assert "run `streamfw postgres migrate`" in error
+    assert "run `streamfw postgres migrate --broker " in error
 
 
 @pytest.mark.parametrize("command", [["publish", "orders", "{}"], ["postgres", "migrate"], ["postgres", "status"]])

@@ -113,7 +113,7 @@ async def test_a_gap_outlasts_restarts_until_it_is_accepted(server, sql, command
     else:
         await command(app(), "postgres", "wal")
     assert " has a gap. Slot" in await command(app(), "status")
-    assert f"--accept {slot}`" in await command(app(), "postgres", "slots")
+    assert f"--accept {slot} --broker " in await command(app(), "postgres", "slots")
     assert f"slots with a gap: {slot}" in await command(app(), "postgres", "slots", "--accept", "other", code=1)
     async with app().running() as first, app().running() as second:
         await eventually(lambda: shows_gap(first) and shows_gap(second), 60)
