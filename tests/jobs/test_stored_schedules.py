@@ -81,19 +81,19 @@ async def test_a_schedule_that_another_replica_is_creating(database):
 async def test_five_missed_days_in_local_time(broker, clock):
     seen = []
     report = daily(seen, "0 0 * * *", tz="Europe/Berlin", missed="all")
-    async with App(report, broker=broker).running():
+    async with App(report, broker=broker, name="default").running():
         pass
     clock[0] += 5 * DAY
-    async with App(report, broker=broker).running():
+    async with App(report, broker=broker, name="default").running():
         await eventually(lambda: seen == [f"2026-06-0{day}T00:00:00+02:00" for day in range(2, 7)])
 
 
 @pytest.mark.postgres
 async def test_a_changed_expression_counts_from_now(broker, clock, caplog):
     seen = []
-    async with App(daily(seen, "0 3 * * *"), broker=broker).running():
+    async with App(daily(seen, "0 3 * * *"), broker=broker, name="default").running():
         clock[0] += 7200
-    async with App(daily(seen, "0 13 * * *", missed="all"), broker=broker).running():
+    async with App(daily(seen, "0 13 * * *", missed="all"), broker=broker, name="default").running():
         clock[0] += DAY
         await eventually(lambda: seen)
     assert seen == ["2026-06-02T13:00:00+00:00"]
@@ -129,7 +129,7 @@ async def test_firings_are_skipped_while_one_runs(broker, clock):
         seen.append(at.day)
         await go.wait()
 
-    async with App(slow, broker=broker).running() as app:
+    async with App(slow, broker=broker, name="default").running() as app:
         for _ in range(3):
             clock[0] += DAY
             await fired(app, clock[0])

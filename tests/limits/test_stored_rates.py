@@ -2,7 +2,6 @@
 
 import asyncio
 from collections import Counter
-from uuid import uuid4
 
 import pytest
 
@@ -79,10 +78,10 @@ async def test_unused_reservations_are_given_back(broker):
 async def test_keys_take_their_rates_to_another_replica(on_postgres):
     seen, keys = [], [f"key-{n}" for n in range(20)]
     work = counting(seen, Limit(1, per=3600, by="key"), workers=4)
-    async with App(work, broker=on_postgres).running() as first:
+    async with App(work, broker=on_postgres, name="default").running() as first:
         await asyncio.gather(*(first.publish("q", 0, key=key) for key in keys * 2))
         await eventually(lambda: len(seen) == 20)
-        async with App(work, broker=on_postgres).running() as second:
+        async with App(work, broker=on_postgres, name="default").running() as second:
             await first.pause(work)
             await refused(second)
             await first.publish("q", 0, key="new")
@@ -139,7 +138,9 @@ async def test_many_begins_share_a_round_trip(on_postgres, by, monkeypatch):
     monkeypatch.setattr(PostgresRates, "reserve", lambda *args: calls.append(1) or reserve(*args))
     monkeypatch.setattr("streamfw.features.limits.reservations._MIN_VALID_SECONDS", 60)
     monkeypatch.setattr("streamfw.features.limits.limiter._RESERVE_AHEAD_SECONDS", 60)
-    async with App(counting(seen, Limit(10_000, per=60, by=by), prefetch=500), broker=on_postgres).running() as app:
+    async with App(
+        counting(seen, Limit(10_000, per=60, by=by), prefetch=500), broker=on_postgres, name="default"
+    ).running() as app:
         await asyncio.gather(*(app.publish("q", n, key=str(n)) for n in range(500)))
         await eventually(lambda: len(seen) == 500)
     assert len(calls) < 25
@@ -151,7 +152,7 @@ async def test_without_its_table(database):
     await migrate(broker)
     work = counting(seen, Limit(5, per=3600))
     await sql.execute("alter table streamfw.rate rename to away")
-    async with App(work, broker=broker).running() as app:
+    async with App(work, broker=broker, name="default").running() as app:
         await app.publish("q", 0)
         await eventually(lambda: "storing its rate failed" in pumps_of(app)[0].health().detail)
         assert not seen
@@ -166,20 +167,14 @@ async def test_without_its_table(database):
 
 @pytest.mark.postgres
 async def test_without_a_right_on_its_table(database):
-    seen, sql, role = [], await database.connect(), f"limited_{uuid4().hex}"
-    await migrate(PostgresBroker(database.dsn))
-    await sql.execute(f"""
-        create role {role} login password '{database.password}';
-        grant usage on schema streamfw to {role};
-        grant select, insert, update, delete on all tables in schema streamfw to {role};
-        revoke update on streamfw.rate from {role}""")
-    url = database.dsn.replace(f"//{database.user}", f"//{role}", 1)
+    seen, url = [], database.dsn
+    await migrate(PostgresBroker(url))
+    await database.administer(f"revoke update on streamfw.rate from {database.user}")
     work = counting(seen, Limit(5, per=3600))
     with pytest.raises(BrokerRefused, match="each_process=True") as refusal:
         async with App(work, broker=url, name="shop").running():
             pass
-    await sql.execute(str(refusal.value).split("`")[1])
-    await sql.close()
+    await database.administer(str(refusal.value).split("`")[1])
     async with App(work, broker=url, name="shop").running() as app:
         await app.publish("q", 0)
         await eventually(lambda: seen)

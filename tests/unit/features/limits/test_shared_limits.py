@@ -54,7 +54,7 @@ async def test_a_schedule_and_a_subscriber_in_two_processes(tmp_path: Path) -> N
         async def refresh(what: str) -> None:
             await seen.work(what)
 
-        return App(refresh, broker=f"sqlite:///{tmp_path}/queue.db")
+        return App(refresh, broker=f"sqlite:///{tmp_path}/queue.db", name="default")
 
     async with AsyncExitStack() as stack:
         apps = [await stack.enter_async_context(process().running()) for _ in range(2)]
