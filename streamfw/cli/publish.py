@@ -28,6 +28,7 @@ from rich.progress import Progress
 
 from streamfw.app.templates import subscriptions_for
 from streamfw.broker import Broker
+from streamfw.config.command_urls import naming_broker_in_errors
 from streamfw.config.reading import read
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.contracts.store.jobs import JobStore
@@ -115,7 +116,8 @@ def publish(
             if lines:
                 if sets_json_type:
                     message.headers = with_json_type(message.headers)
-                asyncio.run(_publish_lines(target, delay_outbox, message, file, from_line, max_body))
+                with naming_broker_in_errors(target):
+                    asyncio.run(_publish_lines(target, delay_outbox, message, file, from_line, max_body))
                 return
             message.body = _read_body(file, max_body)
         if body.lower().endswith((".jsonl", ".ndjson")):
@@ -124,7 +126,8 @@ def publish(
         _warn_of_broken_json(message.body)
     if sets_json_type and _is_json(message.body):
         message.headers = with_json_type(message.headers)
-    asyncio.run(_publish_copies(target, delay_outbox, message, count))
+    with naming_broker_in_errors(target):
+        asyncio.run(_publish_copies(target, delay_outbox, message, count))
 
 
 def _add_time_headers(message: Outgoing, expires: float | None) -> None:
