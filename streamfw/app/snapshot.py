@@ -35,6 +35,7 @@ from streamfw.observe.metrics import _GAUGES
 from streamfw.observe.promises import standing_of
 from streamfw.observe.snapshot import AppSnapshot, BrokerSnapshot, ComponentSnapshot, RunningHandler, SubscriberSnapshot
 from streamfw.util.addresses import same_broker
+from streamfw.util.program import with_program_name
 
 from .run import AppRun
 
@@ -228,8 +229,8 @@ def _subscriber_snapshot(subscriber: BuiltSubscriber, built: Built, run: AppRun 
     diagnosis = _diagnose(pump)
     health = owner_health(pump.source, pump.source.health)  # also covers the source's background tasks
     # The source knows no `Broker`, so it cannot name one in the commands that it suggests.
-    health = replace(health, detail=with_broker(health.detail, broker))
-    diagnosis = replace(diagnosis, reason=with_broker(diagnosis.reason, broker))
+    health = replace(health, detail=with_program_name(with_broker(health.detail, broker)))
+    diagnosis = replace(diagnosis, reason=with_program_name(with_broker(diagnosis.reason, broker)))
     if subscriber.paused_everywhere and diagnosis.ok:  # its last handlers run
         diagnosis = _group_paused_diagnosis(subscriber, built)
     counters = PumpCounters.sum((subscriber.earlier, pump.counters))  # `earlier`: its pumps before a pause

@@ -23,6 +23,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import shlex
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
@@ -38,7 +39,6 @@ from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.errors import BrokerUnavailable
 from streamfw.outcome import RELEASE
-from streamfw.util.program import program_name
 from streamfw_postgres.queue import OutboxQueue
 from streamfw_postgres.schema.fair import FIRST_TURN
 from streamfw_postgres.sessions.pool import HandlerPool
@@ -369,7 +369,8 @@ class QueueSource(TableSource[PostgresDelivery]):
             reason = "standing by: other processes have all keys of this subscription, or its whole limit"
             return Health(True, reason, "standby")
         if self._timing.is_paused:
-            return Health(True, f"paused in the database, until `{program_name()} resume`", "paused")
+            words = shlex.join(["resume", self.subscription.name, "--group", self.subscription.group])
+            return Health(True, f"paused in the database, until `streamfw {words}`", "paused")
         return Health(True)
 
     @property
