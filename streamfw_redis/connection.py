@@ -33,7 +33,6 @@ from .admin import claimed_entries as claimed
 from .admin import queues, retries
 from .admin.dead_letters import RedisDeadLetters
 from .admin.discard_watch import watch_discards
-from .admin.name_kinds import check_name_kind
 from .admin.outside_streams import OutsideStreams
 from .admin.removal import GroupRemoval
 from .admin.server_checks import data_warnings, require_usable
@@ -44,6 +43,7 @@ from .consume.source import StreamSource
 from .consume.standby import StandbySources
 from .consume.watcher import StreamWatcher
 from .layout import UNTRIMMED_PREFIX, name_mistake, script_keys, to_bytes
+from .name_kinds import check_name_kind
 from .publish.publisher import StreamPublisher
 from .settings import Settings
 

@@ -16,9 +16,9 @@ from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.contracts.optional import Contract
 from streamfw.contracts.preflight import Preflight, connect_read_only
 from streamfw.contracts.store.journals import JournalStore
+from streamfw.contracts.store_backed import StoreBackedSource
 from streamfw.engine.assembly.built_app import Built, BuiltSubscriber, subscriptions_at
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, NotRunning, StreamError
-from streamfw.features.shared.options import Shared
 
 from .table_search import locate_tables
 
@@ -108,7 +108,7 @@ class StartPreview:
             yield from (feature for store, feature in component._stored_features() if store == broker)
         for subscriber in self._built.fixed():
             source = subscriber.subscription.source
-            if isinstance(source, Shared) and (source.store or subscriber.broker) == broker:
+            if isinstance(source, StoreBackedSource) and (source.store or subscriber.broker) == broker:
                 yield JournalStore
 
     @asynccontextmanager

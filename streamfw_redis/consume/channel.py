@@ -22,9 +22,9 @@ from streamfw.brokerkit.signal import Signal
 from streamfw.errors import BrokerClosed, BrokerUnavailable, SettleError, Unsupported
 from streamfw.message import new_message_id
 from streamfw.outcome import Ack, Drop
-from streamfw_redis.admin.name_kinds import stream_refusal
 from streamfw_redis.client import RedisClient, Script
 from streamfw_redis.layout import EntryContent, parse_channel_message, parse_entry, to_bytes
+from streamfw_redis.name_kinds import stream_refusal
 from streamfw_redis.wire import Socket, pack_command
 
 _MAX_BUFFERED: Final = 1000  # messages that are read before they are fetched; later ones wait in the server's buffer

@@ -24,11 +24,11 @@ from streamfw.brokerkit.leases.rows import LeasedDelivery, OpenRows, RowId, Vers
 from streamfw.brokerkit.leases.table import BACK, DEAD, DONE, RETRY, FailureType, RowUpdate, dead_letter_headers_of
 from streamfw.brokerkit.leases.term import term_of
 from streamfw.errors import BrokerError, BrokerRefused
-from streamfw_redis.admin.name_kinds import channel_refusal
 from streamfw_redis.argument_limit import MAX_ARGUMENTS, split_into_parts
 from streamfw_redis.client import Argument, RedisClient, Script
 from streamfw_redis.errors import Cut
 from streamfw_redis.layout import ERROR_FIELD, UNTRIMMED_PREFIX, fields_of, group_keys, script_keys, to_bytes, to_text
+from streamfw_redis.name_kinds import channel_refusal
 from streamfw_redis.settings import Settings
 
 from . import scripts
