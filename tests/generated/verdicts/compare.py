@@ -70,8 +70,10 @@ def _has_failed(ending: list[str]) -> bool:
 
 def _report(title: str, program: Program, where: str, old: list[str], new: list[str]) -> str:
     lines = [f"{title}, on {where}: {program}"]
-    lines += [f"  only the release: {effect}" for effect in (Counter(old) - Counter(new)).elements()]
-    lines += [f"  only today: {effect}" for effect in (Counter(new) - Counter(old)).elements()]
+    for side, extra in ("the release", Counter(old) - Counter(new)), ("today", Counter(new) - Counter(old)):
+        for effect, count in extra.items():
+            times = f" ({count} times)" if count > 1 else ""
+            lines.append(f"  only {side}: {effect}{times}")
     if old == new:
         lines.append(f"  both: {old[0]}")
     return "\n".join(lines)
