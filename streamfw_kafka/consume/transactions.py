@@ -330,6 +330,7 @@ class KafkaTransaction(UnitOfWork):
     publishes = True  # the handler's publishes are a part of this transaction
     _is_of_database = False
     connection: UndoingProducer
+    watch: StatementWatch
 
     def __init__(
         self, source: GroupSource, transactions: TransactionalProducers, deliveries: Sequence[KafkaDelivery]
