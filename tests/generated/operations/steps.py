@@ -12,7 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 from streamfw.app.pausing import pause_groups, resume_groups
 from streamfw.contracts.administration import Pausing
 from streamfw.discarding import discard, purge
-from streamfw.errors import BrokerRefused, Rejected, Unsupported
+from streamfw.errors import BrokerRefused, Duplicate, Rejected, Unsupported
 from streamfw.message import CORRELATION_ID
 from tests.helpers import PATIENCE, eventually
 
@@ -305,6 +305,9 @@ class History(RuleBasedStateMachine):
         if self.world.jobs is None or entry is None or entry.act == "expire":
             return
         found = await self.world.jobs.cancel(entry.id)
+        if found:
+            with pytest.raises(Duplicate):
+                await self.world.client.publish(self.world.name, entry.act, message_id=entry.id)
         if entry.requeued and not entry.attempt and not found:
             return  # its record learns of the requeue when it begins
         assert found == (entry.state in OPEN)
