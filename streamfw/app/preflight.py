@@ -12,6 +12,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Final
 
 from streamfw.broker import Connection
+from streamfw.config.command_urls import naming_broker_in_errors
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.contracts.optional import Contract
 from streamfw.contracts.preflight import Preflight, connect_read_only
@@ -97,9 +98,12 @@ class StartPreview:
     async def _check_limits(self, subscriber: BuiltSubscriber) -> None:
         """Check the databases that keep a subscriber's limits. The limiter gets them from the app, by `connection`."""
         if (limiter := subscriber.make_plan(subscriber.source).limiter) is not None:
-            with suppress(NotRunning):
-                async with self._recording_refusal(subscriber.broker, "a limit"):
+            # A limit's database may be another broker than the subscriber's, so no broker is blamed here.
+            try:
+                with suppress(NotRunning):
                     await limiter.check_stores()
+            except BrokerError as error:
+                self.refusals.append(error)
 
     def _features_at(self, broker: str) -> Iterator[type[Contract | Connection]]:
         """Yield the features whose tables the start requires at a broker."""
@@ -115,8 +119,9 @@ class StartPreview:
     async def _recording_refusal(self, broker: str, where: str) -> AsyncIterator[None]:
         """Record a `BrokerError` of the body as a refusal. After an outage, leave the broker's other checks out."""
         try:
-            async with asyncio.timeout(STEP_TIMEOUT_SECONDS):
-                yield
+            with naming_broker_in_errors(self._built.brokers[broker]):
+                async with asyncio.timeout(STEP_TIMEOUT_SECONDS):
+                    yield
         except TimeoutError:
             server = self._built.brokers[broker].describe()
             self.refusals.append(BrokerUnavailable(f"{where}: no answer from {server} in {STEP_TIMEOUT_SECONDS:g} s"))
