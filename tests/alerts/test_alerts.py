@@ -170,7 +170,7 @@ async def test_todays_and_saved_rules_on_the_whole_output_of_an_app(rules, tmp_p
     @subscriber("parcels")
     async def ship(order: int) -> None: ...
 
-    app = App(ship)
+    app = App(ship, broker="memory://")
     async with app.running():
         well = app.snapshot()
     (one,) = well.subscribers
@@ -201,7 +201,7 @@ def test_a_server_with_two_names_has_one_alert(tmp_path):
     ports = {"default": 1, "db": 1, "other": 2}
     for name in ports:
         subscriber(f"to_{name}", broker=name)(ship)
-    app = App(ship, brokers={name: f"redis://127.0.0.1:{port}" for name, port in ports.items()})
+    app = App(ship, name="default", brokers={name: f"redis://127.0.0.1:{port}" for name, port in ports.items()})
     app.build()
     built = app.snapshot()
     away = [replace(one, diagnosis=Diagnosis("away", "no answer", False)) for one in built.subscribers]

@@ -1,4 +1,4 @@
-"""The pages of each supported release that are now refused on purpose. The changelog has a row for each refusal."""
+"""The deliberate breaks of each supported release: refused pages and removed members. The changelog has each."""
 
 from typing import NamedTuple
 
@@ -29,4 +29,9 @@ UPGRADE_STEPS = {
         ],
         "docs/jobs/unique-messages.md": [Step(NO_URL, "App()", 'App(broker="memory://")')],
     },
+}
+
+REMOVED_MEMBERS = {
+    # Hooks for committing a failed call, which no longer commits. No page names them, and an override does no harm.
+    "372bb896": ["streamfw.contracts.store.sql:Loan.flush_call", "streamfw.contracts.store.sql:Loan.keep_call"],
 }
