@@ -29,8 +29,9 @@ WAVE: Final = 40  # seconds from one peak of the traffic to the next
 async def live(broker: str, shared: bool, console: Console) -> None:
     """Run until it is cancelled. Raises `DemoFailed` when a worker ends."""
     description = App(brokers={"default": broker}).build().brokers["default"].describe()
-    own_token = os.environ.get("STREAMFW_HTTP_TOKEN")
-    os.environ["STREAMFW_HTTP_TOKEN"] = token = own_token or secrets.token_urlsafe(12)
+    # The demo's workers and its dashboard share a token of their own, which may be printed.
+    token = secrets.token_urlsafe(24)
+    os.environ["STREAMFW_HTTP_TOKEN"] = token
     ports = free_ports(2)
     async with running_on(broker, description, shared, ports) as running:
         from .service import app  # reads the environment
@@ -40,8 +41,8 @@ async def live(broker: str, shared: bool, console: Console) -> None:
         with listening() as listener:
             config = uvicorn.Config(dashboard, log_config=None, ws="none", timeout_graceful_shutdown=1)
             server = uvicorn.Server(config)
-            console.print(f"The dashboard is at http://127.0.0.1:{listener.getsockname()[1]}/ until Ctrl-C.")
-            console.print(f"To requeue, purge and pause, sign in with {'your token' if own_token else token}")
+            link = f"http://127.0.0.1:{listener.getsockname()[1]}/login?token={token}"
+            console.print(f"The dashboard is at {link} until Ctrl-C.", soft_wrap=True)
             serving = asyncio.create_task(server.serve([listener]))
             try:
                 await traffic(running, serving)

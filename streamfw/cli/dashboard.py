@@ -7,6 +7,7 @@ ASGI app, and opens its port.
 from __future__ import annotations
 
 import logging
+import secrets
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
@@ -18,7 +19,6 @@ from streamfw.broker import Broker
 from streamfw.config.reading import read, unexpanded_values
 from streamfw.config.settings import Settings
 from streamfw.errors import ConfigError
-from streamfw.observe.http.hosts import is_loopback
 from streamfw.observe.http.server import listen_on, parse_address
 from streamfw.observe.logs import configure_logging
 
@@ -31,9 +31,7 @@ from .output import AppOption, BrokerUrl, CommandError, reporting, say, warn, wa
 def dashboard(
     broker: BrokerUrl = None,
     app: AppOption = None,
-    listen: Annotated[
-        str, typer.Option(metavar="[HOST:]PORT", help="Where it answers. Any host but this machine needs the token.")
-    ] = "127.0.0.1:8090",
+    listen: Annotated[str, typer.Option(metavar="[HOST:]PORT", help="Where it answers.")] = "127.0.0.1:8090",
     process: Annotated[
         list[str] | None,
         typer.Option(
@@ -42,9 +40,6 @@ def dashboard(
             "(default: the setting http).",
         ),
     ] = None,
-    remote: Annotated[
-        bool, typer.Option("--remote", help="Answer a proxy and any host name. Then every page needs the token.")
-    ] = False,
     late: Annotated[float, typer.Option(metavar="SECONDS", help="Point out queues whose messages wait longer.")] = 60.0,
     path: Annotated[
         str, typer.Option("--path", metavar="PATH", help="The path below which a proxy serves it, as in /queues.")
@@ -52,7 +47,8 @@ def dashboard(
 ) -> None:
     """Show queues, subscribers and dead letters in a browser.
 
-    Requeueing, purging, pausing and cancelling need the token, which is the setting http_token (STREAMFW_HTTP_TOKEN).
+    Every page needs the token, which is the setting http_token (STREAMFW_HTTP_TOKEN). Without that setting, the
+    command makes a token, and prints a link that signs in.
     """
     try:
         import uvicorn
@@ -64,7 +60,9 @@ def dashboard(
     app_or_broker = _app_or_broker(broker, app)
     # Without an app, `read` takes the settings from streamfw.toml and the environment. It also returns their errors.
     settings = app_or_broker.settings if isinstance(app_or_broker, App) else read()[0]
-    token = _usable_token(settings, app_or_broker._definition.config if isinstance(app_or_broker, App) else None)
+    config_file = app_or_broker._definition.config if isinstance(app_or_broker, App) else None
+    configured_token = _usable_token(settings, config_file)
+    token = configured_token or secrets.token_urlsafe(24)
     # The HTTP addresses of running processes to query.
     processes = process or ([settings.http] if settings.http else [])
     brokers = list(app_or_broker.build().brokers.values()) if isinstance(app_or_broker, App) else [app_or_broker]
@@ -74,11 +72,9 @@ def dashboard(
         not_memory(brokers[0], "nothing waits on")
     try:
         host, port = parse_address(listen)
-        remote = remote or not is_loopback(host)
         asgi_app = Dashboard(
             app_or_broker,
             token=token,
-            remote=remote,
             processes=processes,
             late=late,
             record=True,
@@ -91,9 +87,13 @@ def dashboard(
     configure_logging(settings.log == "json", settings.log_level.upper())
     with socket, suppress(KeyboardInterrupt):
         # An IPv6 address needs brackets.
-        say(f"The dashboard is at http://{f'[{host}]' if ':' in host else host}:{socket.getsockname()[1]}/")
-        if not token:
-            say("It is read-only. To requeue, purge and pause, set STREAMFW_HTTP_TOKEN.")
+        url_host = f"[{host}]" if ":" in host else host
+        url = f"http://{url_host}:{socket.getsockname()[1]}{path.rstrip('/')}/"
+        if configured_token:
+            say(f"The dashboard is at {url}")
+            say("Sign in with the setting http_token.")
+        else:
+            say(f"The dashboard is at {url}login?token={token}")
         config = uvicorn.Config(
             asgi_app, log_config=None, log_level=logging.WARNING, ws="none", loop="asyncio", timeout_graceful_shutdown=5
         )
@@ -104,7 +104,7 @@ def _usable_token(settings: Settings, config: str | Path | None) -> str | None:
     """Return the setting `http_token`, or None if the file has ``${NAME}`` there, which anyone could guess."""
     for error in unexpanded_values(settings, config):
         if error.path == "http_token":
-            warn(f"{error}. The dashboard has no token until then")
+            warn(f"{error}. Until then, the dashboard makes its own token")
             return None
     warn_of_placeholders(settings.http_token, "http_token")
     return settings.http_token

@@ -1,13 +1,12 @@
 """Decides which requests may read the dashboard, and which may change something.
 
 Theory of operation
-    A *local* dashboard answers only a client on this machine that names a loopback host and came through no proxy. The
-    name matters, because a foreign page can point its own name at 127.0.0.1 (DNS rebinding). A *remote* one answers any
-    client that has the token. A change always needs the token.
+    Every page and every change needs the token. The client's address proves nothing, because a proxy on this machine
+    looks like a local browser.
 
     A browser exchanges the token for a cookie with a signed expiry, so the token itself is stored nowhere. A form must
-    come from the same origin, and carry a CSRF token, the "form key", which is derived from the cookie. Sessions that
-    have signed out are remembered until they expire. A restart forgets them, so it ends all sessions.
+    carry a CSRF token, the "form key", which is derived from the cookie. Sessions that have signed out are remembered
+    until they expire. A restart forgets them, so it ends all sessions.
 """
 
 from __future__ import annotations
@@ -17,14 +16,12 @@ import re
 import secrets
 import time
 from typing import Final
-from urllib.parse import urlsplit
 
 from starlette.requests import Request
 
 from streamfw.errors import ConfigError
-from streamfw.observe.http.hosts import host_of, is_loopback
 
-__all__ = ["SECURITY_HEADERS", "SESSION_SECONDS", "Access", "is_loopback"]
+__all__ = ["SECURITY_HEADERS", "SESSION_SECONDS", "Access"]
 
 SESSION_SECONDS: Final = 12 * 3600  # how long a sign-in lasts
 SECURITY_HEADERS: Final = {
@@ -38,7 +35,6 @@ SECURITY_HEADERS: Final = {
     "cross-origin-resource-policy": "same-origin",
     "cache-control": "no-store",
 }
-_PROXY_HEADERS: Final = ("forwarded", "x-forwarded-for", "x-forwarded-host", "x-real-ip", "via")
 
 
 def _equal_in_constant_time(given: str, expected: str) -> bool:
@@ -46,35 +42,24 @@ def _equal_in_constant_time(given: str, expected: str) -> bool:
 
 
 class Access:
-    """The rules of one dashboard. Raises `ConfigError` for a `remote` one without a token."""
+    """The rules of one dashboard. Raises `ConfigError` without a token."""
 
-    def __init__(self, token: str | None, remote: bool) -> None:
-        if remote and not token:
-            raise ConfigError("http_token", "a dashboard for other machines needs a token: set STREAMFW_HTTP_TOKEN")
-        self._token = token or ""
-        self.remote = remote
-        self.has_token = bool(token)
+    def __init__(self, token: str | None) -> None:
+        if not token:
+            raise ConfigError(
+                "http_token",
+                "the dashboard shows the bodies of messages, so it needs a token: "
+                "set STREAMFW_HTTP_TOKEN to a long random text, or pass Dashboard(.., token=..)",
+            )
+        self._token = token
         # The expiry of a session that begins now. A session that expires earlier began before this start, and is
         # refused.
         self._first_expiry = int(time.time()) + SESSION_SECONDS
         self._signed_out: dict[str, int] = {}  # session -> its expiry
 
-    def admits(self, request: Request) -> bool:
-        """Return whether the request may get any response."""
-        if self.remote:
-            return True
-        host = host_of(request.headers.get("host", ""))
-        is_local_client = request.client is not None and is_loopback(request.client.host)
-        # Detect a proxy on this machine. With its defaults, nginx adds no header and names the loopback host, but it
-        # speaks HTTP/1.0.
-        is_direct = request.scope.get("http_version") != "1.0" and not any(
-            name in request.headers for name in _PROXY_HEADERS
-        )
-        return is_loopback(host) and is_local_client and is_direct
-
     def is_token(self, candidate: str) -> bool:
         """Return whether this is the token."""
-        return self.has_token and _equal_in_constant_time(candidate, self._token)
+        return _equal_in_constant_time(candidate, self._token)
 
     def cookie_name(self, request: Request) -> str:
         """Return the name of the session cookie.
@@ -106,11 +91,7 @@ class Access:
     def _session(self, request: Request) -> tuple[str, int] | None:
         """Return the valid session of a request, and its expiry."""
         session, _, signature = self._cookie(request).rpartition(".")
-        if (
-            not self.has_token
-            or not _equal_in_constant_time(signature, self._sign("session", session))
-            or session in self._signed_out
-        ):
+        if not _equal_in_constant_time(signature, self._sign("session", session)) or session in self._signed_out:
             return None
         expiry = int(session.partition(".")[0])  # the signature has proved that this is a number
         return (session, expiry) if expiry >= self._first_expiry and expiry > time.time() else None
@@ -127,14 +108,13 @@ class Access:
 
     @staticmethod
     def is_foreign(request: Request) -> bool:
-        """Return whether a page of another origin has sent the request."""
-        if (site := request.headers.get("sec-fetch-site")) is not None:
-            return site not in ("same-origin", "none")  # "none": the user has typed the address
-        hosts = (request.headers.get("host"), request.headers.get("x-forwarded-host"))  # a page can set neither
-        try:  # over plain HTTP, browsers send no Sec-Fetch-Site, but they do send Origin
-            return "origin" in request.headers and urlsplit(request.headers["origin"]).netloc not in hosts
-        except ValueError:
-            return True
+        """Return whether the browser says that a page of another origin has sent the request.
+
+        Over plain HTTP, it says so only to localhost, and the form key alone protects a change. ``Origin`` cannot be
+        compared with ``Host``, which a proxy may have replaced.
+        """
+        # "none": the user has typed the address.
+        return request.headers.get("sec-fetch-site", "none") not in ("same-origin", "none")
 
     def _has_bearer(self, request: Request) -> bool:
         scheme, _, credentials = request.headers.get("authorization", "").partition(" ")

@@ -18,7 +18,7 @@ from starlette.applications import Starlette
 from starlette.datastructures import MutableHeaders, QueryParams
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
-from starlette.responses import PlainTextResponse, RedirectResponse, Response
+from starlette.responses import RedirectResponse, Response
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import Message, Receive, Scope, Send
@@ -33,9 +33,10 @@ from .job_selection import change_selected
 from .pages import PAGES
 from .process_watcher import Endpoint, HttpEndpoint, ThisProcess
 from .rendering import templates
+from .repeated_forms import RepeatedForms
 from .schedules import fire
 from .service import service_of
-from .site import Site
+from .site import PUBLIC_PATH, Site
 
 _CHANGES: Final[Mapping[str, ChangeHandler]] = {
     **CHANGES,
@@ -45,12 +46,8 @@ _CHANGES: Final[Mapping[str, ChangeHandler]] = {
 }
 _MAX_FORM_BYTES: Final = 2 * 1024**2
 # Where a login may lead: one of our pages, and no other site.
-_NEXT_PAGE: Final = re.compile(r"[a-z]*(\?[\w%=&+.~-]*)?", re.ASCII)
+_NEXT_PAGE: Final = re.compile(r"[a-z_-]*(\?[\w%=&+.~-]*)?", re.ASCII)
 _VALID_PATH: Final = re.compile(r"(/[\w~-][\w.~-]*)*/?", re.ASCII)
-_LOCAL_ONLY_TEXT: Final = (
-    "This dashboard answers only on its own machine, under the name localhost or 127.0.0.1, and not through a proxy.\n"
-    "For other addresses, set a token and use --remote, or Dashboard(.., remote=True).\n"
-)
 
 
 class Dashboard:
@@ -58,9 +55,7 @@ class Dashboard:
 
         web.mount("/streamfw", Dashboard(app))
 
-    - `token`: needed for each change. The default is the app's setting ``http_token``. Without one, nothing can be
-      changed.
-    - `remote`: answer other machines and proxies too. Then every page needs the token.
+    - `token`: needed for every page and every change. The default is the app's setting ``http_token``.
     - `processes`: the addresses of ``streamfw run --http``, for rates and durations. An app that runs in this process
       is read directly.
     - `late`: seconds that a message may wait until its queue is pointed out.
@@ -68,8 +63,9 @@ class Dashboard:
     - `record`: also read while no page is open, so that the charts have no gaps. It begins with the server, or with
       the first request if the dashboard is mounted. Otherwise it connects to the brokers only while a page is open.
     - `path`: the path below which a proxy serves it, such as ``/queues``, whether the proxy removes it or not.
+      A mounted dashboard needs none.
 
-    Raises `ConfigError`.
+    Raises `ConfigError`, also if there is no token.
     """
 
     def __init__(
@@ -77,7 +73,6 @@ class Dashboard:
         target: App | Broker,
         *,
         token: str | None = None,
-        remote: bool = False,
         processes: Sequence[str] = (),
         late: float = 60.0,
         interval: float = 2.0,
@@ -98,7 +93,8 @@ class Dashboard:
         self._target = target
         self._late = late
         self._interval = interval
-        self._access = Access(token or app_token, remote)
+        self._access = Access(token or app_token)
+        self._forms = RepeatedForms()
         addresses = [processes] if isinstance(processes, str) else processes
         self._endpoints: list[Endpoint] = [HttpEndpoint(address, app_token or token) for address in addresses]
         if isinstance(target, App):
@@ -112,7 +108,9 @@ class Dashboard:
             Mount("/static", StaticFiles(packages=[("streamfw.dashboard", "static")])),
         ]
         self._starlette = Starlette(
-            routes=routes, exception_handlers={HTTPException: self._error_page}, lifespan=self._lifespan
+            routes=routes,
+            exception_handlers={HTTPException: self._error_page, Exception: self._error_page},
+            lifespan=self._lifespan,
         )
         self._starlette.router.redirect_slashes = False
 
@@ -128,22 +126,16 @@ class Dashboard:
         return site
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Serve a request: apply `path`, refuse clients that are not admitted, and add the security headers."""
+        """Serve a request, and add the security headers."""
 
         async def with_headers(message: Message) -> None:
             if message["type"] == "http.response.start":
                 MutableHeaders(scope=message).update(SECURITY_HEADERS)
             await send(message)
 
-        # A proxy may or may not have removed `path`. Rewrite the request as if the dashboard were mounted there.
-        if scope["type"] == "http" and self._path:
-            has_prefix = f"{scope['path']}/".startswith(f"{self._path}/")
-            inner_path = scope["path"].removeprefix(self._path) if has_prefix else scope["path"]
-            scope = {**scope, "path": self._path + (inner_path or "/"), "root_path": self._path}
-        is_refused = scope["type"] == "http" and not self._access.admits(Request(scope))
-        await (PlainTextResponse(_LOCAL_ONLY_TEXT, 403) if is_refused else self._starlette)(
-            scope, receive, with_headers
-        )
+        if scope["type"] == "http":
+            scope = _scope_below_root(scope, self._path)
+        await self._starlette(scope, receive, with_headers)
 
     async def close(self) -> None:
         """Stop reading and disconnect now. Otherwise that happens when no page is open, or with the event loop."""
@@ -158,11 +150,8 @@ class Dashboard:
         yield
         await self.close()
 
-    def _may_read(self, request: Request) -> bool:
-        return not self._access.remote or self._access.signed_in(request)
-
     async def _serve_page(self, request: Request) -> Response:
-        if not self._may_read(request):
+        if not self._access.signed_in(request):
             return self._site.bare_page(request, "login", 401, wrong=False, next=None)
         # Another site may open the page, but not embed or fetch it.
         if self._access.is_foreign(request) and request.headers.get("sec-fetch-dest", "document") != "document":
@@ -172,18 +161,19 @@ class Dashboard:
 
     async def _serve_change(self, request: Request) -> Response:
         form = await self._read_form(request)
-        if not self._access.has_token:
-            raise HTTPException(
-                403, "This dashboard is read-only. To allow changes, start it with STREAMFW_HTTP_TOKEN."
-            )
+        self._require_form_key(request, form)
+        route = _route_name(request)
+        return await self._forms.run_once(route, form, partial(_CHANGES[route], self._site, request, form))
+
+    def _require_form_key(self, request: Request, form: QueryParams) -> None:
         if not self._access.may_change(request, form.get("form_key", "")):
             raise HTTPException(403, "A change needs the token. Sign in, and open the form again.")
-        return await _CHANGES[_route_name(request)](self._site, request, form)
 
     async def _login(self, request: Request) -> Response:
+        """Show the form, or sign in with the token of that form or of the link that the command prints."""
         values = await self._read_form(request) if request.method == "POST" else request.query_params
         next_page = values.get("next", "") if _NEXT_PAGE.fullmatch(values.get("next", "")) else ""
-        if request.method != "POST":
+        if request.method != "POST" and "token" not in values:
             return self._site.bare_page(request, "login", wrong=False, next=next_page)
         if not self._access.is_token(values.get("token", "")):
             return self._site.bare_page(request, "login", 401, wrong=True, next=next_page)
@@ -192,7 +182,9 @@ class Dashboard:
         return response
 
     async def _logout(self, request: Request) -> Response:
-        await self._read_form(request)  # only for its check of the origin
+        form = await self._read_form(request)
+        if self._access.signed_in(request):
+            self._require_form_key(request, form)
         self._access.sign_out(request)
         response = self._site.redirect(request, "")
         self._set_cookie(request, response, "", 0)
@@ -201,7 +193,8 @@ class Dashboard:
     def _set_cookie(self, request: Request, response: Response, value: str, seconds: int) -> None:
         name = self._access.cookie_name(request)
         root = self._site.root_of(request)
-        secure = "https" in (request.scope["scheme"], request.headers.get("x-forwarded-proto"))
+        origin_scheme = request.headers.get("origin", "").partition(":")[0]
+        secure = "https" in (request.scope["scheme"], request.headers.get("x-forwarded-proto"), origin_scheme)
         # "." means that the public path is unknown. Without a path, the browser uses the directory of the form's URL.
         path = None if root == "." else f"{root}/"
         response.set_cookie(name, value, seconds, path=path, secure=secure, httponly=True, samesite="lax")
@@ -218,10 +211,40 @@ class Dashboard:
         return QueryParams(bytes(body))
 
     async def _error_page(self, request: Request, error: Exception) -> Response:
-        assert isinstance(error, HTTPException)
-        if not self._may_read(request):
-            return self._site.bare_page(request, "error", error.status_code, error=error)
-        return self._site.page(request, "error", error.status_code, error=error)
+        """Render an error, with a link to the page from which the operator came."""
+        back = _previous_page(request)
+        if not isinstance(error, HTTPException):  # Starlette raises it again, so that the server logs it
+            failure = HTTPException(500, "The dashboard has failed. Its log has the error.")
+            return self._site.bare_page(request, "error", 500, error=failure, back=back)
+        if not self._access.signed_in(request):
+            return self._site.bare_page(request, "error", error.status_code, error=error, back=back)
+        return self._site.page(request, "error", error.status_code, error=error, back=back)
+
+
+def _scope_below_root(scope: Scope, path_option: str) -> Scope:
+    """Return the request with a ``root_path`` that its path begins with, whatever a proxy has removed."""
+    # A mount puts its own path after the outer application's root path, which the request's path may lack.
+    root: str = scope.get("root_path", "").rstrip("/")
+    mount = root.removeprefix(scope.get("app_root_path", root).rstrip("/"))
+    path: str = scope["path"]
+    for prefix in (root, mount, path_option):
+        if prefix and f"{path}/".startswith(f"{prefix}/"):
+            path = path.removeprefix(prefix)
+            break
+    # With a mount, `path` may or may not include the mount's own path. Relative links are right in both cases.
+    public_path = "" if mount else path_option
+    return {**scope, "path": root + (path or "/"), "root_path": root, PUBLIC_PATH: public_path}
+
+
+def _previous_page(request: Request) -> str:
+    """Return the relative URL of our page that has led to this request, or an empty string."""
+    address, _, query = request.headers.get("referer", "").partition("?")
+    name = address.rpartition("/")[2]
+    is_this_page = name == _route_name(request) and query == request.scope["query_string"].decode("latin-1")
+    page = f"{name}?{query}" if query else name
+    if name not in PAGES or is_this_page or not _NEXT_PAGE.fullmatch(page):
+        return ""
+    return page
 
 
 def _route_name(request: Request) -> str:

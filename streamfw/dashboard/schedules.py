@@ -126,7 +126,7 @@ async def fire(site: Site, request: Request, form: QueryParams) -> Response:
         raise HTTPException(
             409, f"{scheduled.name} was not run: it has overlap='skip', and an earlier run is unfinished."
         )
-    logger.info("dashboard: schedule %r on %s was fired", scheduled.name, broker.url)
+    logger.info("dashboard: schedule %r on %s was run by hand", scheduled.name, broker.url)
     broker.hurry()  # read the broker's queues again at once
     if firing_recorder is None:
         return site.redirect(request, "schedules")

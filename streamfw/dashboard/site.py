@@ -7,6 +7,7 @@ of a page or form gets the site as its first argument.
 from __future__ import annotations
 
 import asyncio
+import secrets
 import time
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -25,6 +26,7 @@ from .process_watcher import Endpoint, ProcessWatcher
 from .rendering import link, templates
 from .service import QueueKey, Service
 
+PUBLIC_PATH: Final = "streamfw.public_path"  # a key of the ASGI scope
 WAIT_AFTER_CHANGE_SECONDS: Final = 1.0  # for the reading that shows a change
 _FIRST_READING_WAIT_SECONDS: Final = 0.1  # after that, a page says that it is loading
 _MIN_CHART_SECONDS: Final = 10.0  # the period that charts show at first
@@ -51,16 +53,14 @@ class Site:
         self.watchers = (*self.brokers, self.processes)
 
     def root_of(self, request: Request) -> str:
-        """Return what links begin with: the path at which the dashboard is mounted.
+        """Return what links begin with, such as ``.`` or ``./..``.
 
-        A proxy may have removed a path prefix without saying so. So a remote dashboard that knows no prefix uses
-        relative links, and the result is ``.`` or ``./..``.
+        Links are relative, so they work wherever a proxy serves the dashboard. Only a stated `path` is used as it is.
         """
-        root = quote(request.scope.get("root_path", "").rstrip("/"))
-        if root or not self.access.remote:
-            return root
-        path: str = request.scope["path"]
-        return "." + "/.." * (path.count("/") - 1)
+        if public_path := request.scope.get(PUBLIC_PATH):
+            return quote(public_path)
+        inner_path: str = request.scope["path"].removeprefix(request.scope["root_path"])
+        return "." + "/.." * (inner_path.count("/") - 1)
 
     def seconds_shown(self, request: Request, now: float) -> float:
         """Return the length of the time axis that the charts of a page share."""
@@ -122,8 +122,8 @@ class Site:
             "link": partial(link, self.root_of(request)),
             # This page's relative URL; a POST cannot be linked to.
             "here": "" if request.method == "POST" else f"{path}?{query}" if query else path,
-            "has_token": self.access.has_token,
             "form_key": self.access.form_key(request),
+            "page_id": secrets.token_hex(8),  # see `RepeatedForms`
         }
         html = templates().get_template(f"{template}.html").render(context | values)
         return HTMLResponse(html.encode(errors="backslashreplace"), status)

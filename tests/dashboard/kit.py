@@ -98,15 +98,28 @@ def text_of(page):
     return " ".join(html.unescape(re.sub(r"<[^>]*>", " ", page.text)).split())
 
 
+def resolved(page, link):
+    """Return a link of a page as a path from the server's root, as a browser resolves it."""
+    if link.startswith("#"):
+        return link
+    url = page.url.join(link)
+    return url.raw_path.decode() + (f"#{url.fragment}" if url.fragment else "")
+
+
 def links_of(page, label):
-    return [html.unescape(one) for one in re.findall(rf'<a [^>]*href="([^"]*)"[^>]*>(?:<code>)?{label}', page.text)]
+    links = re.findall(rf'<a [^>]*href="([^"]*)"[^>]*>(?:<code>)?{label}', page.text)
+    return [resolved(page, html.unescape(link)) for link in links]
 
 
-def form_of(page, action):
+def form_of(page, action, with_page_id=False):
+    """Return the path and the fields of a form. Without the page's id, each request with them counts as a new one."""
     path, inner = re.search(
         rf'<form method="post" action="([^"]*/{action})"[^>]*>(.*?)</form>', page.text, re.S
     ).groups()
-    return path, {name: html.unescape(value) for name, value in re.findall(r'name="(\w+)" value="([^"]*)"', inner)}
+    fields = {name: html.unescape(value) for name, value in re.findall(r'name="(\w+)" value="([^"]*)"', inner)}
+    if not with_page_id:
+        fields.pop("page_id", None)
+    return resolved(page, path), fields
 
 
 class Visitor(httpx.AsyncClient):
@@ -143,11 +156,13 @@ def visitor_of(web, host="localhost:8090", client="127.0.0.1"):
 
 
 @asynccontextmanager
-async def visiting(target, **options):
+async def visiting(target, signed_in=True, **options):
     dashboard = Dashboard(target, **{"token": TOKEN, "interval": 0.05, **options})
     try:
         async with visitor_of(dashboard) as visitor:
             visitor.dashboard = dashboard
+            if signed_in:
+                await visitor.sign_in()
             yield visitor
     finally:
         await dashboard.close()

@@ -41,7 +41,8 @@ async def test_an_operator_in_a_browser(page):
     page.on("request", lambda request: requests.append(request.url))
     async with app.running():
         async with served(dashboard) as url:
-            await page.goto(url)
+            await page.goto(f"{url}/login?token={TOKEN}")
+            await expect(page).to_have_url(f"{url}/")
             await the_page_follows_and_keeps_its_focus(page, app, name)
             await the_pointer_shows_values_in_all_charts(page)
             await hostile_text_stays_text(page)
@@ -139,10 +140,6 @@ async def press(page, label):
 async def a_letter_is_requeued_by_keyboard(page, app):
     app.failing.clear()
     await press(page, "Requeue…")
-    await press(page, "Sign in to requeue")
-    await page.get_by_label("Token").fill(TOKEN)
-    async with page.expect_navigation():
-        await page.keyboard.press("Enter")
     await expect(page.locator("dl")).to_contain_text("memory://")
     await press(page, "Requeue")
     await expect(page.locator("h1")).to_have_text("1 dead letter requeued")

@@ -12,7 +12,7 @@ from streamfw.dashboard.history import DAY_SECONDS, History
 from streamfw.dashboard.rates import RateSample
 from tests.helpers import eventually
 
-from .kit import served, visiting, visitor_of
+from .kit import TOKEN, served, visiting, visitor_of
 
 
 def test_a_day_is_kept_in_few_points_with_its_peaks_and_sums():
@@ -34,7 +34,7 @@ def test_a_line_is_interrupted_where_nothing_was_read():
 
 async def test_it_records_before_the_first_page(app, monkeypatch):
     monkeypatch.setattr(watcher, "UNVIEWED_INTERVAL_SECONDS", 0)
-    dashboard = Dashboard(app, record=True, interval=0.01)
+    dashboard = Dashboard(app, token=TOKEN, record=True, interval=0.01)
     async with served(dashboard):
         (broker,) = dashboard._site.brokers
         await eventually(lambda: any(len(one.points) > 3 for one in broker.queues.values()))
@@ -44,8 +44,9 @@ async def test_it_records_before_the_first_page(app, monkeypatch):
 
 async def test_without_a_viewer_it_rests_long_until_one_comes(app, monkeypatch):
     monkeypatch.setattr(watcher, "UNVIEWED_INTERVAL_SECONDS", 3600)
-    dashboard = Dashboard(app, record=True, interval=0.001)
+    dashboard = Dashboard(app, token=TOKEN, record=True, interval=0.001)
     async with served(dashboard), visitor_of(dashboard) as visitor:
+        await visitor.sign_in()
         (broker,) = dashboard._site.brokers
         await eventually(lambda: broker.queues)
         await app.publish("orders", "no stock")

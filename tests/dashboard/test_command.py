@@ -23,8 +23,12 @@ def started(*arguments):
     """Yield a function that reads a page of the program."""
     with subprocess.Popen([sys.executable, "-m", *arguments], stdout=subprocess.PIPE, text=True) as process:
         try:
-            url = re.search(r"http://127\.0\.0\.1:\d+/", process.stdout.readline())[0]
-            yield lambda path: text_of(httpx.get(url + path, trust_env=False, timeout=60))
+            link = re.search(r"http://127\.0\.0\.1:\d+/login\?token=\S+", process.stdout.readline())[0]
+            url = link.partition("login")[0]
+            with httpx.Client(base_url=url, trust_env=False, timeout=60, follow_redirects=True) as browser:
+                assert browser.get("/").status_code == 401
+                assert browser.get(link).url == url
+                yield lambda path: text_of(browser.get(path))
             process.send_signal(signal.SIGINT)
             assert process.wait(120) in (0, 130)
         finally:
@@ -36,6 +40,15 @@ def test_the_command_serves_until_ctrl_c(tmp_path):
         eventually_blocking(lambda: "there is no database at" in read(""))
 
 
+def test_a_token_of_the_user_is_never_printed(tmp_path, monkeypatch):
+    monkeypatch.setenv("STREAMFW_HTTP_TOKEN", "hunter2")
+    monkeypatch.setattr("uvicorn.Server.run", lambda server, sockets: None)
+    monkeypatch.setattr("streamfw.cli.dashboard.configure_logging", lambda *options: None)
+    code, out, error = commands_on("sqlite:///shop.db", tmp_path, monkeypatch)("dashboard", "--listen", "0")
+    assert code == 0 and "The dashboard is at" in out
+    assert "hunter2" not in out + error and "token=" not in out
+
+
 def test_the_demo_has_live_traffic():
     with started("examples.webhooks", "--dashboard") as read:
         eventually_blocking(lambda: re.search(r"webhook .* (idle|working|busy) .* ≤", read("subscribers")))
@@ -44,8 +57,6 @@ def test_the_demo_has_live_traffic():
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        (["--listen", "0.0.0.0:0"], "needs a token: set STREAMFW_HTTP_TOKEN"),
-        (["--remote"], "needs a token"),
         (["--listen", "shop"], "--listen 'shop': an address and a port"),
         (["--listen", "TAKEN"], "cannot be used"),
         (["--path", "//shop.example"], "as in /queues"),

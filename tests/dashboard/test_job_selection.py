@@ -127,16 +127,14 @@ async def test_a_retry_ends_a_pause_and_tells_of_a_missing_letter(with_app, requ
 
 @pytest.mark.parametrize(("action", "state"), [("retry", "dead"), ("cancel", "running")])
 async def test_the_actions_have_the_guards_of_the_others(action, state):
-    async with workshop("memory://") as app, visiting(app) as visitor, visiting(app, token=None) as read_only:
+    async with workshop("memory://") as app, visiting(app) as visitor, visiting(app, signed_in=False) as stranger:
         (id,) = await with_states(app, state)
-        assert links_of(await confirmation(visitor, action, id), f"Sign in to {action}")
-        await visitor.sign_in()
         path, values = form_of(await confirmation(visitor, action, id), f"{action}-jobs")
-        await refuses_unguarded(visitor, read_only, path, values)
+        await refuses_unguarded(visitor, stranger, path, values)
         assert (await app.jobs.get(id)).state == state and len((await app.jobs.details(id)).history) == 1
 
 
-async def refuses_unguarded(visitor, read_only, path, values):
+async def refuses_unguarded(visitor, stranger, path, values):
     for data, headers, status in (
         (values, {"cookie": ""}, 403),
         ({**values, "form_key": ""}, {}, 403),
@@ -145,7 +143,7 @@ async def refuses_unguarded(visitor, read_only, path, values):
     ):
         assert (await visitor.post(path, data=data, headers=headers)).status_code == status
     assert (await visitor.get(path, params=values)).status_code == 405
-    assert (await read_only.post(path, data=values)).status_code == 403
+    assert (await stranger.post(path, data=values)).status_code == 403
 
 
 @on_each_store

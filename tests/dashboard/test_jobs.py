@@ -72,10 +72,8 @@ async def test_a_running_job_is_linked_and_followed_until_its_end(app, visitor):
 @pytest.mark.slow
 async def test_a_cancellation_needs_the_token(app, visitor):
     id = await app.publish("parts", "hold", message_id=HOSTILE_TEXT)
-    async with visiting(app, token=None) as read_only:
-        assert (await read_only.post("/cancel", data={"id": id})).status_code == 403
-    assert (await visitor.post("/cancel", data={"id": id})).status_code == 403
-    await visitor.sign_in()
+    async with visiting(app, signed_in=False) as stranger:
+        assert (await stranger.post("/cancel", data={"id": id})).status_code == 403
     assert (await visitor.post("/cancel", data={"id": id})).status_code == 403  # without the key of a form
     page = await visitor.sees(str(visitor.base_url.copy_with(path="/jobs", params={"id": id})), "running", "half")
     assert "cancelled" in text_of(await visitor.submit(page, "cancel"))

@@ -33,12 +33,12 @@ async def test_a_schedule_is_run_now(kind, with_jobs, request):
         raise ValueError("no ink")
 
     app = App(remind, name="shop", broker=store_url(kind, request), components=[Jobs()] * with_jobs, drain_timeout=0)
-    async with app.running(), visiting(app) as visitor, visiting(app, token=None) as read_only:
+    async with app.running(), visiting(app) as visitor, visiting(app, signed_in=False) as stranger:
         assert links_of(await visitor.get("/"), "Schedules") == ["/schedules"]
         before = await visitor.sees("/schedules", "every 1 d", "none recorded")
         await visitor.sign_in()
         confirmation = await visitor.get(links_of(before, "Run now")[0])
-        await refuses_unguarded(visitor, read_only, *form_of(confirmation, "fire"))
+        await refuses_unguarded(visitor, stranger, *form_of(confirmation, "fire"))
         assert "none recorded" in text_of(await visitor.get("/schedules"))
         fired = await visitor.submit(confirmation, "fire")
         assert (fired.status_code, fired.url.path) == (200, "/jobs" if with_jobs else "/schedules")

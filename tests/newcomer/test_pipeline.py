@@ -99,6 +99,8 @@ def test_documents(folder, start, broker, request, monkeypatch):  # noqa: F811
     if broker == "sqlite":
         run(folder, "manage.py", "test")  # it uses no broker
         return
+    monkeypatch.setenv("STREAMFW_HTTP_TOKEN", "open-sesame")
     with closing(serve("streamfw", "dashboard", "--app", APP, "--listen")) as dashboard:
+        dashboard.headers["authorization"] = "Bearer open-sesame"
         eventually_blocking(dashboard.ready, 120)
         assert "2 dead, 3 done" in dashboard.get("/jobs", params={"id": read["job"]}).text

@@ -54,17 +54,17 @@ class Reader(Walk):
     def requeue(self) -> None:
         """Follow the links that the page names."""
         address = f"http://127.0.0.1:{self.words['8090']}"
+        printed = "".join(terminal.log.read_text() for terminal in self.terminals.values())
+        link = re.search(rf"{address}/login\S+", printed)[0]
         with httpx.Client(base_url=address, follow_redirects=True, timeout=PATIENCE) as browser:
 
             def choose(page: httpx.Response, label: str) -> httpx.Response:
                 eventually_blocking(lambda: links_of(browser.get(page.url), label), PATIENCE, f"a link {label!r}")
                 return browser.get(page.url.join(links_of(browser.get(page.url), label)[0]))
 
-            letters = choose(choose(browser.get("/"), "Dead letters"), f"{self.words['orders']}.dead")
+            letters = choose(choose(browser.get(link), "Dead letters"), f"{self.words['orders']}.dead")
             assert "PRICES[order.item]" in text_of(letters)
-            login = choose(choose(letters, "Requeue 1…"), "Sign in")
-            path, fields = form_of(login, "login")
-            confirm = browser.post(login.url.join(path), data=fields | {"token": "a-long-random-text"})
+            confirm = choose(letters, "Requeue 1…")
             path, fields = form_of(confirm, "requeue")
             assert "1 dead letter requeued" in text_of(browser.post(confirm.url.join(path), data=fields))
 

@@ -114,7 +114,7 @@ def test_the_dashboard_does_not_take_braces_as_its_token(monkeypatch):
     monkeypatch.setattr("uvicorn.Server.run", lambda server, sockets: None)
     monkeypatch.setattr("streamfw.cli.dashboard.configure_logging", lambda *options: None)
     _, out, error = runner()("dashboard", "--broker", "sqlite:///shop.db", "--listen", "127.0.0.1:0")
-    assert "It is read-only" in out and "set STREAMFW_HTTP_TOKEN" in error
+    assert "/login?token=" in out and "${TOKEN}" not in out and "set STREAMFW_HTTP_TOKEN" in error
 
 
 def test_a_placeholder_instead_of_a_url():
