@@ -89,6 +89,6 @@ def _with_options(command: str) -> str:
         command = command.replace(" --app MODULE:APP", "")  # a placeholder gives way to the real value
         if "--app" not in command.split():
             command += f" --app {shlex.quote(app)}"
-    if config is not None:  # only ``run`` has that option
+    if config is not None:  # only ``run`` and ``check`` have that option
         command = f"{CONFIG_VARIABLE}={shlex.quote(str(config))} {command}"
     return command

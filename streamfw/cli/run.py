@@ -164,10 +164,9 @@ def _prepare_worker(app: App, lifeline: Lifeline, paused: Sequence[str]) -> None
         with contextlib.suppress(ValueError):  # after a restart with new code, the subscriber may be gone
             for subscriber in subscribers_named(built, name):
                 subscriber.paused_here = True
-    # Warn of an in-memory broker that is configured (`origins`) or read, because the workers cannot share it.
+    # Warn of an in-memory broker, because the workers cannot share it.
     for name, broker in built.brokers.items():
-        is_used = name in built.origins or any(subscriber.broker == name for subscriber in built.declared())
-        if is_used and broker.process_local:
+        if built.has_url(name) and broker.process_local:
             logger.warning(
                 "%s: each worker process has messages of its own there, which end with it", broker.describe()
             )
