@@ -33,8 +33,9 @@ from streamfw import App
 from streamfw.dashboard.application import Dashboard
 from streamfw.observe.http import server
 
-dashboard = Dashboard(App())
-for name, web in ("dashboard", dashboard._starlette), ("process", server._make_asgi_app(None, None, True)):
+dashboard = Dashboard(App(), token="any")
+process = server._make_asgi_app(*[None] * server._make_asgi_app.__code__.co_argcount)
+for name, web in ("dashboard", dashboard._starlette), ("process", process):
     for route in web.routes:
         for method in getattr(route, "methods", ["GET"]):
             print(name, method, route.path)
@@ -58,7 +59,7 @@ def test_a_break_is_found():
 def test_commands_and_flags(release):
     old, new = (set(run("-c", COMMANDS).splitlines()) for run in (release.then, release.now))
     assert "streamfw dlq purge --all" in old
-    assert old - new == set()
+    assert old - new <= {"streamfw dashboard --remote"}  # the changelog has the upgrade step
 
 
 def test_http_routes(release):
