@@ -9,7 +9,7 @@ from tests.public_names import offered_by
 
 from .conftest import HERE, OLD_PYTHON, RELEASES
 from .surface import breaks
-from .upgrade_steps import REMOVED_MEMBERS, UPGRADE_STEPS
+from .upgrade_steps import CHANGED_SIGNATURES, UPGRADE_STEPS
 
 # In one worker, each release is unpacked and compiled once.
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.xdist_group("releases")]
@@ -46,8 +46,7 @@ def test_names_and_signatures(release):
     old = release.then(HERE / "surface.py", "members", stdin=json.dumps(offered_by(RELEASES[release.name])))
     new = release.now(HERE / "surface.py", "-", stdin=old, python=OLD_PYTHON)  # libraries give some signatures
     assert len(json.loads(old)) > 1000
-    removed = [f"{member} is gone" for member in REMOVED_MEMBERS.get(release.name, [])]
-    assert list(breaks(json.loads(old), json.loads(new))) == removed
+    assert list(breaks(json.loads(old), json.loads(new))) == CHANGED_SIGNATURES.get(release.name, [])
 
 
 def test_a_break_is_found():

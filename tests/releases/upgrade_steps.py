@@ -1,4 +1,4 @@
-"""The deliberate breaks of each supported release: refused pages and removed members. The changelog has each."""
+"""The deliberate breaks of each supported release: refused pages and changed signatures. The changelog has each."""
 
 from typing import NamedTuple
 
@@ -31,7 +31,13 @@ UPGRADE_STEPS = {
     },
 }
 
-REMOVED_MEMBERS = {
-    # Hooks for committing a failed call, which no longer commits. No page names them, and an override does no harm.
-    "372bb896": ["streamfw.contracts.store.sql:Loan.flush_call", "streamfw.contracts.store.sql:Loan.keep_call"],
+# As `surface.breaks` words them.
+CHANGED_SIGNATURES = {
+    "372bb896": [
+        # Hooks for committing a failed call, which no longer commits. No page names them, and an override does no harm.
+        "streamfw.contracts.store.sql:Loan.flush_call is gone",
+        "streamfw.contracts.store.sql:Loan.keep_call is gone",
+        # Every page needs the token now, from any machine. The step is to delete the argument.
+        "streamfw.dashboard:Dashboard: remote is gone",
+    ],
 }
