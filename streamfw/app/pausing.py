@@ -35,6 +35,7 @@ __all__ = [
     "resume_groups",
     "stored_pauses",
     "wait_until_noticed",
+    "wait_until_reported",
 ]
 
 PAUSE_POLL_SECONDS: Final = 2.0
@@ -137,3 +138,8 @@ async def _resume_on_server(database: Pausing, subscriptions: Sequence[Subscript
 async def wait_until_noticed() -> None:
     """Wait as long as a healthy process needs to notice a change of the pauses."""
     await asyncio.sleep(1.25 * PAUSE_POLL_SECONDS)  # one polling interval, plus a margin for the query
+
+
+async def wait_until_reported() -> None:
+    """Wait as long as a healthy process needs to notice a change of the pauses, and to store its next report."""
+    await asyncio.sleep(1.75 * PAUSE_POLL_SECONDS)  # it looks for something to report twice per polling interval

@@ -18,6 +18,7 @@ import msgspec
 import typer
 
 from streamfw.broker import Broker, Connection
+from streamfw.discarding.cancelled_jobs import remove_cancelled
 from streamfw.errors import StreamError
 from streamfw.jobs import Job, JobStore, Ledger
 from streamfw.jobs.keys import FINAL_SUFFIX
@@ -28,7 +29,7 @@ from streamfw.message import Message
 from streamfw.util.printable import one_line, printable, quoted_lines
 
 from .app_loading import django_tasks_app
-from .brokers import built_of, not_memory, on_broker, places_of
+from .brokers import build_if_app_or_store, built_of, not_memory, on_broker, places_of
 from .message_output import format_body
 from .output import AppOption, AsJson, BrokerUrl, CommandError, console, meant, reporting, say, say_json, table
 from .typer_program import Program
@@ -156,10 +157,14 @@ def cancel(id: IdArgument, broker: BrokerUrl = None, app: AppOption = None, as_j
     Exits with 1 if there is no such job, or if it has ended in another way.
     """
     store = _job_store(broker, app)
+    # Without an app, the URL names the store, and the job's message is looked for only there.
+    built = None if app is None and broker is not None else build_if_app_or_store(broker, app, whole=True)
 
     async def cancel_and_read(connection: Connection) -> tuple[bool, JobView | None]:
         # `Ledger` reads and changes the records of jobs.
-        return await Ledger.of(connection).cancel(id), await look_up_job(connection, id)
+        cancelled = await Ledger.of(connection).cancel(id)
+        await remove_cancelled(connection, [id], built)
+        return cancelled, await look_up_job(connection, id)
 
     cancelled, details = on_broker(store, cancel_and_read)
     state = "cancelled" if cancelled else _require_job(details, id, store).job.state

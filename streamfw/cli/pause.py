@@ -101,8 +101,12 @@ def _pause(targets: Sequence[_PauseTarget], group: str | None) -> None:
 
 
 def _resume(targets: Sequence[_PauseTarget]) -> None:
-    for target in targets:
-        resumed = on_broker(target.pause_store, partial(pausing.resume_groups, groups=target.pauses))
+    results = [
+        on_broker(target.pause_store, partial(pausing.resume_groups, groups=target.pauses)) for target in targets
+    ]
+    if any(results):  # so that `status` no longer shows the pause
+        asyncio.run(pausing.wait_until_reported())
+    for target, resumed in zip(targets, results, strict=True):
         if resumed:
             say(f"Resumed: {target.describe(list(resumed))}.")
         else:

@@ -61,6 +61,13 @@ class DepthPoint(NamedTuple):
         return DepthPoint(later.at, max(self.waiting or 0, later.waiting or 0), oldest)
 
 
+class DeadLetterCount(NamedTuple):
+    """The number of dead letters that wait at a name."""
+
+    name: str
+    waiting: int
+
+
 class WatchedQueue:
     """One queue of one group, as the dashboard knows it.
 
@@ -110,6 +117,7 @@ class BrokerWatcher(Watcher):
     - `unknown_guarantees`: sentences that say why its guarantees are unknown, if they are.
     - `place`: the broker with the app's subscriptions. `name`: its name in the app. `url`: its address, for people.
     - `queues`: those of the last reading. `details`: the further tables that the broker supplies.
+    - `job_bodies`: the cache of the module `job_bodies`, if this broker has the records of jobs.
     """
 
     def __init__(
@@ -124,6 +132,7 @@ class BrokerWatcher(Watcher):
         self.unknown_guarantees = unknown_guarantees(place.broker, place.subscriptions)
         self.queues: dict[QueueKey, WatchedQueue] = {}
         self.details: Sequence[Detail] = ()
+        self.job_bodies: dict[tuple[str, float, str], bytes | None] = {}
         self.error: str | None = None
         self.unlisted: str | None = None
         self.read_at: float | None = None
@@ -151,6 +160,16 @@ class BrokerWatcher(Watcher):
             except BaseException:
                 await self._close_request_connection()
                 raise
+
+    def dead_letters_of(self, key: QueueKey) -> DeadLetterCount | None:
+        """Return the dead letters of a queue at the last reading, or None if it keeps none or they are unknown."""
+        subscription = self.subscription_of(key)
+        name = subscription.listed_at if subscription in self.place.subscriptions else f"{key.name}.dead"
+        if name is None or self.read_at is None or self.error is not None:
+            return None
+        # Each group that reads the dead letters has a copy of them.
+        counts = [queue.depth.waiting or 0 for queue in self.queues.values() if queue.key.name == name]
+        return DeadLetterCount(name, max(counts, default=0))
 
     async def _close_request_connection(self) -> None:
         self._request_connection = None
@@ -217,7 +236,7 @@ class BrokerWatcher(Watcher):
             if not self.viewed and not self._request_lock.locked():
                 async with self._request_lock:
                     await self._close_request_connection()
-            await self._read_process_reports(connection)
+            await self.read_process_reports(connection)
             if is_hurried or time.monotonic() >= self._next_read_at:
                 await self._take_reading(connection)
                 if self.error is None:
@@ -233,7 +252,7 @@ class BrokerWatcher(Watcher):
                 return
             is_hurried = await self._wait_for_next_reading()
 
-    async def _read_process_reports(self, connection: Connection) -> None:
+    async def read_process_reports(self, connection: Connection) -> None:
         """Read the reports of the processes.
 
         That is cheap, so it goes on during the cooldown after counting large queues.

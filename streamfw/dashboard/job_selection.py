@@ -32,7 +32,7 @@ from streamfw.jobs.records import JobRecord
 from streamfw.jobs.summary import input_starts
 
 from .broker_watcher import BrokerWatcher
-from .jobs import dead_letter_queue_of
+from .jobs import dead_letter_queue_of, remove_messages
 from .request_connection import request_connection
 from .service import QueueKey
 from .site import Site
@@ -78,6 +78,7 @@ async def change_selected(site: Site, request: Request, form: QueryParams, *, re
             skipped |= await _retry_jobs(site, connection, affected)
         else:
             skipped |= await cancel_jobs(connection, [record.key for record, _ in affected])
+            await remove_messages(site, connection, [record.key for record, _ in affected])
     done = [key for key in keys if key not in skipped]
     verb = "retried" if retry else "cancelled"
     for key in done:

@@ -8,21 +8,29 @@ first 100,000. MySQL still reads each whole input inside the server. The page of
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Sequence
 from typing import Final
 
+from starlette.datastructures import QueryParams
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 
-from streamfw.jobs import JobStore
+from streamfw.broker import Connection
+from streamfw.discarding.cancelled_jobs import remove_cancelled
+from streamfw.jobs import JobStore, Ledger
 from streamfw.jobs.listing import STATES, list_jobs
 from streamfw.jobs.lookup import NO_RECORD, look_up_job_or_task
 from streamfw.jobs.summary import count_jobs, input_starts
 
+from .broker_watcher import BrokerWatcher
+from .job_bodies import add_body
 from .request_connection import request_connection
 from .service import QueueKey
-from .site import Site
+from .site import WAIT_AFTER_CHANGE_SECONDS, Site
 
+logger = logging.getLogger("streamfw")
 JOBS_PER_PAGE: Final = 50
 _MEMBERS_PER_INTERVAL: Final = 1000  # the page of a larger set refreshes less often
 
@@ -62,13 +70,50 @@ async def _job_page(site: Site, request: Request, id: str) -> Response:
         details = await look_up_job_or_task(connection, id) or await look_up_job_or_task(connection, id.strip())
     if details is None:
         return site.page(request, "job", 404, id=id, found=None, why=NO_RECORD)
+    if details.is_open and request.query_params.get("do") == "cancel":
+        store = site.job_store()
+        return site.page(request, "cancel_job", found=details, store=store, broker=_broker_of(site, details.job.name))
+
+    letters = dead_letter_queue_of(site, details.job.name) if details.is_letter else None
+    await add_body(site, details, letters)
     if not details.is_open:  # it has ended, so the page need not refresh itself
-        letters = dead_letter_queue_of(site, details.job.name) if details.is_letter else None
         return site.page(request, "job", id=id, found=details, letters=letters)
     members = sum((details.job.members or {}).values())
     return site.page(
         request, "job", id=id, found=details, live=True, refresh=site.interval * (1 + members // _MEMBERS_PER_INTERVAL)
     )
+
+
+async def cancel_job(site: Site, request: Request, form: QueryParams) -> Response:
+    """Cancel the job or set that a confirmation has shown."""
+    store = site.job_store()
+    id = form.get("id", "")
+    # The dashboard may have been restarted with another store since the confirmation page was shown.
+    if form.get("url") != store.url:
+        raise HTTPException(409, f"The confirmation named another store than {store.url}. Nothing was changed.")
+    async with request_connection(store) as connection:
+        if not await Ledger.of(connection).cancel(id):
+            raise HTTPException(409, f"Job {id!r} has ended meanwhile, or does not exist. Nothing was changed.")
+        logger.info("dashboard: job %r on %s was cancelled", id, store.url)
+        await remove_messages(site, connection, [id])
+    return site.redirect(request, "jobs", id=id)
+
+
+async def remove_messages(site: Site, store: Connection, ids: Sequence[str]) -> None:
+    """Remove the messages of cancelled jobs from their queues, and read the queues again."""
+    app = site.service.app
+    await remove_cancelled(store, ids, None if app is None else app.build())
+    for broker in site.brokers:
+        broker.hurry()
+    await site.refresh(WAIT_AFTER_CHANGE_SECONDS)
+
+
+def _broker_of(site: Site, name: str) -> BrokerWatcher:
+    """Return the broker at which the jobs with this name wait. That is the store, unless the app says otherwise."""
+    for queue in sorted(site.service.job_queues):
+        if queue.name == name:
+            return site.broker({"broker": queue.broker})
+    return site.job_store()
 
 
 def dead_letter_queue_of(site: Site, name: str) -> QueueKey | None:

@@ -7,8 +7,11 @@ that the dashboard knows.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
 
 from starlette.datastructures import QueryParams
 from starlette.exceptions import HTTPException
@@ -16,6 +19,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from streamfw.app import pausing
+from streamfw.contracts.store.processes import ProcessStore
 from streamfw.errors import BrokerRefused, CommandError
 
 from .broker_watcher import BrokerWatcher
@@ -24,6 +28,8 @@ from .service import QueueKey
 from .site import WAIT_AFTER_CHANGE_SECONDS, Site
 
 logger = logging.getLogger("streamfw")
+_REPORT_WAIT_SECONDS: Final = 5.0  # a process notices a change within 2 s, and reports it within another
+_REPORT_POLL_SECONDS: Final = 0.2
 
 
 def pause_store_of(site: Site, key: QueueKey) -> BrokerWatcher | None:
@@ -41,7 +47,8 @@ async def set_paused(site: Site, request: Request, form: QueryParams, *, paused:
     """Pause or resume the subscriber or the queue that a form names."""
     await site.refresh(WAIT_AFTER_CHANGE_SECONDS)
     if (handler := form.get("handler")) is not None:  # the button of a subscriber; otherwise that of a queue
-        await _set_subscriber_paused(site, handler, paused)
+        keys = await _set_subscriber_paused(site, handler, paused)
+        await _wait_for_reports(site, keys, paused)
         await site.refresh(WAIT_AFTER_CHANGE_SECONDS)
         return site.redirect(request, "subscribers")
     broker = site.broker(form)
@@ -54,16 +61,36 @@ async def set_paused(site: Site, request: Request, form: QueryParams, *, paused:
         await _set_groups_paused(site, [key], paused)
     except _NotStored as error:
         raise HTTPException(503, str(error)) from None
+    await _wait_for_reports(site, [key], paused)
     await site.refresh(WAIT_AFTER_CHANGE_SECONDS)
     return site.redirect(request, "queue", **key._asdict())
+
+
+async def _wait_for_reports(site: Site, keys: Sequence[QueueKey], paused: bool) -> None:
+    """Wait until the processes of these queues report the change, so that the next page does not show the old state.
+
+    Give up after `_REPORT_WAIT_SECONDS`, because a process may hang, or have a pause of its own.
+    """
+    processes = site.processes
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_REPORT_WAIT_SECONDS):
+            while any(report.paused != paused for key in keys for report in processes.rates.processes_of(key)):
+                await asyncio.sleep(_REPORT_POLL_SECONDS)
+                for broker in site.brokers:
+                    if broker.error is None and broker.place.broker.offers(ProcessStore):
+                        with suppress(HTTPException):  # the page shows the outage
+                            async with request_connection(broker) as connection:
+                                await broker.read_process_reports(connection)
+                processes.hurry()
+                await processes.wait_for_reading(_REPORT_WAIT_SECONDS)
 
 
 class _NotStored(Exception):
     """The pause store refuses the change, for example before its migration."""
 
 
-async def _set_subscriber_paused(site: Site, handler: str, paused: bool) -> None:
-    """Pause or resume a subscriber by a stored pause, if that is possible, or else in the known processes.
+async def _set_subscriber_paused(site: Site, handler: str, paused: bool) -> list[QueueKey]:
+    """Pause or resume a subscriber by a stored pause, or else in the known processes. Return its queues.
 
     A resume is always sent to the known processes too, because the subscriber may have been paused there directly.
     """
@@ -80,11 +107,12 @@ async def _set_subscriber_paused(site: Site, handler: str, paused: bool) -> None
         except _NotStored as error:
             logger.warning("dashboard: only the known processes of %r are %s: %s", handler, verb, error)
     if is_stored and paused:
-        return
+        return keys
     failures = await site.processes.set_paused(handler, paused)
     if failures and not is_stored:
         raise HTTPException(503, f"{handler} was not {verb} at {'; '.join(failures)}")
     logger.info("dashboard: subscriber %r was %s", handler, verb)
+    return keys
 
 
 async def _set_groups_paused(site: Site, keys: Sequence[QueueKey], paused: bool) -> bool:

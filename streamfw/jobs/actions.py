@@ -112,7 +112,7 @@ async def requeue_jobs(store: Connection, letters: DeadLetters, records: Sequenc
     chosen = [key for key in jobs if key not in unchanged]
     if not chosen:
         return unchanged
-    # Step 3: requeue the rest. `with_job_reopening` also sets the records of jobs with a history back to "waiting".
+    # Step 3: requeue the rest. `with_job_reopening` also sets their records back to "waiting".
     try:
         requeued = await with_job_reopening(letters, store).requeue(
             [letters_by_key[key][0].message_id for key in chosen]

@@ -45,6 +45,7 @@ class JobView(msgspec.Struct):
     - `listed`: up to 100 members of a set, failed ones first.
     - `set`: the id of the set of a member or a final message.
     - `input`, `history`: set if the job has details. `input_is_cut`: `input` is only the start.
+    - `input_is_stored`: false if `input` was read from the job's message, and not from its record.
     - `is_letter`: its message has become a dead letter.
     - `now`: the time of the store, with which the times of the job can be compared.
     - `round`: see `Record.round`.
@@ -58,6 +59,7 @@ class JobView(msgspec.Struct):
     input: bytes | None = None
     history: list[Run] = []
     input_is_cut: bool = False
+    input_is_stored: bool = True
     is_letter: bool = False
     now: float = 0.0
     round: int = 0

@@ -1,24 +1,25 @@
 """Marks a job as waiting again as soon as its dead letter is requeued, and not only when a worker starts it.
 
-This applies to jobs with details, whose records keep a history. The command line and the dashboard wrap their dead
-letters with `with_job_reopening`.
+The job can then be cancelled while it waits. The command line, the dashboard and Django's admin wrap their dead letters
+with `with_job_reopening`.
 
 A job's record counts *rounds*: a requeue starts the next one. The dead letter of a job has the header `ROUND_HEADER`,
-which names that next round. A dead letter without it belongs to no job.
+which names that next round. Only a dead row of a user's own table has no place for that header.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import suppress
 from typing import Final
 
 from streamfw.broker import Connection
 from streamfw.contracts.administration import DeadLetters
 from streamfw.contracts.store.jobs import JobStore, Records
 from streamfw.errors import BrokerError, BrokerRefused, Unsupported
-from streamfw.message import Message
-from streamfw.observe.messages import read_dead_letters, text_of
+from streamfw.message import ORIGIN, Message
+from streamfw.observe.messages import group_of, read_dead_letters, text_of
 
 from .dead_letters import find_dead_letters
 from .history import encode_history, runs_of
@@ -78,20 +79,45 @@ class _ReopeningDeadLetters(DeadLetters):
 
     async def requeue(self, message_ids: Sequence[str] | None = None) -> int:
         chosen = await self._letters_to_requeue(message_ids)  # read them first, because the requeue removes them
+        rounds = await self._next_rounds(chosen)
         requeued_count = await self._letters.requeue(message_ids)
         if requeued_count >= len(chosen):  # otherwise some were gone, and it is unknown which
-            rounds = {
-                key_of(letter.message_id): text_of(letter, ROUND_HEADER)
-                for letter in chosen
-                if ROUND_HEADER in letter.headers
-            }
             try:
-                await reopen_jobs(self._store.jobs().detailed(), rounds)
-            except (BrokerRefused, Unsupported):  # this store has no details
-                pass
+                await self._reopen(rounds)
             except BrokerError as error:
                 logger.warning("the letters are requeued, but their jobs stay dead until they begin: %s", error)
         return requeued_count
+
+    async def _next_rounds(self, letters: Sequence[Message]) -> dict[str, str]:
+        """Return the `JobRecord.next_round` that each dead letter of a job starts, by the job's key.
+
+        Call it before the requeue, because a quick worker may end the next round too.
+        """
+        rounds = {}
+        origins = set[tuple[str, str, str]]()  # the key, name and group of each letter without the header
+        for letter in letters:
+            key = key_of(letter.message_id)
+            if ROUND_HEADER in letter.headers:
+                rounds[key] = text_of(letter, ROUND_HEADER)
+            else:
+                origins.add((key, text_of(letter, ORIGIN), group_of(letter)))
+
+        keys = sorted({key for key, _, _ in origins})
+        with suppress(BrokerError):  # the database may have no table of jobs
+            for start in range(0, len(keys), _MAX_ROWS_PER_READ):
+                rows = await self._store.jobs().read_listed(keys[start : start + _MAX_ROWS_PER_READ])
+                for job in JobRecord.among(rows).values():
+                    if job.state == "dead" and (job.key, job.name, job.owner) in origins:
+                        rounds[job.key] = job.next_round
+        return rounds
+
+    async def _reopen(self, rounds: dict[str, str]) -> None:
+        records = self._store.jobs()
+        try:
+            await reopen_jobs(records.detailed(), rounds)
+        except (BrokerRefused, Unsupported):  # this store has no columns for histories
+            with suppress(BrokerRefused):  # the records are in another database
+                await reopen_jobs(records, rounds)
 
 
 async def reopen_jobs(records: Records, rounds: dict[str, str]) -> None:
@@ -106,7 +132,7 @@ async def reopen_jobs(records: Records, rounds: dict[str, str]) -> None:
         rows = await records.read([*group, *map(report_key, group)])
         jobs = JobRecord.among(rows)
         reports = Report.among(rows)
-        ended = [job for job in jobs.values() if job.history and job.state in ("dead", "expired")]
+        ended = [job for job in jobs.values() if job.state in ("dead", "expired")]
         requeued = [job for job in ended if rounds[job.key] == job.next_round]
         if waiting := [_reopened_record(job, reports.get(job.key)) for job in requeued]:
             await records.put(waiting)
@@ -118,9 +144,10 @@ def _reopened_record(dead: JobRecord, report: Report | None) -> JobRecord:
     The history is written only if the `report`, the row of the job's last running handler, adds attempts of killed
     processes to it. Otherwise the column is left alone, because a quick worker may have added an attempt meanwhile.
     """
-    history = encode_history(runs_of(dead, report, is_alive=False))
     record = JobRecord(
         dead.key, dead.name, "waiting", dead.round + 1, dead.owner, keep=(dead.keep or 0.0) + OPEN_JOB_EXTRA_KEEP
     )
-    record.history = None if history == dead.history else history
+    if dead.history:
+        history = encode_history(runs_of(dead, report, is_alive=False))
+        record.history = None if history == dead.history else history
     return record

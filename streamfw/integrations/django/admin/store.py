@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from streamfw.app.sandbox import current_sandbox
 from streamfw.broker import Connection, Subscription
 from streamfw.contracts.administration import Administration
+from streamfw.discarding.cancelled_jobs import remove_cancelled
 from streamfw.errors import BrokerError, BrokerUnavailable
 from streamfw.integrations.django.tasks.database import client
 from streamfw.integrations.django.tasks.worker import GROUP
@@ -105,7 +106,9 @@ async def retry_or_cancel(connection: Connection, rounds: Mapping[str, str], *, 
                 connection, [record for record in chosen if (record.name, record.is_letter) == queue]
             )
     else:
-        unchanged |= await cancel_jobs(connection, [record.key for record in chosen])
+        keys = [record.key for record in chosen]
+        unchanged |= await cancel_jobs(connection, keys)
+        await remove_cancelled(connection, keys, client()[0].app.build())
     return ChangeResult(
         {record.key: names.get(record.key, record.name) for record in chosen if record.key not in unchanged}, unchanged
     )
