@@ -131,6 +131,10 @@ class SessionLoan(Loan):
 
         return undo
 
+    def _idle_discarder(self) -> Callable[[], None]:
+        engine = self._connection.engine
+        return lambda: discard_idle(engine.pool)
+
     def _discard_if_lost(self) -> None:
         """Keep the pool from reusing a lost connection.
 
