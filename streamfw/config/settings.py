@@ -58,11 +58,12 @@ class Settings(msgspec.Struct, kw_only=True):
     - `uvloop`: run on uvloop if it is installed.
     - `only`: the names of the handlers that run in this process; None: all.
     - `http`: where the process serves health and metrics, for example ``127.0.0.1:8080``; None: nowhere.
-    - `http_token`: the token that an HTTP request needs to pause a subscriber, or to change anything in the dashboard.
-      Without a token, such requests are refused.
+    - `http_token`: the token that an HTTP request needs to open the dashboard, to pause a subscriber, or to get more
+      than states and counts from the health checks.
     - `list_process`: whether the process reports to its database, for ``streamfw status`` and the dashboard;
       None: yes, unless it is a capture.
-    - `sqs_credentials`: the keys that ``streamfw sqs serve`` accepts, as ``ID:SECRET,ID2:SECRET2``; None: any.
+    - `sqs_credentials`: the keys that ``streamfw sqs serve`` accepts, as ``ID:SECRET,ID2:SECRET2``. Only an
+      embedded database can be served without keys.
     - `log`: format of the log if logging is not configured: ``text``, or ``json`` with one object per line.
     - `log_level`: the lowest level to log.
     - `dead_letter_tracebacks`: whether a dead letter keeps the traceback of its error.

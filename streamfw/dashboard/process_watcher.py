@@ -93,15 +93,9 @@ class HttpEndpoint:
         self.name += url.path.rstrip("/")
 
     async def reports(self) -> Sequence[Report]:
-        """Return the reports of all workers behind the port."""
-        status, body = await self._request("GET", "/activity", {}, _REPORT_TIMEOUT_SECONDS)
-        # It does not trust the host name that we know it by. Only then send the token.
-        if status == 403 and self._token:
-            status, body = await self._request(
-                "GET", "/activity", {"Authorization": f"Bearer {self._token}"}, _REPORT_TIMEOUT_SECONDS
-            )
-        if status == 403:
-            raise CommandError("it refuses this name: use its IP address, or give it and the dashboard one http_token")
+        """Return the reports of all workers behind the port. Without its token, they have only states and counts."""
+        headers = {"Authorization": f"Bearer {self._token}"} if self._token else {}
+        status, body = await self._request("GET", "/activity", headers, _REPORT_TIMEOUT_SECONDS)
         try:
             return msgspec.json.decode(body, type=list[Report])
         except (msgspec.DecodeError, UnicodeDecodeError):

@@ -1,10 +1,8 @@
 """What the pages say about queues, subscribers and processes."""
 
 import asyncio
-import socket
 from typing import Annotated
 
-import httpx
 import pytest
 
 from streamfw import App, Publisher, every, subscriber
@@ -16,7 +14,7 @@ from streamfw.dashboard.problems import problems_of
 from streamfw.dashboard.process_watcher import HttpEndpoint, ProcessWatcher
 from streamfw.dashboard.rates import Rates
 from streamfw.dashboard.service import service_of
-from streamfw.errors import CommandError, ConfigError
+from streamfw.errors import ConfigError
 from streamfw.memory import MemoryBroker
 from streamfw.observe.depths import Depth
 from streamfw.observe.diagnosis import STATES, Diagnosis
@@ -170,23 +168,6 @@ async def test_failures_and_durations_come_through_the_port(app):
             await visitor.sees("/subscribers", "ship is failing", "9 of 10 attempts", "≤")
             await visitor.sees("/", "live in the process of the app")
             assert "it refuses the token" in text_of(await visitor.submit(page, "pause"))
-
-
-async def test_the_port_tells_its_activity_under_a_foreign_name_only_for_the_token(app, monkeypatch):
-    with serving("127.0.0.1:0", SingleProcess(app, asyncio.get_running_loop()), TOKEN) as port:
-        async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}", trust_env=False) as client:
-            for host, status in (("localhost", 200), ("[::1]:1", 200), ("shop.example", 403), ("127.0.0.1.a", 403)):
-                assert (await client.get("/activity", headers={"host": host})).status_code == status
-            await app.pause("ship")
-            for path in ("/health/live", "/health/ready"):
-                for host in ("localhost", "shop.example"):
-                    (process,) = (await client.get(path, headers={"host": host})).raise_for_status().json()["processes"]
-                    assert ["reason" in one for one in process["states"].values()] == [host == "localhost"]
-        connect = socket.create_connection
-        monkeypatch.setattr(socket, "create_connection", lambda to, *more: connect(("127.0.0.1", port), *more))
-        assert await HttpEndpoint(f"shop.example:{port}", TOKEN).reports()
-        with pytest.raises(CommandError, match="use its IP address"):
-            await HttpEndpoint(f"shop.example:{port}", None).reports()
 
 
 async def test_a_process_that_is_away_is_a_problem(app):
