@@ -122,7 +122,8 @@ class Connections:
                 require_url(self._built, name)
             self.late_brokers.raise_if_unreachable(name)
             if self._status.started:  # all other brokers are connected by now, so the name is wrong
-                raise ConfigError(f"brokers.{name}", f"{describe_unknown_broker(name)}{near(name, self.open)}")
+                suggestion = near(name, self._built.brokers)
+                raise ConfigError(f"brokers.{name}", f"{describe_unknown_broker(name)}{suggestion}")
             raise NotRunning(f"broker {name!r} is not connected: publish {WHILE_RUNNING}")
         return connection
 

@@ -97,8 +97,8 @@ class GroupJoiner:
         self._skipped_topic_ids: dict[str, str] = {}
         self._started_at = time.time()
         self._expulsion_times: list[float] = []  # when the group has removed this member; shared by its memberships
-        # A random name in our commits. A partition's next owner that still finds it there knows of a crash. Crashes need
-        # no count if no number of them ends a message.
+        # A random name in our commits. A partition's next owner that still finds it there knows of a crash. Crashes
+        # need no count if no number of them ends a message.
         counts_crashes = subscription.attempts is not None or has_crash_limit(subscription)
         self._holder = os.urandom(4).hex() if counts_crashes else ""
 

@@ -10,6 +10,7 @@ import pytest
 from streamfw import App, Backoff, Batch, SharedCommit, subscriber
 from streamfw.integrations.sync import SyncApp
 from streamfw.jobs import Finished, Jobs, Progress
+from streamfw.message import Outgoing
 from streamfw.outbox import Outbox
 from streamfw.unit_of_work import after_commit
 from tests.helpers import eventually
@@ -210,7 +211,8 @@ async def test_a_cancelled_retry_keeps_the_facts_of_its_last_attempt(site):
         async with App(work, components=[jobs], **options).running() as app:
             failed = await reaches(jobs, await app.publish("q", 1), "retrying")
             await jobs.cancel(failed.id)
-            await app.publish("q", 1, message_id=failed.id)  # instead of waiting for the retry
+            # As from a program without `Jobs`, instead of waiting for the retry.
+            await app.forward([Outgoing(name="q", body=b"1", message_id=failed.id)])
             await jobs.result(await app.publish("q", 0), None)
             job = await jobs.get(failed.id)
             assert (job.state, job.error, job.progress) == ("cancelled", failed.error, "half")

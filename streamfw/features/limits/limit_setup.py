@@ -45,7 +45,7 @@ def find_shared_limits(
     """Return the limits that subscribers share, by the key `(id(handler), id(limit))`.
 
     `declared` includes the subscribers of other processes, so that all find the same name and store. `connection`
-    returns the connection of a broker while the app runs. `refuse` gets each limit that would not hold as it is written.
+    returns the connection of a broker while the app runs. `refuse` gets each limit that would not hold as written.
     """
     shared: dict[tuple[int, int], SharedLimit] = {}
     for limit, subscribers in _counting_together(declared, refuse):

@@ -286,7 +286,7 @@ async def test_running_twice() -> None:
 
 async def test_publishing_only_while_it_runs() -> None:
     receipts = Publisher[Order]("receipts")
-    app = App(publishers=[receipts])
+    app = App(broker="memory://", publishers=[receipts])
     for _ in range(2):
         with pytest.raises(NotRunning):
             await app.publish("orders", Order(1))

@@ -88,7 +88,7 @@ async def test_its_error_ends_the_app() -> None:
 async def test_it_begins_again_when_its_server_was_away() -> None:
     recorder = Recorder()
     recorder.faults = [BrokerUnavailable("not yet")]
-    async with App(components=[recorder]).running():
+    async with App(broker="memory://", components=[recorder]).running():
         pass
     assert recorder.log[:2] == ["close", "begin, True"]
 

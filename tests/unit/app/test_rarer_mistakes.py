@@ -145,7 +145,7 @@ async def test_of_calls():
 
 
 async def test_of_a_list_of_jobs():
-    async with App(components=[Jobs("orders")]).running() as app:
+    async with App(broker="memory://", components=[Jobs("orders")]).running() as app:
         with pytest.raises(ValueError, match="a job has no state 'finished': the states are"):
             await list_jobs(app.connection(), state="finished")
         with pytest.raises(ValueError, match=r"a page has 1 to \d+ jobs, not 0"):

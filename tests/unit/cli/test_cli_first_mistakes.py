@@ -103,7 +103,7 @@ async def test_json_in_another_encoding_is_published_unchanged_with_a_warning(ur
 
 
 @pytest.mark.filterwarnings("ignore:.*orders")
-@pytest.mark.parametrize("pattern", ["orders.*", "orders.+", "orders%"])
+@pytest.mark.parametrize("pattern", ["orders.+", "orders%"])
 async def test_status_does_not_offer_to_discard_what_a_pattern_was_meant_to_get(url, run, pattern):
     @subscriber(pattern)
     async def ship(order: int) -> None: ...

@@ -43,7 +43,7 @@ def handlers(kind: Any) -> dict[str, Any]:
         (of_kafka.Logger, "logging.getLogger", ()),
         (of_kafka.ContextRepo, "State", ()),
         (of_kafka.KafkaBroker, "Publisher", ()),
-        (Annotated[dict, of_kafka.Context("pool")], "State", ("alone",)),
+        (Annotated[dict, of_kafka.Context("pool")], "State", ()),
         (kafka.KafkaMessage, "streamfw's Message", ()),
         (message.KafkaMessage, "streamfw's Message", ()),
         (annotations.KafkaProducer, "Publisher", ()),

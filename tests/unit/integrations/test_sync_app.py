@@ -74,7 +74,7 @@ def test_errors_reach_the_caller() -> None:
 
 
 async def test_its_advice_to_async_code_works_wherever_the_app_runs() -> None:
-    app = App(components=[Jobs("orders")])
+    app = App(broker="memory://", components=[Jobs("orders")])
     events = SyncApp(app)
     in_thread = r"would block the event loop.*`await asyncio.to_thread\(sync_app.publish, ..\)`"
     with pytest.raises(RuntimeError, match=f"{in_thread}.* inside `async with app.running"):

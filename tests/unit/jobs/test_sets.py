@@ -39,7 +39,7 @@ def pipeline(**options):
         return finished.value.title
 
     jobs = Jobs("pages")
-    return App(page, merge, name="default", components=[jobs], **options), jobs, merged
+    return App(page, merge, components=[jobs], **{"name": "default", **options}), jobs, merged
 
 
 DOCUMENT = Document(title="tea")

@@ -40,7 +40,6 @@ def test_jobs_of_a_handler():
     def warnings(*names):
         return App(ship, broker="memory://", components=[Jobs(*names)]).build().warnings
 
-    (warning,) = warnings("ship")
-    assert warning.endswith("Jobs('orders')")
+    assert "Jobs('orders')" in mistakes(App(ship, components=[Jobs("ship")]))
     assert warnings("orders", "ship") == warnings("of another app") == []
     assert "Jobs('orders')" in mistakes(App(ship, components=[Jobs(ship)]))

@@ -54,7 +54,7 @@ def test_a_bom_hides_no_other_error():
 
 
 async def test_parts_beyond_the_limit_are_refused():
-    app, long = App(), "x" * (LONGEST + 1)
+    app, long = App(broker="memory://"), "x" * (LONGEST + 1)
     async with app.running():
         await app.publish("orders", 1, key=long[1:], headers={"a": long[2:]})
         for publish in (
