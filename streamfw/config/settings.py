@@ -67,7 +67,7 @@ class Settings(msgspec.Struct, kw_only=True):
     - `log`: format of the log if logging is not configured: ``text``, or ``json`` with one object per line.
     - `log_level`: the lowest level to log.
     - `dead_letter_tracebacks`: whether a dead letter keeps the traceback of its error.
-    - `transaction_warnings`: whether this process watches its ORMs, and warns of effects outside a transaction.
+    - `transaction_warnings`: whether this process warns of a publish outside the transaction around it. Refusals stay.
     - `in_tests`: ``live`` lets a test publish to a real broker that no test app replaces, which otherwise raises.
       Under Django's tests, ``memory`` keeps such messages in memory.
     - `brokers`: each broker's name, with its URL and options.

@@ -24,7 +24,6 @@ from streamfw.component import Component, ComponentUse
 from streamfw.contracts.store.jobs import JobStore
 from streamfw.errors import NotRunning
 from streamfw.errors.publishes import WHILE_RUNNING
-from streamfw.orm.escapes import check_effect, check_using
 from streamfw.util.conversions import enum_value, id_text, name_text
 from streamfw.vocabulary.declaration import declarations
 from streamfw.vocabulary.payloads import check_payloads
@@ -188,12 +187,11 @@ class Jobs(Component):
         `using`: your transaction, as in `App.publish`. The cancellation then takes effect when that transaction
         commits, and a rollback undoes it.
         """
+        keeper = self._keeper(allow_stopped=using is not None)
+        keeper.sender.paths[keeper.sender.store].note_write("a call of jobs.cancel", using)
         if using is None:
-            # This and `check_using` detect a write that would escape the ORM transaction around the call.
-            check_effect("a call of jobs.cancel")
-            return await self._keeper().cancel(id_text(id))
-        check_using("a call of jobs.cancel", using)
-        return await self._keeper(allow_stopped=True).ledger_of(using, writes=True).cancel(id_text(id))
+            return await keeper.cancel(id_text(id))
+        return await keeper.ledger_of(using, writes=True).cancel(id_text(id))
 
     async def publish_all(
         self,

@@ -46,9 +46,13 @@ class JobPath(Protocol):
 
     @property
     def note_publish(self) -> Callable[[str, object, UnitOfWork | None], None]:
-        """Takes a name, the value of ``using=`` and its transaction, and warns if the publish escapes the transaction
-        around it.
+        """Takes a name, the value of ``using=`` and its transaction, and refuses or warns if the publish escapes the
+        transaction around it.
         """
+
+    @property
+    def note_write(self) -> Callable[[str, object], None]:
+        """Does the same for another write to this broker. It takes a description and the value of ``using=``."""
 
     @property
     def check(self) -> Callable[[Outgoing], None]:

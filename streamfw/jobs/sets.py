@@ -123,7 +123,7 @@ class JobSets:
         broker = self._sender.broker_of(broker, then)
         then_path = self._atomic_path(broker)
         unit = None if using is None else path.caller_transaction(using)
-        path.note_publish(name, using, unit)  # warns if this publish escapes the transaction around it
+        path.note_publish(name, using, unit)  # checks that it escapes no transaction
         # Step 1: encode and check the members and the final message.
         key = new_message_id()
         messages: list[Outgoing] = []

@@ -136,6 +136,9 @@ class MemoryBroker(Broker, SimulatedDatabase):
         """See `Broker.new_connection`."""
         return MemoryConnection(self, self._store)
 
+    def _simulated_url(self) -> str:
+        return self.url
+
     def capabilities_of(self, subscription: Subscription) -> Capabilities:
         return msgspec.structs.replace(self.capabilities, max_body=self.max_body)
 

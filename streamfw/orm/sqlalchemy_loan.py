@@ -38,6 +38,8 @@ from streamfw.unit_of_work import context_after_commit
 from streamfw.util.contexts import await_in_context
 
 from .base import SESSION, is_connection_closed
+from .databases import DatabaseKeys
+from .sqlalchemy_escapes import keys_of_engine
 from .sqlalchemy_savepoints import begin_on_sqlite, follow_savepoints, take_savepoint
 from .sqlalchemy_waits import report_waits_of
 
@@ -164,6 +166,9 @@ class SessionLoan(Loan):
     def _covers(self, using: object) -> bool:
         """Return whether `using` is this connection, or a session that is bound to it."""
         return super()._covers(using) or self._connection in binds_in(using)
+
+    def _database_keys(self) -> DatabaseKeys:
+        return keys_of_engine(self._connection.engine)
 
     def call(self, handler: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> object:
         """See `Loan.call`. Each call has a session of its own, whose ``commit()`` only flushes."""

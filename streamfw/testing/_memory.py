@@ -137,6 +137,9 @@ class FakeBroker(CallerTransactions, RoutesTables, MemoryBroker):
     def has_test_transaction(self) -> bool:
         return self.transaction is not None
 
+    def _simulated_url(self) -> str:
+        return self.real_url
+
     def capabilities_of(self, subscription: Subscription) -> Capabilities:
         if isinstance(subscription.source, Shared):
             return subscription.source.capabilities(super().capabilities_of(subscription))

@@ -1,4 +1,7 @@
-"""Effects that leave their transaction get one warning, which names the line. Those lines end in ``# escapes``."""
+"""Effects that leave their transaction and are not refused get one warning, which names the line.
+
+Those lines end in ``# escapes``. The refusals are in `test_refused_writes`.
+"""
 
 import asyncio
 import inspect
@@ -7,14 +10,10 @@ from contextlib import closing, nullcontext
 
 import pytest
 from django.db import connections, transaction
-from sqlalchemy import create_engine, text
-from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy import text
 
-from streamfw import App, current_transaction, outside_transaction, subscriber
+from streamfw import App, outside_transaction, subscriber
 from streamfw.integrations.sync import SyncApp
-from streamfw.jobs import Jobs
-from streamfw.orm.django import Database
-from streamfw.orm.sqlalchemy import Sessions
 from tests.services.django import alias_of
 
 from .layered import maker_of
@@ -36,59 +35,20 @@ def assert_warned(caplog, function, block=nullcontext):
     assert places == (marked if block is nullcontext else [])
 
 
-@on("postgres", "mysql")
-@on_purpose
-async def test_in_a_transactional_handler(site, block, caplog):
-    jobs = Jobs("reports")
-    second = App(broker=site.with_options())
-
-    @subscriber("orders", transactional=True, attempts=1)
-    async def handler(n: int, own: AsyncSession):
-        await app.publish("kept", n)
-        await app.publish("kept", n, using=own)
-        await second.publish("kept", n, using=current_transaction())
-        await app.cancel("deadlines", unique_key="a", using=current_transaction())
-        await jobs.cancel("a", using=own)
-        await own.execute(INSERT, {"n": n})
-        with block():
-            async with maker.begin() as session:  # escapes
-                session.add(Sale(id=n + 10))
-            async with maker() as session:
-                await session.execute(text("select count(*) from sale"))
-                await session.execute(text("select sell(:n)"), {"n": n + 20})
-                await app.publish("sold", n, using=session)  # escapes
-                await session.commit()
-            await second.publish("sold", n)  # escapes
-            await asyncio.gather(app.publish_many("sold", [n], broker="other"))  # escapes
-            await app.cancel("deadlines", unique_key="a")  # escapes
-            await app.reschedule("deadlines", 1, unique_key="a")  # escapes
-            await jobs.cancel("b")  # escapes
-        raise LookupError
-
-    async with maker_of(site) as maker, second.running():
-        brokers = {"default": site.with_options(), "other": "memory://"}
-        app = App(handler, brokers=brokers, components=[Sessions(maker), jobs])
-        await site.handled(app, [1, 2])
-    assert_warned(caplog, handler, block)
-    assert (site.sales(), site.waiting("sold"), site.waiting("kept")) == ([11, 12, 21, 22], [1, 1, 2, 2], [])
-
-
 @on("sqlite")
 @on_purpose
-async def test_in_a_transactional_handler_without_a_session(site, block, caplog):
-    engine = create_engine("sqlite://")
-    Sale.metadata.create_all(engine)
-
+async def test_a_handler_publishes_to_another_broker(site, block, caplog):
     @subscriber("orders", transactional=True, attempts=1)
     async def handler(n: int):
-        with block(), engine.begin() as connection:
-            connection.execute(text("select 1"))
-            connection.execute(INSERT, {"n": n})  # escapes
+        await app.publish("kept", n)
+        with block():
+            await asyncio.gather(app.publish_many("sold", [n], broker="other"))  # escapes
+            await app.cancel("deadlines", unique_key="a", broker="other")  # escapes
 
-    await site.handled(App(handler, name="default", broker=site.with_options()), [1])
-    engine.dispose()
+    app = App(handler, name="default", brokers={"default": site.with_options(), "other": "memory://"})
+    await site.handled(app, [1, 2])
     assert_warned(caplog, handler, block)
-    assert site.waiting("orders.dead") == []
+    assert site.waiting("kept") == [1, 2]
 
 
 @on("postgres")
@@ -205,25 +165,6 @@ async def test_a_handlers_other_connection_gets_only_its_own_statements(site):
     async with maker_of(site, blocking=True) as maker:
         await site.handled(App(handler, broker=site.with_options()), [1])
     assert sent == ["cursor", 0]
-
-
-@on("postgres")
-@pytest.mark.parametrize("warns", [True, False])
-async def test_a_second_alias_of_django(site, warns, caplog, monkeypatch):
-    monkeypatch.setattr("streamfw.orm.escapes.Warnings.are_on", True)  # for the next test
-    monkeypatch.setenv("STREAMFW_TRANSACTION_WARNINGS", str(warns))
-    own, other = alias_of(site.url), alias_of(site.url)
-
-    @subscriber("orders", transactional=True, attempts=1)
-    def handler(n: int):
-        with closing(connections[other]), transaction.atomic(other):
-            connections[other].cursor().execute("insert into sale values (1)")
-            SyncApp(app).publish("sold", 1, using=connections[other])
-
-    app = App(handler, broker=site.with_options(), components=[Database(own)])
-    await site.handled(app, [1])
-    assert [f"covers only the alias {own!r}" in said for said in caplog.messages] == [True] * 2 * warns
-    assert (site.sales(), site.waiting("sold")) == ([1], [1])
 
 
 @on("sqlite")

@@ -8,8 +8,6 @@ from functools import partial
 from itertools import pairwise
 
 import pytest
-from asgiref.sync import sync_to_async
-from django.db import connections
 from sqlalchemy import create_engine, event
 from sqlalchemy.orm import Session
 
@@ -18,10 +16,9 @@ from streamfw.contracts.store.commit_filter import without_commits
 from streamfw.inbox import Inbox
 from streamfw.integrations.sync import SyncApp
 from tests.helpers import eventually
-from tests.services.django import alias_of
 from tests.services.proxy import Proxy
 
-from .sites import KINDS, Sale, Site
+from .sites import KINDS, Sale
 
 
 def on(*names):
@@ -333,18 +330,6 @@ async def test_a_session_that_its_handler_closes_leaves_no_event_without_its_row
 
     await handled(site, "async session", work, [1], attempts=1)
     assert site.sales() == site.waiting("sold") == [1]
-
-
-@on("sqlite")
-async def test_django_in_an_async_handler_is_warned_of(site, tmp_path, caplog):
-    alias = alias_of(Site("sqlite", tmp_path / "other.db").url)
-
-    def write():
-        with closing(connections[alias]) as connection:
-            connection.cursor().execute("INSERT INTO sale VALUES (1)")
-
-    await handled(site, "raw", lambda n, access: sync_to_async(write)(), [1])
-    assert "outside of its transaction ('INSERT INTO sale')" in caplog.text
 
 
 @on("postgres")

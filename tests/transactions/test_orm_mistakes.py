@@ -3,7 +3,7 @@
 import pytest
 from sqlalchemy.exc import InvalidRequestError
 
-from streamfw import App, outside_transaction
+from streamfw import App
 from streamfw.errors import BrokerUnavailable
 from streamfw.orm.django import Database
 from tests.services.django import alias_of
@@ -22,23 +22,6 @@ async def test_an_invalid_request_fails_its_message(site, kind, caplog):
         await site.handled(App(handler, broker=site.url, components=components), [1])
     assert (site.sales(), site.waiting("orders.dead")) == ([], [1])
     assert "not persisted" in caplog.text
-
-
-@on_sqlite
-async def test_django_warns_of_a_write_that_cannot_leave_the_transaction(site, caplog, monkeypatch):
-    monkeypatch.setattr("streamfw.orm.escapes._warned", set())
-    warnings = []
-
-    async def work(n, access):
-        await access.write(1)
-        for sql in "select 1", "insert into sale values (2)":
-            with outside_transaction():
-                await access.execute(sql)
-            warnings.append(caplog.text.count("a second alias"))
-
-    async with site.subscriber("django", work) as (handler, components):
-        await site.handled(App(handler, broker=site.url, components=components), [1])
-    assert warnings == [0, 1]
 
 
 async def test_a_database_of_django_that_is_unknown_or_cannot_be_opened(tmp_path):

@@ -22,6 +22,10 @@ class SimulatedDatabase(Contract):
         """Return whether a test supplies the object that handlers get as their transaction."""
         return False
 
+    def _simulated_url(self) -> str:
+        """Return the URL of the broker that it stands in for, or else its own."""
+        return "memory://"
+
 
 def has_test_transaction(broker: object) -> bool:
     """Return whether `broker` simulates a database, and a test supplies its transactions."""

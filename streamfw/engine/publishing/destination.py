@@ -7,12 +7,13 @@ broker. A *stamp* identifies a publish, so that a consumer's database can skip t
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import msgspec
 
 from streamfw.broker import Capabilities
 from streamfw.brokerkit.own_tables.routes import TableRoutes
+from streamfw.orm.databases import DatabaseKeys
 from streamfw.outbox.outbox import Outbox
 from streamfw.outbox.ownership import Origin
 from streamfw.outbox.tracked import Tracked
@@ -35,6 +36,7 @@ class Destination(msgspec.Struct, frozen=True, kw_only=True):
     - `stamps`: the broker may be a database, so the outbox gives each publish a stamp.
     - `tracked`: the publish middleware `Tracked` keeps a copy of each message in another broker. `trackers`: all such
       middleware of the app.
+    - `database_keys`: what identifies the database of each broker of the app, by the broker's name.
     """
 
     broker: str
@@ -49,6 +51,7 @@ class Destination(msgspec.Struct, frozen=True, kw_only=True):
     stamps: bool
     tracked: bool
     trackers: Sequence[Tracked] = ()
+    database_keys: Mapping[str, DatabaseKeys] = {}
 
     @property
     def has_store(self) -> bool:

@@ -28,7 +28,7 @@ from streamfw.errors import Duplicate, PublishError, Rejected, Unavailable, Unsu
 from streamfw.errors.publishes import error_of_many
 from streamfw.jobs.sender import JobSender
 from streamfw.message import IfWaiting, Outgoing, Placed, Unique
-from streamfw.orm.escapes import check_effect, check_using, may_escape
+from streamfw.orm.escapes import may_escape
 from streamfw.unit_of_work import CURRENT_UNIT
 from streamfw.util.conversions import exact_text, id_text, name_text, seconds_of
 from streamfw.util.remedies import not_seconds_error
@@ -40,6 +40,7 @@ from streamfw.vocabulary.sizes import check_sizes
 from .broadcasts import queue_only_error
 from .cancellation import cancel_or_reschedule
 from .destination import Destination
+from .escape_checks import EscapeChecks
 from .forwarding import EndDiscarded, Forwarder
 from .preparer import MessagePreparer
 from .replies import ReplyInbox
@@ -88,9 +89,11 @@ class PublishPath:
             destination, targets, reachability, preparer.check, middleware, around, has_timeouts
         )
         self._jobs = jobs
+        self._escapes = EscapeChecks(destination, targets)
 
         # The parts' bound methods become attributes here, because a method that only delegates would cost a call.
-        self.note_publish = targets.warn_if_outside_transaction  # warns if a publish escapes its transaction
+        self.note_publish = self._escapes.check_publish
+        self.note_write = self._escapes.check_write
         self.check = preparer.check
         self.one_of_many = preparer.build_checked  # builds and checks one member of a set of jobs
         self.send = self.transmitter.send
@@ -132,9 +135,9 @@ class PublishPath:
             # With `using`, only a handler's publish can escape: the given connection may not be that of its
             # transaction.
             if CURRENT_UNIT.get(None) is not None:
-                self.note_publish(name, using, message.using)
+                self.note_publish(name, using, message.using, message)
         elif may_escape():  # a quick test whether the caller may be in a transaction
-            self.note_publish(name, using, message.using)
+            self.note_publish(name, using, message.using, message)
         if jobs is not None and "message_id" in options:
             await jobs.check_id(self, message, options["message_id"])
         started_at = 0.0 if jobs is None else time.monotonic()
@@ -184,7 +187,7 @@ class PublishPath:
         message.allow_unroutable |= allow_unroutable
         check_sizes(message)
         self.check(message)
-        self.note_publish(name, using, message.using)
+        self.note_publish(name, using, message.using, message)
         if self._jobs is not None and name in self._jobs.names:
             await self._jobs.check_id(self, message, options.get("message_id"))
             await self._jobs.send_unique(self, message)
@@ -232,7 +235,7 @@ class PublishPath:
                 self.transmitter.count_unsent(1)
                 errors[index] = error
         if checked:
-            self.note_publish(name, using, unit)
+            self.note_publish(name, using, unit, next(iter(checked.values())))
             refusals = await self._send_many(name, list(checked.values()), options.get("message_id"))
             errors |= {index: refusal for index, refusal in zip(checked, refusals, strict=True) if refusal is not None}
 
@@ -308,11 +311,9 @@ class PublishPath:
         if unique_key is not None:
             unique_key = text_of_id("unique_key", unique_key)
         description = f"a call of {'cancel' if delay is None else 'reschedule'}({name!r})"
+        self._escapes.check_change(description, using)
         unit = None
-        if using is None:
-            check_effect(description)  # warns if the call escapes a transaction
-        else:
-            check_using(description, using)  # warns if `using` is not the handler's transaction
+        if using is not None:
             # None means the handler's own transaction.
             unit = self.caller_transaction(using) or self._targets.handler_unit()
             if unit is None:

@@ -5,8 +5,7 @@ that transaction is on this broker, it takes the message itself. If it is in the
 becomes a row of the *outbox* there, which a relay forwards after the commit. Delayed and unique messages may have to
 wait in the store too.
 
-`Reachability.startup_gate` is set while the broker has been unreachable since the app started. A publish that is no
-part of the surrounding transaction *escapes* it.
+`Reachability.startup_gate` is set while the broker has been unreachable since the app started.
 """
 
 from __future__ import annotations
@@ -19,17 +18,10 @@ from streamfw.engine.runtime.reachability import Reachability
 from streamfw.errors import BrokerUnavailable, PublishError, Rejected, Unavailable
 from streamfw.errors.missing_url import MissingUrl
 from streamfw.message import Outgoing
-from streamfw.orm.current import HandlerTransaction
-from streamfw.orm.escapes import check_effect, check_using
 from streamfw.outbox.outbox_unit import OutboxUnit
 from streamfw.unit_of_work import CURRENT_UNIT
 
 from .destination import Destination
-
-_HOW_TO_JOIN = (
-    "from a second App, pass using=current_transaction(), and for another broker, make the handler's database the "
-    "app's `store`"
-)
 
 
 class AwaitedConnection:
@@ -112,23 +104,6 @@ class TargetChooser:
                 destination.stamps,
             )
         return None
-
-    def warn_if_outside_transaction(self, name: str, using: object, caller_unit: UnitOfWork | None) -> None:
-        """Warn if a publish escapes the transaction around it. `caller_unit`: the transaction of `using`."""
-        description = f"a publish to {name!r}"
-        unit = CURRENT_UNIT.get(None)
-        # The handler's own app ignores ``using=current_transaction()``, because its publishes join the transaction
-        # anyway.
-        if isinstance(using, HandlerTransaction) and caller_unit is None:
-            using = None
-        if using is not None:
-            check_using(description, using)  # warns if `using` is not the handler's transaction
-        elif unit is None or not (self.handler_unit() or self._is_tracked_in(unit, name)):
-            check_effect(description, _HOW_TO_JOIN)  # warns if the caller is in any transaction
-
-    def _is_tracked_in(self, unit: UnitOfWork, name: str) -> bool:
-        """Return whether a `Tracked` stores messages to `name` in this transaction."""
-        return any(tracker._takes_in(unit, name) for tracker in self._destination.trackers)
 
     def _refuse_if_store_needed(self, message: Outgoing) -> None:
         """Raise `Rejected` for a message in a transaction of the broker, if only the store can make it wait."""

@@ -16,7 +16,9 @@ from shop.api import InvalidTask, task
 
 from streamfw import App, cron
 from streamfw.dashboard.service import service_of
+from streamfw.errors import ConfigError
 from streamfw.integrations.django import tasks
+from streamfw.integrations.django.tasks.worker_start import WorkerStart
 from streamfw.testing import SyncTestApp
 
 OURS = {"BACKEND": "streamfw.integrations.django.tasks.Backend", "QUEUES": []}
@@ -155,15 +157,19 @@ class Router:
 @pytest.mark.parametrize(
     "sign", [{"DATABASE_ROUTERS": [Router()]}, {"STREAMFW": {"brokers": {"default": {"url": "django://queue"}}}}]
 )
-def test_the_checks_warn_until_the_database_is_chosen(sign):
+def test_two_candidate_databases_are_refused_until_one_is_chosen(sign):
     with options():
-        assert checked("W103") == []
+        assert checked("E104") == []
     with options(), override_settings(**sign):
-        assert ["names 'queue'" in message for message in checked("W103")] == [True]
+        assert ["names 'queue'" in message for message in checked("E104")] == [True]
+        [start] = [one for one in tasks.app().build().components if isinstance(one, WorkerStart)]
+        for refused in task(inspect.getdoc).enqueue, start.load_project:
+            with pytest.raises(ConfigError, match="'database': 'default'} keeps them"):
+                refused()
+    with options(database="default"), override_settings(**sign):
         built = tasks.app().build()
         assert built.brokers[built.subscribers[0].broker].describe().endswith("db.sqlite3")
-    with options(database="default"), override_settings(**sign):
-        assert checked("W103") == []
+        assert checked("E104") == []
 
 
 def test_a_database_is_known_and_the_same_for_all_aliases():

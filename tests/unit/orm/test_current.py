@@ -12,7 +12,7 @@ from streamfw import current_connection, current_transaction
 from streamfw.errors import BrokerRefused, NotRunning
 from streamfw.orm.base import watch_orms
 from streamfw.orm.current import HandlerTransaction
-from streamfw.orm.escapes import check_effect, check_using
+from streamfw.orm.escapes import check_effect
 from streamfw.unit_of_work import CURRENT_STEPS, CURRENT_UNIT
 from tests.transactions.sites import Base, Sale
 
@@ -145,13 +145,3 @@ def test_without_a_handler_the_atomic_block_of_django_counts(configured, is_open
     monkeypatch.setattr("streamfw.orm.current.sys", Fake(modules={} if configured is None else modules))
     monkeypatch.setattr("streamfw.orm.current.CALLERS", Fake(problem=None))
     assert current_transaction() is (default if configured and is_open else None)
-
-
-@pytest.mark.parametrize(
-    ("using", "said"), [(Fake(vendor="sqlite"), "Django's connection"), (Fake(), "another connection")]
-)
-def test_a_publish_of_a_handler_on_another_connection_escapes(using, said, caplog, monkeypatch):
-    monkeypatch.setattr("streamfw.orm.escapes._warned", set())
-    for name, warnings in (None, 0), ("bill", 1):
-        in_handler(Fake(loan=None, _subscriber=name), check_using, "a publish", using)
-        assert caplog.text.count(f"a publish on {said}") == warnings

@@ -36,7 +36,6 @@ from streamfw.engine.publishing.sync_publisher import SyncPublisher
 from streamfw.errors import BuildError
 from streamfw.jobs.progress import PROGRESS, Progress
 from streamfw.message import Message
-from streamfw.orm.base import Orm
 from streamfw.util.functions import RunLocation, function_of
 from streamfw.util.signatures import hints_of, signature_of, undefined_name_in
 from streamfw.vocabulary.cases import IN_SWITCHES
@@ -103,8 +102,6 @@ class ParameterReader:
         self.is_batch = batch
         self.place: RunLocation = place
         self.transactional = transactional
-        # Whether the sessions that providers open join the message's transaction.
-        self.joins_sessions = any(isinstance(component, Orm) and component._joins_sessions for component in components)
         self.injected = Injected(components)
         # The global variables of the generated call.
         self.names: dict[str, Any] = {

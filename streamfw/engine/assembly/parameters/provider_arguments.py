@@ -35,7 +35,7 @@ from .faststream_markers import context_name_of, faststream_mistake
 from .message_hints import element_of, is_batch_hint, is_message_list, mentions_message
 from .parameter_reader import ALL_MESSAGES_ADVICE, BODY_VARIABLE, ParameterReader
 from .providers import DefaultFactory, Provider, dependency_in, marker_in
-from .transaction_hints import class_of, session_base
+from .transaction_hints import class_of
 
 _HTTP_MODULES = ("starlette.", "fastapi.")
 _QUERY_TYPES = (str, int, float, bool)  # The types that FastAPI reads from a query string, and not from the body.
@@ -88,7 +88,8 @@ def read_providers(reader: ParameterReader, dependencies: object) -> Callable[..
     context_mistakes = list(_context_mistakes("", providers))
     for provider in (nested for direct in providers.values() for nested in direct.walk()):
         context_mistakes += _context_mistakes(f"provider {provider.name}: ", provider.dependencies)
-        _fill_provider(reader, provider)
+        for parameter, hint in provider.parameters:
+            _fill_parameter(reader, provider, parameter, hint)
     for mistake in context_mistakes:
         reader.add_error(mistake)
     if reader.errors:
@@ -125,22 +126,6 @@ def _context_mistakes(owner: str, providers: Mapping[str, Provider]) -> Iterator
     for name, provider in providers.items():
         if context_name_of(provider.call) is not None:
             yield f"{owner}{faststream_mistake(name, provider.marker)}"
-
-
-def _fill_provider(reader: ParameterReader, provider: Provider) -> None:
-    """Add the arguments of one provider, and warn if it opens a session beside the message's transaction."""
-    units_before = len(reader.units)  # `units` has the parameters that take the transaction
-    for parameter, hint in provider.parameters:
-        _fill_parameter(reader, provider, parameter, hint)
-    takes_transaction = len(reader.units) > units_before
-    takes_session = any(session_base(class_of(dependency.value_type)) for dependency in provider.dependencies.values())
-    # A provider that returns a session without getting one, or the transaction, must have opened its own.
-    opens_session = session_base(class_of(provider.value_type)) and not takes_transaction and not takes_session
-    if reader.transactional and opens_session and not reader.joins_sessions:
-        reader.warn(
-            f"the session of provider {provider.name} is outside of the message's transaction, so a retry writes "
-            "again: take a session without Depends, or pass Sessions(maker, join=True)"
-        )
 
 
 def _fill_parameter(reader: ParameterReader, provider: Provider, parameter: Parameter, hint: Any) -> None:

@@ -37,6 +37,7 @@ from streamfw.engine.publishing.destination import Destination
 from streamfw.errors import StreamError, Unsupported
 from streamfw.errors.missing_url import MissingUrl
 from streamfw.orm.current import HandlerTransaction
+from streamfw.orm.databases import keys_of_broker
 from streamfw.outbox.addresses import BrokerAddresses
 from streamfw.outbox.leftovers import LeftoverMonitor
 from streamfw.outbox.outbox import Outbox, common_source, queue_of, slot_options
@@ -97,6 +98,7 @@ class OutboxSetup:
         ]
         for tracked in trackers:
             tracked.attach(app_name, stores, self._waiting)
+        database_keys = {name: keys_of_broker(broker) for name, broker in self.brokers.items()}
         destinations: dict[str, Destination] = {}
         for name, broker in self.brokers.items():
             self._origins[name] = self._origin_of(name, outbox, app_name, declared)
@@ -116,6 +118,7 @@ class OutboxSetup:
                 # A `Tracked` keeps its copies in another broker than this one.
                 tracked=bool(trackers) and name not in {*stores, *(tracker.store for tracker in trackers)},
                 trackers=trackers,
+                database_keys=database_keys,
             )
         return destinations
 

@@ -30,7 +30,8 @@ from streamfw.engine.runtime.pump_plan import CommitSharing
 from streamfw.errors import NeedsTestApp
 from streamfw.inbox.inbox import transactional_inboxes
 from streamfw.inbox.publish_marks import once_per_publish
-from streamfw.orm.base import SESSION, Orm, with_orm_transaction
+from streamfw.orm.base import SESSION, Orm, watch_writes, with_orm_transaction
+from streamfw.orm.databases import keys_of_broker
 from streamfw.outcome import ACK, SETTLED
 from streamfw.util.functions import run_location_of
 from streamfw.vocabulary.declaration import Declaration
@@ -176,6 +177,7 @@ class TransactionSetup:
         """
         if (name := plan.database) is None:
             return call, None
+        watch_writes()
         orm = plan.orm
         is_simulated = isinstance(self._brokers[name], SimulatedDatabase)
 
@@ -206,6 +208,7 @@ class TransactionSetup:
             marks=marks,
             lender=orm,
             where=declaration.where,
+            database_keys=keys_of_broker(self._brokers[name]),
         )
         sharing = (
             CommitSharing(declaration.commit.within, lambda per_message: in_transaction(per_message, shared=True).call)

@@ -38,7 +38,7 @@ _WAIT_FUNCTIONS: Final = ("wait", "join", "_wait_for_tstate_lock")  # of `thread
 _FINALIZER_MODULES: Final = ("weakref", "_weakrefset")
 # A function of `orm.django_escapes`. It is in streamfw, but may be interrupted: it has no state, and every query passes
 # through it.
-_QUERY_WRAPPER: Final = "_warn_if_outside"
+_QUERY_WRAPPER: Final = "_check_and_execute"
 _CLEAR_INTERVAL: Final = 0.01  # seconds
 _frames_by_thread: Final[Callable[[], dict[int, FrameType]]] = vars(sys)["_current_frames"]
 _own_frame: Final[Callable[[], FrameType]] = vars(sys)["_getframe"]

@@ -36,6 +36,7 @@ from .api import BaseTaskBackend, InvalidTask, Task, TaskResult, base, exception
 from .calls import Call
 from .checks import check_alias
 from .database import client
+from .database_advice import require_chosen_database
 from .keys import field_mistakes, lock_key, unique_key
 from .options import Task as TaskWithOptions
 from .options import declared_options
@@ -96,6 +97,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # Django has no types
     def _enqueue(self, task: Task, args: Sequence[object], kwargs: Mapping[str, object], id: str) -> TaskResult:
         """Do what `enqueue` does, with a given id, which no task may have."""
         sync_app, _ = client()
+        require_chosen_database()
         self.validate_task(task)
         result, body = self._build_call(task, args, kwargs, id)
         task_options = self._alias.options_of(task)

@@ -23,7 +23,7 @@ from streamfw.vocabulary.declaration import MARKED, declarations
 
 from .aliases import TaskAlias, database_of_tasks
 from .database import broker_of_tasks
-from .database_advice import is_empty_database, stranded_tasks_warning, unchosen_database_warning
+from .database_advice import is_empty_database, require_chosen_database, stranded_tasks_warning
 from .loading import import_tasks
 from .references import reference_mistakes
 
@@ -68,7 +68,7 @@ def check_alias(alias: TaskAlias) -> Iterator[checks.CheckMessage]:
 
 
 def _check_database(alias: TaskAlias) -> Iterator[checks.CheckMessage]:
-    """Yield a message if the tasks have no usable database, or if the project should choose one."""
+    """Yield a message if the tasks have no usable database, or if the project must choose one."""
     try:
         broker_of_tasks(read()[0], {})
     except ConfigError as error:
@@ -77,8 +77,10 @@ def _check_database(alias: TaskAlias) -> Iterator[checks.CheckMessage]:
         else:  # a project that enqueues nothing works
             yield checks.Warning(str(error), id="streamfw.W106")
         return
-    if not alias.names_database and (warning := unchosen_database_warning()) is not None:
-        yield warning
+    try:
+        require_chosen_database()
+    except ConfigError as error:
+        yield checks.Error(str(error), id="streamfw.E104")
 
 
 def _check_cron_handlers() -> Iterator[checks.CheckMessage]:

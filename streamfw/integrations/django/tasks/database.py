@@ -27,7 +27,7 @@ from streamfw.jobs.keeper import JobMonitor
 from streamfw.util.task_names import FIRINGS_PREFIX
 
 from .aliases import TaskAlias, database_of_tasks, validated_aliases
-from .database_advice import is_empty_database
+from .database_advice import is_empty_database, require_chosen_database
 
 
 class TaskJobs(Jobs):
@@ -106,8 +106,9 @@ def client() -> tuple[SyncApp, TaskJobs]:
 
 
 def _forget_client(setting: str, **_: object) -> None:
-    if setting in ("TASKS", "STREAMFW", "DATABASES"):
+    if setting in ("TASKS", "STREAMFW", "DATABASES", "DATABASE_ROUTERS"):
         client.cache_clear()
+        require_chosen_database.cache_clear()
 
 
 setting_changed.connect(_forget_client)

@@ -1,14 +1,15 @@
-"""Warnings about the option `database` of `settings.TASKS`, which chooses where tasks are stored.
+"""Checks of the option `database` of `settings.TASKS`, which chooses where tasks are stored.
 
 Without that option, tasks are stored in the database "default". They never follow a database router by themselves. A
-change of the database would *strand* the tasks that wait in the old one: no worker would run them. So there is one
-warning for a project that should choose, and one for tasks that are stranded already.
+change of the database would *strand* the tasks that wait in the old one: no worker would run them. So a project
+with two candidates is refused until it chooses, and tasks that are stranded already get a warning.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import cache
 from urllib.parse import parse_qs
 
 from django.core import checks
@@ -17,8 +18,11 @@ from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, router
 from streamfw.brokerkit.spelling import strip_quotes
 from streamfw.config.brokers import is_django
 from streamfw.config.reading import read
+from streamfw.errors import ConfigError
 from streamfw.integrations.django.real_databases import same_database
 from streamfw.integrations.django.urls import address_of_database, alias_of, url_of
+
+from .aliases import validated_aliases
 
 
 def is_empty_database(database: str) -> bool:
@@ -26,16 +30,21 @@ def is_empty_database(database: str) -> bool:
     return bool(connections.settings[database]["ENGINE"] == "django.db.backends.dummy")
 
 
-def unchosen_database_warning() -> checks.Warning | None:
-    """Return a warning if a project lacks the option `database`, and its other settings suggest another database."""
+@cache
+def require_chosen_database() -> None:
+    """Raise `ConfigError` if a project lacks the option `database`, and its other settings suggest another database.
+
+    Each ``enqueue`` calls it, so a success is cached.
+    """
+    if any(alias.names_database for alias in validated_aliases()):
+        return
     for database, evidence in _signs_of_another_database():  # only the first
-        return checks.Warning(
-            f"Tasks are stored in the database 'default', although {evidence} names {database!r} for streamfw.",
-            hint=f"Choose in settings.TASKS: 'OPTIONS': {{'database': 'default'}} keeps them there. Before you write "
-            f"{database!r}, let the workers finish the tasks that wait in 'default'.",
-            id="streamfw.W103",
+        raise ConfigError(
+            "settings.TASKS",
+            f"tasks would be stored in the database 'default', although {evidence} names {database!r} for streamfw. "
+            f"Choose: 'OPTIONS': {{'database': 'default'}} keeps them there. Before you write {database!r}, let the "
+            "workers finish the tasks that wait in 'default'",
         )
-    return None
 
 
 def stranded_tasks_warning(database: str) -> checks.Warning | None:

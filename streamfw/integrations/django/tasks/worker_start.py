@@ -23,7 +23,7 @@ from streamfw.vocabulary.declaration import MARKED
 
 from .aliases import TaskAlias
 from .children import ChildProcesses
-from .database_advice import stranded_tasks_warning
+from .database_advice import require_chosen_database, stranded_tasks_warning
 from .loading import load_project
 from .references import reference_mistakes
 
@@ -49,6 +49,7 @@ class WorkerStart(Component):
 
     def load_project(self) -> list[str]:
         """Import the project's tasks, and return warnings. ``streamfw check`` calls it too. Raises `ConfigError`."""
+        require_chosen_database()
         try:
             return load_project()
         finally:

@@ -1,0 +1,108 @@
+"""Checks that a publish or a cancellation does not *escape*: stay although the transaction around it is rolled back.
+
+In a transactional handler, whose transaction is its "unit" of work, an escape into the handler's own database is
+refused, and one to another broker gets a warning. Outside such handlers, `check_effect` may warn.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from streamfw.broker import UnitOfWork
+from streamfw.errors import StreamError
+from streamfw.message import Outgoing
+from streamfw.orm.current import HandlerTransaction, is_part_of
+from streamfw.orm.databases import UNKNOWN_DATABASE
+from streamfw.orm.escapes import (
+    check_effect,
+    django_advice,
+    is_database_of,
+    is_handler_running,
+    is_test_transaction,
+    refuse_escape,
+    warn_in_handler,
+)
+from streamfw.outbox.outbox_unit import OutboxUnit
+from streamfw.unit_of_work import CURRENT_UNIT
+
+from .destination import Destination
+from .targets import TargetChooser
+
+_HOW_TO_JOIN = (
+    "from a second App, pass using=current_transaction(), and for another broker, make the handler's database the "
+    "app's `store`"
+)
+
+
+class EscapeChecks:
+    """The checks for one broker of an app. In each method, `using` is the value of ``using=``."""
+
+    def __init__(self, destination: Destination, targets: TargetChooser) -> None:
+        self._destination = destination
+        self._targets = targets
+
+    def check_publish(
+        self, name: str, using: object, caller_unit: UnitOfWork | None, message: Outgoing | None = None
+    ) -> None:
+        """Check a publish. `caller_unit` is the transaction of `using`. Raises `BrokerRefused`."""
+        unit = CURRENT_UNIT.get(None)
+        # The handler's own app ignores ``using=current_transaction()``, because its publishes join the transaction
+        # anyway.
+        if isinstance(using, HandlerTransaction) and caller_unit is None:
+            using = None
+        if using is None and unit is not None and (self._targets.handler_unit() or self._is_tracked_in(unit, name)):
+            return
+        self._check(f"a publish to {name!r}", using, self._first_stop(caller_unit, message))
+
+    def check_change(self, action: str, using: object) -> None:
+        """Check the cancellation or rescheduling of a waiting message. Raises `BrokerRefused`."""
+        destination = self._destination
+        if destination.waiting is None:
+            self._check(action, using, destination.broker)
+        else:
+            self._check(action, using, destination.broker, destination.waiting.store)
+
+    def check_write(self, action: str, using: object) -> None:
+        """Check another write to this broker. Raises `BrokerRefused`."""
+        self._check(action, using, self._destination.broker)
+
+    def _check(self, action: str, using: object, *brokers: str) -> None:
+        """Check an effect that writes to these brokers. `action` names it."""
+        unit = CURRENT_UNIT.get(None)
+        if unit is None:
+            if using is None:
+                check_effect(action)
+            return
+        if not is_handler_running(unit):
+            return
+        if using is not None:
+            if isinstance(using, HandlerTransaction) or is_part_of(unit, using) or is_test_transaction(unit):
+                return
+            action += " on another connection"
+        if any(self._is_database_of(unit, broker) for broker in brokers):
+            is_django = hasattr(using, "vendor")
+            refuse_escape(unit, action, django_advice(unit, using) if is_django else "")
+        warn_in_handler(action, _HOW_TO_JOIN)
+
+    def _first_stop(self, caller_unit: UnitOfWork | None, message: Outgoing | None) -> str:
+        """Return the name of the broker in which a publish stores its message: this one, or the outbox's store."""
+        destination = self._destination
+        if destination.outbox is None:
+            return destination.broker
+        if caller_unit is not None:
+            takes_outbox = isinstance(caller_unit, OutboxUnit)
+        else:
+            must_wait = destination.waiting is not None and message is not None and destination.waiting.takes(message)
+            takes_outbox = destination.outbox.always or must_wait
+        return destination.outbox.store if takes_outbox else destination.broker
+
+    def _is_database_of(self, unit: UnitOfWork, broker: str) -> bool:
+        if is_database_of(unit, self._destination.database_keys.get(broker, UNKNOWN_DATABASE)):
+            return True
+        with suppress(StreamError):  # not connected
+            return unit._is_of_database and unit.belongs_to(self._targets.connection(broker))
+        return False
+
+    def _is_tracked_in(self, unit: UnitOfWork, name: str) -> bool:
+        """Return whether a `Tracked` stores messages to `name` in this transaction."""
+        return any(tracker._takes_in(unit, name) for tracker in self._destination.trackers)
