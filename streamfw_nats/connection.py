@@ -194,6 +194,11 @@ class NatsConnection(Administration, Retrying, Discarding, Preflight, Connection
         snapshot = await snapshot_of(self._topology, subscription)
         return await snapshot.peek(limit) if snapshot else []
 
+    async def peek_claimed(self, subscription: Subscription, limit: int) -> Sequence[Message]:
+        """See `streamfw.observe.message_search.PeeksClaims`."""
+        snapshot = await snapshot_of(self._topology, subscription)
+        return await snapshot.peek_claimed(limit) if snapshot else []
+
     async def claimed(self, subscription: Subscription, limit: int) -> Sequence[Message]:
         """Return the first messages in flight, without bodies, so that `status` can show which messages wait behind a
         retry.

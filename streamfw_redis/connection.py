@@ -63,6 +63,8 @@ def subscription_mistakes(subscription: Subscription) -> Iterable[str]:
 class RedisConnection(Administration, Retrying, Discarding, Preflight, Connection):
     """The `Connection` of Redis. `warnings` are about the URL, and `expect` returns them."""
 
+    max_peeked = 10_000  # `peek` is one script, during which the server does nothing else
+
     def __init__(self, settings: Settings, warnings: Sequence[str] = ()) -> None:
         self._warnings = warnings
         self._settings = settings
@@ -217,6 +219,10 @@ class RedisConnection(Administration, Retrying, Discarding, Preflight, Connectio
     async def peek(self, subscription: Subscription, limit: int = 100) -> Sequence[Message]:
         """See `Administration.peek`."""
         return await queues.peek(self._client, subscription.name, subscription.group, limit)
+
+    async def peek_claimed(self, subscription: Subscription, limit: int) -> Sequence[Message]:
+        """See `streamfw.observe.message_search.PeeksClaims`."""
+        return await claimed.claimed(self._client, subscription.name, subscription.group, limit, with_bodies=True)
 
     async def claimed(self, subscription: Subscription, limit: int) -> Sequence[Message]:
         """Return messages that the group's consumers have claimed; see `streamfw.observe.unstarted.ListsClaims`."""

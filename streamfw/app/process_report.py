@@ -31,6 +31,8 @@ from streamfw.observe.snapshot import AppSnapshot, SubscriberSnapshot
 from streamfw.observe.stored_reports import ReportRow
 from streamfw.util.addresses import same_broker
 
+from .retry_requests import RetryRequests
+
 logger = logging.getLogger("streamfw")
 REPORT_INTERVAL_SECONDS = 5.0
 CHECK_INTERVAL_SECONDS = 1.0  # between two checks for a new phase or pause, which need no snapshot
@@ -75,6 +77,7 @@ class ProcessReporter:
         self._local_brokers = frozenset(
             name for name, broker in built.brokers.items() if same_broker(broker.address(), address)
         )
+        self._retry_requests = RetryRequests(built)
         self._previous_activity = Activity()  # of the last report, for the rates
         # The phase, and the `id` of each paused subscriber, at the last report.
         self._reported_state: tuple[str, list[int]] | None = None
@@ -104,7 +107,7 @@ class ProcessReporter:
             await self._tasks.close(_REMOVE_TIMEOUT_SECONDS)
 
     async def _try_write(self) -> StepResult:
-        """Call `_write_if_due`, and log its errors.
+        """Call `_write_if_due`, serve the requests of operators, and log the errors of both.
 
         Return the seconds until the next call, or `DONE` after the removal.
         """
@@ -112,6 +115,8 @@ class ProcessReporter:
         delay = CHECK_INTERVAL_SECONDS
         try:
             await self._write_if_due()
+            if not is_last:
+                await self._retry_requests.serve(ProcessStore.of(self._get_connection(self._database)))
         except BrokerRefused as error:
             delay = REFUSED_RETRY_SECONDS
             if not self._has_warned:
@@ -216,8 +221,10 @@ def _without_message_details(subscriber: SubscriberSnapshot) -> SubscriberSnapsh
             reason = original.reason
         elif original.state in ("working", "busy"):
             reason = f"{subscriber.gauges['busy']} of {subscriber.gauges['workers']} workers are busy"
+    if original.slow:
+        reason = f"a handler has been running for long, and --process names its message; {reason}"
     diagnosis = replace(original, reason=reason, failing=False)
-    handlers = tuple(replace(handler, message_ids=()) for handler in subscriber.handlers)
+    handlers = tuple(replace(handler, message_ids=(), key=None) for handler in subscriber.handlers)
     return replace(
         subscriber, diagnosis=diagnosis, health=_without_detail(subscriber.health), retries=(), handlers=handlers
     )

@@ -29,6 +29,7 @@ from streamfw.config.command_urls import resume_command, with_broker
 from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
 from streamfw.engine.runtime.owner_health import owner_health
 from streamfw.engine.runtime.pump import Pump
+from streamfw.engine.runtime.pump_diagnosis import SLOW_HANDLER_SECONDS
 from streamfw.engine.runtime.pump_plan import PumpCounters
 from streamfw.observe.diagnosis import Diagnosis, most_severe
 from streamfw.observe.metrics import _GAUGES
@@ -276,11 +277,16 @@ def _running_handlers(pump: Pump) -> list[RunningHandler]:
     A worker whose `started_at` is infinite has a message, but its clock is stopped.
     """
     now = pump.plan.clock()
-    return [
-        RunningHandler(tuple(worker.message_ids), now - worker.started_at, worker.in_thread)
-        for worker in list(pump.worker_pool.workers)
-        if worker.message is not None and worker.started_at is not math.inf
-    ]
+    handlers = []
+    for worker in list(pump.worker_pool.workers):
+        messages = worker.messages
+        if not messages or worker.started_at is math.inf:
+            continue
+        seconds = now - worker.started_at
+        key = None if messages[0].key is None else messages[0].key.encode(errors="backslashreplace").decode()
+        line = worker.present_line() if seconds >= SLOW_HANDLER_SECONDS else ""
+        handlers.append(RunningHandler(tuple(worker.message_ids), seconds, worker.in_thread, key, line))
+    return handlers
 
 
 def _alias_of(name: str, built: Built) -> str | None:

@@ -17,20 +17,20 @@ from typing import Annotated
 import typer
 
 from streamfw.broker import Connection, Subscription
-from streamfw.contracts.administration import Administration, Retrying, RetryingMessage
+from streamfw.contracts.administration import Administration, RetryingMessage
 from streamfw.discarding.delayed_messages import peek_stored
 from streamfw.discarding.removal_context import RemovalContext
 from streamfw.engine.assembly.built_app import Built
 from streamfw.errors import BrokerError, Unsupported
 from streamfw.message import Message
-from streamfw.observe.messages import task_of, time_of
+from streamfw.observe.message_search import MessageFilter, search_claimed, search_waiting, without_ids_of
+from streamfw.observe.messages import time_of
 from streamfw.util.printable import one_line
+from streamfw.util.quantities import counted
 
 from .brokers import Place, build_if_app_or_store, missing_data, not_memory, on_broker, place_of, require_queue
 from .message_output import TaskOption, as_records, show_message
 from .output import AppOption, AsJson, BrokerUrl, CommandError, reporting, say, say_json, warn
-
-_TASK_SEARCH_LIMITS = (100, 10_000)  # the numbers of messages that --task searches, first and at most
 
 
 @reporting
@@ -42,46 +42,43 @@ def peek(
         str | None, typer.Option("--group", metavar="GROUP", help="For this group (default: the only one).")
     ] = None,
     limit: Annotated[int, typer.Option(min=1, help="How many, the oldest first.")] = 10,
+    skip: Annotated[int, typer.Option("--skip", min=0, help="Leave out so many, to see the next ones.")] = 0,
+    search: Annotated[
+        str, typer.Option("--search", metavar="TEXT", help="Only those with this text in id, key, headers or body.")
+    ] = "",
+    key: Annotated[str | None, typer.Option("--key", metavar="KEY", help="Only those with exactly this key.")] = None,
     task: TaskOption = None,
     json: AsJson = False,
 ) -> None:
     """Show waiting messages: id, key, headers and body. They stay in their queue.
 
     Messages that wait for a retry come first, with their next attempt, its time, and their last error. Delayed
-    messages come last, also those in the app's store.
+    messages come last, also those in the app's store. A search also finds the messages that processes have fetched,
+    where the broker shows them, and says how many it has read.
 
     Before RabbitMQ 4.3, each look counts towards a quorum queue's delivery limit.
     """
     place = place_of(name, broker, app)  # the broker that has this name, and the app's subscriptions there
     not_memory(place.broker, f"{name!r} is empty on")  # raises for an in-memory broker
     built = build_if_app_or_store(broker, app)
-
-    async def read_oldest(connection: Connection, limit: int) -> Sequence[Message]:
-        subscription = await resolve_subscription(connection, place, name, group)
-        retries: Sequence[Message] = ()
-        if isinstance(connection, Retrying) and subscription.group:  # only some brokers can list their retries
-            retries = await connection.retries(subscription, limit)
-        waiting = await Administration.of(connection).peek(subscription, limit)
-        retry_ids = {message.message_id for message in retries}
-        messages = [*retries, *(message for message in waiting if message.message_id not in retry_ids)]
-        if built is not None and len(messages) < limit:
-            messages += await _peek_store(connection, subscription, built, place.broker_name)
-        return messages[:limit]
+    wanted = MessageFilter(text=search, key=key, task=task or None)
 
     async def read_matching(connection: Connection) -> Sequence[Message]:
-        # Without --task, read the oldest messages. With it, filter a small number first, and more only if needed.
-        if not task:
-            return await read_oldest(connection, limit)
-        calls: list[Message] = []
-        for search_limit in _TASK_SEARCH_LIMITS:
-            messages = await read_oldest(connection, search_limit)
-            calls = [message for message in messages if task_of(message) == task]
-            if len(calls) >= limit or len(messages) < search_limit:  # enough matches, or the whole queue was read
-                return calls[:limit]
-        warn(
-            f"only the first {_TASK_SEARCH_LIMITS[-1]:,} messages were searched: `streamfw jobs list --task` finds all"
-        )
-        return calls
+        subscription = await resolve_subscription(connection, place, name, group)
+        found = await search_waiting(connection, subscription, wanted, enough=skip + limit)
+        messages = list(found.matches)
+        read_count = found.read
+        if not wanted.matches_all:
+            claimed = await search_claimed(connection, subscription, wanted)
+            messages = [*without_ids_of(claimed.matches, messages), *messages]
+            read_count += claimed.read
+        if built is not None and len(messages) < skip + limit:
+            stored = await _peek_store(connection, subscription, built, place.broker_name)
+            messages += wanted.apply(stored)
+            read_count += len(stored)
+        if not wanted.matches_all:
+            _say_how_far(len(messages), read_count, found.has_more)
+        return messages[skip : skip + limit]
 
     messages = on_broker(place.broker, read_matching)
     if json:
@@ -98,7 +95,22 @@ def peek(
             ],
         )
     if not messages:
-        say(f"{'No such task' if task else 'Nothing'} waits at {one_line(name)}.")
+        say(f"{_none_of(wanted, skip)} waits at {one_line(name)}.")
+
+
+def _none_of(wanted: MessageFilter, skip: int) -> str:
+    """Return the subject of the sentence that no message was found."""
+    if skip:
+        return "No further message"
+    if wanted.task:
+        return "No such task"
+    return "Nothing" if wanted.matches_all else "No such message"
+
+
+def _say_how_far(match_count: int, read_count: int, has_more: bool) -> None:
+    """Tell on standard error what a search has read."""
+    searched = f"the first {read_count:,} messages; more wait" if has_more else f"all {counted(read_count, 'message')}"
+    typer.echo(f"Found {match_count:,} in {searched}.", err=True)
 
 
 async def _peek_store(connection: Connection, subscription: Subscription, built: Built, broker: str) -> list[Message]:

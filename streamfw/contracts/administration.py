@@ -137,6 +137,8 @@ class Administration(Contract):
 
     peek_delivers: ClassVar[bool] = False
     """Whether `peek` may count as a delivery, so that repeating it turns waiting messages into dead letters."""
+    max_peeked: ClassVar[int] = 200_000
+    """The most messages that a search asks `peek` for. Lower it if a long read slows down the server."""
 
     @abstractmethod
     async def queues(self, subscriptions: Sequence[Subscription] = ()) -> Sequence[QueueStatus]:
@@ -205,6 +207,15 @@ PORTION: Final = 1000
 """The most messages that one step of a removal takes, so that it blocks nothing else for long."""
 
 
+class Discarded(DeadLetter):
+    """The outcome of a message that an operator has made a dead letter."""
+
+
+def discarded_letter() -> DeadLetter:
+    """Return a new `Discarded`, for `Removal.letter`."""
+    return Discarded("discarded by an operator")
+
+
 class Removal(msgspec.Struct, frozen=True, kw_only=True):
     """The messages of one group that an operator removes.
 
@@ -213,6 +224,7 @@ class Removal(msgspec.Struct, frozen=True, kw_only=True):
     - `letter`: they become dead letters with this outcome, at `Subscription.dead_letter`. Only with a `message_id`.
     - `claimed`: also the messages that a worker has claimed with a lease. Only with a `message_id`.
     - `needs_ids`: if False, a broker may count messages instead of reading their ids.
+    - `last_error`: the message's error as its process reports it. A broker may lack it while the retry waits there.
     """
 
     message_id: str | None = None
@@ -220,6 +232,7 @@ class Removal(msgspec.Struct, frozen=True, kw_only=True):
     letter: DeadLetter | None = None
     claimed: bool = False
     needs_ids: bool = True
+    last_error: str = ""
 
     @property
     def step(self) -> str:
@@ -236,8 +249,8 @@ class Removal(msgspec.Struct, frozen=True, kw_only=True):
         """Return a copy of `letter` whose reason also gives the message's last error, unless that is empty."""
         assert self.letter is not None
         reason = self.letter.reason
-        if last_error:
-            reason += f"; its last error: {last_error}"
+        if error := self.last_error or last_error:
+            reason += f"; its last error: {error}"
         outcome = type(self.letter)(reason)
         outcome.details = self.letter.details
         return outcome

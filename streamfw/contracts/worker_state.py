@@ -26,6 +26,7 @@ from streamfw.outcome import NotYet, Outcome
 from streamfw.outcome.policy import CallOptions, Policy
 from streamfw.util.clock import wall_time
 from streamfw.util.printable import one_line
+from streamfw.util.user_code import present_line
 
 __all__ = [
     "CALL_NUMBER",
@@ -138,6 +139,7 @@ class WorkerState:
         self.options = _NO_OPTIONS  # the options that replace the subscriber's for this call
         self._case: tuple[object, str] | None = None  # a message, and the case that its switch has chosen
         self.in_thread = False  # whether the handler runs in a thread now
+        self.thread = 0  # the identifier of that thread
         self.abandoned_thread: AbandonedThread | None = None  # set once the worker no longer waits for that thread
         self._call_number = 0  # see `CALL_NUMBER`
         # How many more calls set `CALL_NUMBER` at their start: 1 before the first call, then 0, and infinity once
@@ -386,6 +388,15 @@ class WorkerState:
         """Let the timeout count from now. May be called from the handler's thread."""
         self.started_at = self.clock()
         self.in_thread = in_thread
+
+    def record_thread_start(self, thread: int) -> None:
+        """Record that the handler begins in a thread, and start the clock. Called from that thread."""
+        self.thread = thread
+        self.start_clock(in_thread=True)
+
+    def present_line(self) -> str:
+        """Return ``file:line`` at which the running handler is, or an empty text. Thread-safe."""
+        return present_line(self.task, self.thread if self.in_thread else None) or ""
 
     def record_thread_end(self) -> None:
         """Record that the handler's thread has ended. Called from that thread."""

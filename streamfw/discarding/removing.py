@@ -21,9 +21,10 @@ import msgspec
 from msgspec.structs import replace
 
 from streamfw.broker import Connection, Subscription
-from streamfw.contracts.administration import Discarding, Portion, Removal
+from streamfw.contracts.administration import Discarding, Portion, Removal, discarded_letter
 from streamfw.engine.assembly.built_app import Built
-from streamfw.errors import Unsupported
+from streamfw.errors import BrokerRefused, Unsupported
+from streamfw.observe.stored_reports import read_stored_reports
 from streamfw.outcome import DeadLetter
 from streamfw.util.cancellation import to_its_end
 
@@ -32,10 +33,6 @@ from .job_records import JobRecords, find_job_records
 from .removal_context import RemovalContext, is_outbox
 
 OUTBOX_LOSS: Final = "its messages are committed, and have not reached their broker, so no group would ever get them"
-
-
-class Discarded(DeadLetter):
-    """The outcome of a message that an operator has made a dead letter."""
 
 
 class Removed(msgspec.Struct):
@@ -77,13 +74,18 @@ async def discard(
     dead_letter: bool = False,
     built: Built | None = None,
     force: bool = False,
+    last_error: str = "",
 ) -> Removed:
     """Remove one message of one group, or make it a dead letter. Otherwise like `purge`.
 
     With `force`, also remove a message that a process has fetched under a lease. That process notices the removal when
     it next renews its leases, and may run the message until then.
+
+    `last_error` is for the dead letter of such a message. The default is the error in the process's stored report.
     """
-    removal = Removal(message_id=message_id, letter=_dead_letter_if(dead_letter), claimed=force)
+    if dead_letter and force and not last_error:
+        last_error = await _reported_error(connection, subscription, message_id)
+    removal = Removal(message_id=message_id, letter=_dead_letter_if(dead_letter), claimed=force, last_error=last_error)
     return await _remove(connection, subscription, removal, built, force)
 
 
@@ -106,7 +108,22 @@ def outbox_refusal(name: str) -> str | None:
 
 
 def _dead_letter_if(wanted: bool) -> DeadLetter | None:
-    return Discarded("discarded by an operator") if wanted else None
+    return discarded_letter() if wanted else None
+
+
+async def _reported_error(connection: Connection, subscription: Subscription, message_id: str) -> str:
+    """Return the error of a retry that waits in a process. The message's row has it only after a longer delay."""
+    try:
+        processes = await read_stored_reports(connection, None, "")
+    except BrokerRefused:  # the operator's role may not read the reports
+        return ""
+    for process in processes:
+        for subscriber in process.report.activity.subscribers:
+            if (subscriber.name, subscriber.group) == (subscription.name, subscription.group):
+                for retry in subscriber.retries:
+                    if retry.message_id == message_id:
+                        return retry.error
+    return ""
 
 
 def _removal_refusal(connection: Connection, subscription: Subscription, removal: Removal) -> str | None:

@@ -74,6 +74,7 @@ class Diagnosis(msgspec.Struct, frozen=True):
     - `fails_all`: every message fails in this process.
     - `suspect`: the reason names a message that may have killed its process.
     - `in_transition`: the process starts or drains.
+    - `slow`: the reason names a handler that has been running for long.
     """
 
     state: State
@@ -83,6 +84,7 @@ class Diagnosis(msgspec.Struct, frozen=True):
     fails_all: bool = False
     suspect: bool = False
     in_transition: bool = False
+    slow: bool = False
 
 
 class WaitingRetry(msgspec.Struct, frozen=True, kw_only=True):

@@ -192,11 +192,11 @@ def why_behind(queue: Depth, diagnosis: Diagnosis) -> str:
     if TASK_LOCKS in (queue.limit or ""):
         limit = "Its tasks wait for a lock or for a free worker."
         advice = "More workers do not help tasks that share a lock."
-    if diagnosis.state not in ("working", "standby"):
+    if diagnosis.slow or diagnosis.state not in ("working", "standby"):
         reason = as_sentence(diagnosis.reason)
         if diagnosis.state == "unknown":
             reason += " Does the app run?"
-        may_be_limited = diagnosis.state in ("limited", "unknown", "idle")
+        may_be_limited = diagnosis.slow or diagnosis.state in ("limited", "unknown", "idle")
         return f"{limit} {reason}" if queue.limit and may_be_limited else reason
     if queue.limit:
         return f"{limit} {advice}"

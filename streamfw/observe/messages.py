@@ -60,12 +60,14 @@ def search_messages(messages: Sequence[Message], text: str) -> Sequence[Message]
 
     def matches(message: Message) -> bool:
         body = message.body if isinstance(message.body, bytes) else repr(message.body).encode(errors="replace")
-        values = (body, *(value or b"" for _, value in message.headers.pairs))
-        texts = (message.message_id, message.key or "", *(value.decode(errors="replace") for value in values))
-        return any(wanted in candidate or escaped in candidate for candidate in map(str.casefold, texts))
+        if pairs := message.headers.pairs:
+            body = b"\0".join([body, *[value or b"" for _, value in pairs]])
+        # One text, because a search reads up to some hundred thousand messages.
+        searched = f"{message.message_id}\0{message.key or ''}\0{body.decode(errors='replace')}".casefold()
+        return wanted in searched or escaped in searched
 
-    # `text[5:]` is the name after "task:", which must not be empty.
-    return [message for message in messages if matches(message) or (text[5:] and text == f"task:{task_of(message)}")]
+    task = text.removeprefix("task:") if text.startswith("task:") else ""
+    return [message for message in messages if matches(message) or (task and task == task_of(message))]
 
 
 def task_of(message: Message) -> str:
@@ -98,6 +100,14 @@ def body_of(message: Message) -> str:
         return printable(repr(body)[: MAX_SHOWN_CHARS + 1])
     max_bytes = 4 * (MAX_SHOWN_CHARS + 2)  # also enough if each character has four bytes
     return body_text(body[:max_bytes], is_cut=len(body) > max_bytes, max_chars=MAX_SHOWN_CHARS + 1)
+
+
+def body_start(message: Message, max_chars: int = 160) -> str:
+    """Return the start of a body, for a row of a table."""
+    body: object = message.body
+    text = start_text(body[: 4 * (max_chars + 1)]) if isinstance(body, bytes) else repr(body)
+    cut_mark = "…" if len(text) > max_chars else ""
+    return printable(text[:max_chars]) + cut_mark
 
 
 def body_text(body: bytes, *, is_cut: bool = False, max_chars: int | None = None) -> str:

@@ -33,11 +33,16 @@ class Distribution(msgspec.Struct, frozen=True):
 
 
 class RunningHandler(msgspec.Struct, frozen=True):
-    """A handler that runs now: its messages, for how many seconds, and whether it runs in a thread."""
+    """A handler that runs now: its messages, for how many seconds, and whether it runs in a thread.
+
+    `key`: that of its first message. `line`: the ``file:line`` at which it is, once it has run for a second.
+    """
 
     message_ids: tuple[str, ...]
     seconds: float
     in_thread: bool
+    key: str | None = None
+    line: str = ""
 
 
 class SubscriberSnapshot(msgspec.Struct, frozen=True, kw_only=True):

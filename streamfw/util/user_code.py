@@ -53,6 +53,20 @@ def user_code_location(task: asyncio.Task[object] | None = None) -> str | None:
     return None if task is None else _first_user_location(reversed(list(_awaiting_frames(task))))
 
 
+def present_line(task: asyncio.Task[object], thread: int | None = None) -> str | None:
+    """Return ``file:line`` at which a program's own code waits: in `thread` if one is given, and otherwise in `task`.
+
+    It may wait inside any installed package, such as an HTTP client. Such frames are skipped, unless the program itself
+    is installed. Then the result is its outermost frame.
+    """
+    if thread is None:
+        frames = list(_awaiting_frames(task))[::-1]
+    else:
+        frames = list(_walk_stack(vars(sys)["_current_frames"]().get(thread)))
+    not_installed = [frame for frame in frames if "-packages" not in frame.f_code.co_filename]
+    return _first_user_location(not_installed) or _first_user_location(reversed(frames))
+
+
 def is_library(module: str) -> bool:
     """Return whether a module belongs to Python, to streamfw, or to a library between streamfw and a program."""
     package = module.partition(".")[0]

@@ -193,12 +193,16 @@ class GroupSnapshot:
 
     async def claimed(self, limit: int) -> list[Message]:
         """Return the first messages that processes have, without bodies."""
+        return [msgspec.structs.replace(message, body=b"") for message in await self.peek_claimed(limit)]
+
+    async def peek_claimed(self, limit: int) -> list[Message]:
+        """Return the first messages that processes have."""
         claimed_sequences = [sequence for sequence, entry in self.notes.items() if self.is_claimed(entry.value)]
         pairs = sorted(
             [*await self.messages(claimed_sequences[:limit]), *await self.without_notes(limit)],
             key=lambda pair: pair[0],
         )
-        return [msgspec.structs.replace(message, body=b"") for _, message in pairs[:limit]]
+        return [message for _, message in pairs[:limit]]
 
     async def without_notes(self, limit: int) -> list[tuple[int, Message]]:
         """Return up to `limit` unfinished messages that have no note, which are first deliveries.

@@ -126,6 +126,10 @@ class PostgresAdministration(Administration, Retrying, Discarding):
                 return [*waiting, *await self._queues.peek(Subscription(table.name, INTAKE), limit - len(waiting))]
         return await self._queues.peek(subscription, limit)
 
+    async def peek_claimed(self, subscription: Subscription, limit: int) -> Sequence[Message]:
+        """Return the first messages of the standard table that consumers have."""
+        return await self._standard_queues.peek_claimed(subscription.name, subscription.group, limit)
+
     async def dead_letters(self, name: str) -> DeadLetters:
         """See `Administration.dead_letters`."""
         if await self._logs.has_log(name):

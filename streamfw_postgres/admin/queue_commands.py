@@ -24,7 +24,7 @@ from streamfw_postgres.sessions.shared import SharedConnection
 from .dead_letters import PostgresDeadLetters
 from .own_table_removal import remove_rows
 from .own_tables import DeadRows, read_retried_rows, read_rows, read_tables, retry_rows_now
-from .queues import end_orphaned_pauses, read_queue_statuses, read_waiting
+from .queues import end_orphaned_pauses, read_claimed, read_queue_statuses, read_waiting
 from .removal import StandardRemoval
 from .retries import read_retries, retry_messages_now
 
@@ -74,6 +74,10 @@ class PostgresStandardQueues(StandardQueues):
     async def peek(self, name: str, group: str, limit: int) -> Sequence[Message]:
         """See `StandardQueues.peek`."""
         return await read_waiting(self._connection, self._schema, name, group, limit)
+
+    async def peek_claimed(self, name: str, group: str, limit: int) -> Sequence[Message]:
+        """Return the first messages that consumers have, with their bodies."""
+        return await read_claimed(self._connection, self._schema, name, group, limit)
 
     async def retries(self, name: str, group: str, limit: int) -> Sequence[RetryingMessage]:
         """See `StandardQueues.retries`."""

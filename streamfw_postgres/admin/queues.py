@@ -85,18 +85,22 @@ cross join lateral (select case when f.id is null then r.n
   else h.n + (select count(*) {_FROM_READY} and (m.priority, m.id) < (f.priority, f.id)) end as n offset 0) w
 order by c.queue, c.grp"""
 
-# $1 queue, $2 group, $3 limit. There is one statement for each of the two partial indexes, in that index's order.
-PEEK_SQL: Final = tuple(
-    f"""
+
+def _peek_sql(state: str, order: str) -> str:
+    """Return the statement that reads the first messages in a state. $1 queue, $2 group, $3 limit."""
+    return f"""
 with {LOCKS_SQL}
 select m.created_at, m.message_id, m.key, m.headers, m.body, m.attempt from {{schema}}.message m
 where m.consumer = (select c.id from {{schema}}.consumer c where c.queue = $1::text and c.grp = $2::text)
   and m.{state} order by m.consumer, {order} limit $3"""
-    for state, order in (
-        (f"run_at is null and not {IS_CLAIMED_SQL}", "m.priority, m.id"),
-        ("run_at is not null", "m.run_at"),
-    )
+
+
+# There is one statement for each of the two partial indexes, in that index's order.
+PEEK_SQL: Final = (
+    _peek_sql(f"run_at is null and not {IS_CLAIMED_SQL}", "m.priority, m.id"),
+    _peek_sql("run_at is not null", "m.run_at"),
 )
+_PEEK_CLAIMED_SQL: Final = _peek_sql(f"run_at is null and {IS_CLAIMED_SQL}", "m.priority, m.id")
 
 # $1 queue, $2 group or null for all, $3 whether to pause. Returns the groups, also those that were paused already.
 PAUSE_SQL: Final = """
@@ -150,6 +154,17 @@ async def read_waiting(
     for sql in PEEK_SQL:
         if len(rows) < limit:
             rows += await connection.fetch(with_schema(sql, schema), name, group, limit - len(rows))
+    return _to_messages(name, rows)
+
+
+async def read_claimed(
+    connection: DedicatedConnection, schema: str, name: str, group: str, limit: int
+) -> Sequence[Message]:
+    """Return the first messages of a queue that consumers have. Raises `BrokerError`."""
+    return _to_messages(name, await connection.fetch(with_schema(_PEEK_CLAIMED_SQL, schema), name, group, limit))
+
+
+def _to_messages(name: str, rows: Sequence[Any]) -> list[Message]:
     return [
         Message(
             name=name,

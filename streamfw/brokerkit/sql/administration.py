@@ -115,6 +115,15 @@ async def read_waiting(session: Session, name: str, group: str, limit: int) -> l
     return [_to_message(name, row) for row in await session.rows(sql, [name, group, await session.now(), limit])]
 
 
+async def peek_claimed(session: Session, name: str, group: str, limit: int) -> list[Message]:
+    """Return the first messages of a group that workers have, with their bodies."""
+    sql = (
+        f"select {_MESSAGE_COLUMNS} {_FROM_QUEUE} and c.grp = ? and not {_IS_UNCLAIMED} "
+        "order by m.priority, m.id limit ?"
+    )
+    return [_to_message(name, row) for row in await session.rows(sql, [name, group, await session.now(), limit])]
+
+
 def _to_message(name: str, row: ResultRow) -> Message:
     message_id, key, attempts, created, headers, body = row
     return Message(

@@ -43,6 +43,7 @@ from streamfw.app.restart import REPLACE_EXIT_CODE
 from streamfw.app.until_empty import QUEUES_EMPTY_EXIT_CODE
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.errors import CommandError
+from streamfw.observe.fetched import FetchedReply, FetchedRequest
 from streamfw.observe.health import AppHealth
 from streamfw.observe.http.reports import Report
 from streamfw.outcome import Backoff
@@ -164,6 +165,19 @@ class Fleet:
         except CommandError as failure:
             error = str(failure)
         return Report(worker.pid, False, AppHealth(False, {}, error), [])
+
+    async def ask_fetched(self, request: FetchedRequest) -> FetchedReply:
+        """Return the joined answers of the workers about the messages that they have fetched."""
+
+        async def ask(worker: WorkerProcess) -> FetchedReply:
+            try:
+                reply = await worker.request(request, "", _REPORT_TIMEOUT_SECONDS)
+            except CommandError as failure:
+                return FetchedReply(errors=[str(failure)])
+            return reply.fetched or FetchedReply(errors=[f"process {worker.pid}: {reply.error}"])
+
+        workers = [slot.worker for slot in self._slots if slot.worker is not None and slot.worker.has_run]
+        return FetchedReply.joined(await asyncio.gather(*map(ask, workers)))
 
     async def set_paused(self, subscriber: str, paused: bool) -> None:
         """Pause or resume a subscriber in every process, including those that start later. Raises `ValueError` for an

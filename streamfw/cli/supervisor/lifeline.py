@@ -32,6 +32,7 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 
 from streamfw.app.exit_deadline import CLOSE_GRACE_SECONDS
+from streamfw.observe.fetched import FetchedReply, FetchedRequest
 from streamfw.observe.http.reports import Report, report_of
 
 if TYPE_CHECKING:
@@ -46,7 +47,7 @@ class ToWorker(msgspec.Struct, omit_defaults=True):
     """A request to a worker. The reply repeats its `id`. `subscriber` names the subscriber to pause or resume."""
 
     id: int
-    ask: Literal["report", "pause", "resume"]
+    ask: Literal["report", "pause", "resume"] | FetchedRequest
     subscriber: str = ""
 
 
@@ -56,6 +57,7 @@ class FromWorker(msgspec.Struct, omit_defaults=True):
     - `id`: the id of the request, or 0 in the notice.
     - `running`: set only in the notice. The seconds that the worker may need to end.
     - `report`, `error`: the requested report, or the reason why the request has failed.
+    - `fetched`: the reply to a `FetchedRequest`.
     - `unknown`: the request has failed because there is no such subscriber.
     """
 
@@ -64,6 +66,7 @@ class FromWorker(msgspec.Struct, omit_defaults=True):
     report: Report | None = None
     error: str | None = None
     unknown: bool = False
+    fetched: FetchedReply | None = None
 
 
 class Lifeline:
@@ -128,6 +131,11 @@ class Lifeline:
     def _handle_request(self, request: ToWorker) -> None:
         if self.app is None or self._loop is None:
             self._send(FromWorker(request.id, error="the app does not run yet"))
+        elif isinstance(request.ask, FetchedRequest):
+            try:
+                self._send(FromWorker(request.id, fetched=self.app._answer_fetched(request.ask)))
+            except Exception as error:  # this thread must go on, or the worker would not notice the supervisor's end
+                self._send(FromWorker(request.id, error=f"{type(error).__name__}: {error}"))
         elif request.ask == "report":
             try:
                 self._send(FromWorker(request.id, report=report_of(self.app, self._loop)))

@@ -26,6 +26,7 @@ from pathlib import Path
 
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.errors import CommandError
+from streamfw.observe.fetched import FetchedReply, FetchedRequest
 from streamfw.observe.http.reports import Report
 
 from .fleet import Fleet
@@ -89,6 +90,10 @@ class Reloader:
     async def reports(self) -> Mapping[str, Report]:
         """See `Fleet.reports`."""
         return {} if self._fleet is None else await self._fleet.reports()
+
+    async def ask_fetched(self, request: FetchedRequest) -> FetchedReply:
+        """See `Fleet.ask_fetched`."""
+        return FetchedReply() if self._fleet is None else await self._fleet.ask_fetched(request)
 
     async def set_paused(self, subscriber: str, paused: bool) -> None:
         """See `Fleet.set_paused`. After a change of the source, nothing is paused."""

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import msgspec
 
+from streamfw.observe.fetched import FetchedReply, FetchedRequest
 from streamfw.observe.http.reports import Report
 from streamfw.observe.http.server import ServedProcesses, serving
 
@@ -71,6 +72,10 @@ class _ThreadSafeProcesses:
 
     async def reports(self) -> Mapping[str, Report]:
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._processes.reports(), self._loop))
+
+    async def ask_fetched(self, request: FetchedRequest) -> FetchedReply:
+        reply = self._processes.ask_fetched(request)
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(reply, self._loop))
 
     async def set_paused(self, subscriber: str, paused: bool) -> None:
         change = self._processes.set_paused(subscriber, paused)

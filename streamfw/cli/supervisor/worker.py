@@ -19,6 +19,7 @@ import msgspec
 
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import CommandError
+from streamfw.observe.fetched import FetchedRequest
 
 from .lifeline import CLOSE_GRACE_SECONDS, FromWorker, ToWorker
 
@@ -80,7 +81,7 @@ class WorkerProcess:
         return self.has_run
 
     async def request(
-        self, action: Literal["report", "pause", "resume"], subscriber: str, timeout_seconds: float
+        self, action: Literal["report", "pause", "resume"] | FetchedRequest, subscriber: str, timeout_seconds: float
     ) -> FromWorker:
         """Send a request, and return the reply.
 

@@ -45,6 +45,15 @@ class PostponedDeliveries:
             return 0.0
         return max(0.0, self._due[id(delivery)][1] - self._clock())
 
+    def deliveries(self) -> list[Delivery]:
+        """Return the deliveries that are not due yet. Thread-safe."""
+        now = self._clock()
+        return [delivery for delivery, due in list(self._due.values()) if due > now]
+
+    def forget(self, delivery: Delivery) -> None:
+        """Let a delivery start as soon as a worker reaches it."""
+        self._due.pop(id(delivery), None)
+
     def prune(self) -> None:
         """Forget the deliveries that are due or lost. The source may have reclaimed them."""
         self._due = {key: entry for key, entry in self._due.items() if self.delay_left(entry[0])}

@@ -28,6 +28,7 @@ from streamfw.observe.diagnosis import Diagnosis
 from streamfw.observe.logs import SubscriberLog
 from streamfw.util.quantities import counted
 
+from .fetched_messages import FetchedMessages
 from .fetcher import Fetcher, SourceReopener
 from .key_handover import Handover
 from .prefetch_release import PrefetchRelease
@@ -55,6 +56,8 @@ class Pump:
 
     source: Source
     """The source of the deliveries. It exists after `open`."""
+    loop: asyncio.AbstractEventLoop
+    """The event loop in which it runs. It is known after `open`."""
 
     def __init__(self, plan: PumpPlan, on_failure: Callable[[BaseException], None], solo: Solo | None = None) -> None:
         self.plan = plan
@@ -94,6 +97,7 @@ class Pump:
         self.resume = pauses.resume
         self.stall_evidence = StallEvidence(self._progress)  # detects that due messages are left untouched
         self.unstarted = UnstartedMessages(plan, parts)  # counts the waiting messages for observers
+        self.fetched = FetchedMessages(plan, parts, self.unstarted)  # shows and changes them for an operator
         self._diagnoser = PumpDiagnoser(plan, lifecycle, parts, self._fetcher, self.control, self.stall_evidence)
         if plan.recorder is not None:
             plan.recorder.ready = self.queue.ready
@@ -145,6 +149,7 @@ class Pump:
         """Open the source. Raises `BrokerError`."""
         if self.plan.limiter is not None:
             await self.plan.limiter.connect(self.plan.subscription)
+        self.loop = asyncio.get_running_loop()
         self.source = await self._lifecycle.open(connection, self.plan.subscription)
         self.control.source = self.source
 

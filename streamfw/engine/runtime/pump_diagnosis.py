@@ -189,7 +189,7 @@ class PumpDiagnoser:
         if len(busy) < workers and (diagnosis := self._waiting_for_lock()):
             return diagnosis
         if busy or self._budget.in_flight:
-            return Diagnosis("working", f"{len(busy)} of {workers} workers are busy{slowest}")
+            return Diagnosis("working", f"{len(busy)} of {workers} workers are busy{slowest}", slow=bool(slowest))
         if self._control.waits_for_share:
             reason = "this process has used its share of a limit, so new messages stay in the broker"
             return Diagnosis("limited", reason)
@@ -199,10 +199,19 @@ class PumpDiagnoser:
         """Return a clause that names the first of `running`, which has run longest. Empty unless it is slow."""
         if not running:
             return ""
-        seconds = self._plan.clock() - running[0].started_at
+        worker = running[0]
+        seconds = self._plan.clock() - worker.started_at
         if seconds < SLOW_HANDLER_SECONDS:
             return ""
-        return f"; a handler has run for {age(seconds)}: message {running[0].format_ids(3)}"
+        clause = f"; a handler has run for {age(seconds)}: message {worker.format_ids(3)}"
+        if line := worker.present_line():
+            clause += f", now at {one_line(line)}"
+        keys = [message.key for message in worker.messages if message.lane is not None and message.key is not None]
+        if keys:
+            clause += f"; key {keys[0]!r:.200} waits for it"
+        if worker.options.get("timeout", self._plan.timeout) is None:
+            clause += "; timeout= frees the key" if keys else "; timeout= ends such a call"
+        return clause
 
     def _failing_or_slow(self, running: Sequence[WorkerState], slowest: str) -> Diagnosis | None:
         """Describe the retries that run or wait, or else that slow handlers occupy all workers.

@@ -40,7 +40,7 @@ class UnstartedMessages:
     def count_and_age(self) -> tuple[int, float]:
         """Return the number of these messages, and the seconds since the oldest became due. Thread-safe."""
         now = wall_time()
-        messages = self._collect()
+        messages = self.collect()
         dated: list[Delivery] = []  # the messages that tell since when they are due
         first_seen: dict[tuple[str, int], float] = {}
         for message in messages:
@@ -53,7 +53,7 @@ class UnstartedMessages:
         earliest = min([now, self._earliest_due(dated), *first_seen.values()])
         return len(messages), now - earliest
 
-    def _collect(self) -> list[Delivery]:
+    def collect(self) -> list[Delivery]:
         """Return the unstarted messages, each once.
 
         Each collection is copied in one step, because this may be another thread.

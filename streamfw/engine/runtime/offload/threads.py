@@ -204,7 +204,7 @@ class _ThreadJob:
         worker = self._slot
         self.thread = threading.get_ident()
         if worker is not None:
-            worker.start_clock(in_thread=True)
+            worker.record_thread_start(self.thread)
         try:
             if worker is not None and worker.deadline:
                 worker.check_deadline_once()  # Raises `NotYet` if the message expired while it waited.
