@@ -133,11 +133,11 @@ def test_asyncapi_has_a_channel_with_parameters():
 async def test_a_value_cannot_reach_other_messages():
     async def early(number: int) -> None: ...
 
-    async def confirm(number: int) -> int: ...
+    async def ship(number: int, tenant: str) -> int | None: ...
 
+    ship.__qualname__ = "ship"
     routers = [
-        marked(ship, dead_letter="orders.failed"),
-        marked(confirm, "returns", publishes="orders.shipped"),
+        marked(ship, dead_letter="orders.failed", publishes="orders.shipped"),
         marked(other, "orders.audit", group="auditors"),
         marked(other, Template("orders.eu-{tenant}")),
         marked(early, Template("{tenant}.default")),

@@ -49,7 +49,7 @@ def handlers(kind: Any) -> dict[str, Any]:
         (annotations.KafkaProducer, "Publisher", ()),
         (faststream.ContextRepo, "State", ()),
         (faststream.Logger, "logging.getLogger", ("provided", "nested")),
-        (Annotated[dict, faststream.Context("pool")], "State", ("alone",)),  # it is the body
+        (Annotated[dict, faststream.Context("pool")], "State", ()),
     ],
 )
 def test_they_are_refused_with_their_replacement(kind: Any, advice: str, working: tuple[str, ...]) -> None:

@@ -270,6 +270,8 @@ class ParameterReader:
                 self.decode_body_as(name, hint)
                 self.set_argument(name, BODY_VARIABLE)
             self.pass_messages(messages_parameter)
+        elif (mistake := faststream_mistake(name, hint, parameter.default)) is not None:
+            self.add_error(mistake)  # As the body, it would let a message set what was meant to come from the app.
         else:
             if (mistake := self.foreign_mistake(name, hint, parameter.default)) is not None:
                 self.foreign_mistakes.append(mistake)
