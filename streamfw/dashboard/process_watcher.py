@@ -23,6 +23,7 @@ import msgspec
 
 from streamfw.app import App
 from streamfw.errors import CommandError, ConfigError, redact
+from streamfw.observe.fetched import FetchedReply, FetchedRequest
 from streamfw.observe.health import health_of
 from streamfw.observe.http.activity import activity_of
 from streamfw.observe.http.reports import Report
@@ -46,6 +47,8 @@ class Endpoint(Protocol):
 
     async def set_paused(self, handler: str, paused: bool) -> None: ...
 
+    async def ask_fetched(self, request: FetchedRequest) -> FetchedReply: ...
+
 
 class ThisProcess:
     """The app that the dashboard is mounted beside. It has no report while it does not run."""
@@ -64,6 +67,10 @@ class ThisProcess:
     async def set_paused(self, handler: str, paused: bool) -> None:
         """Pause or resume a subscriber."""
         await (self._app.pause if paused else self._app.resume)(handler)
+
+    async def ask_fetched(self, request: FetchedRequest) -> FetchedReply:
+        """Answer a request about the messages that the app has fetched."""
+        return await asyncio.to_thread(self._app._answer_fetched, request)
 
 
 class HttpEndpoint:
@@ -112,7 +119,22 @@ class HttpEndpoint:
         if status != 200:
             raise CommandError(f"status {status}: {body[:300].decode(errors='replace')}")
 
-    async def _request(self, method: str, path: str, headers: dict[str, str], timeout: float) -> tuple[int, bytes]:
+    async def ask_fetched(self, request: FetchedRequest) -> FetchedReply:
+        """Send a request about fetched messages to all workers behind the port."""
+        headers = {"Authorization": f"Bearer {self._token}"}
+        content = msgspec.json.encode(request)
+        status, body = await self._request("POST", "/fetched", headers, _REPORT_TIMEOUT_SECONDS, content)
+        if status == 401:
+            raise CommandError("it refuses the token: give the app and the dashboard the same http_token")
+        if status == 404:
+            raise CommandError("it runs a release that does not show its messages")
+        if status != 200:
+            raise CommandError(f"status {status}: {body[:300].decode(errors='replace')}")
+        return msgspec.json.decode(body, type=FetchedReply)
+
+    async def _request(
+        self, method: str, path: str, headers: dict[str, str], timeout: float, content: bytes | None = None
+    ) -> tuple[int, bytes]:
         """Send an HTTP request from a thread, and return the status and the body of the response."""
 
         def send() -> tuple[int, bytes]:  # no proxy and no redirect, so the token reaches no other server
@@ -120,7 +142,7 @@ class HttpEndpoint:
             connection = connection_class(self._host, int(self._port or 0), timeout=timeout)
             try:
                 encoded = {name: value.encode() for name, value in headers.items()}
-                connection.request(method, self._url.path.rstrip("/") + path, headers=encoded)
+                connection.request(method, self._url.path.rstrip("/") + path, content, encoded)
                 with connection.getresponse() as response:
                     return response.status, response.read(_MAX_RESPONSE_BYTES)
             except HTTPException:
@@ -184,6 +206,17 @@ class ProcessWatcher(Watcher):
             self._endpoint_reports[endpoint.name] = ()
             self.errors[endpoint.name] = describe_error(error)
         self.reports[endpoint.name] = self._endpoint_reports[endpoint.name]
+
+    async def ask_fetched(self, request: FetchedRequest) -> FetchedReply:
+        """Return the joined answers of all endpoints about the messages that their processes have fetched."""
+
+        async def ask(endpoint: Endpoint) -> FetchedReply:
+            try:
+                return await endpoint.ask_fetched(request)
+            except Exception as error:
+                return FetchedReply(errors=[f"{endpoint.name}: {describe_error(error)}"])
+
+        return FetchedReply.joined(await asyncio.gather(*map(ask, self._endpoints)))
 
     async def set_paused(self, handler: str, paused: bool) -> list[str]:
         """Pause or resume a subscriber wherever it runs. Return where that failed, and why."""

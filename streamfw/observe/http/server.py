@@ -4,6 +4,7 @@
     GET  /health/ready                      200 while every process can consume and publish
     GET  /metrics                           Prometheus's text format
     GET  /activity                          health and counters of each process as JSON, for the dashboard
+    POST /fetched                           lists, retries or removes fetched messages; needs the token
     POST /subscribers/NAME/pause, /resume   with the header "Authorization: Bearer TOKEN"
 
 It runs in a thread with its own event loop, so it also answers while a handler blocks the app.
@@ -23,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 import msgspec
 
 from streamfw.errors import ConfigError, StreamError
+from streamfw.observe.fetched import FetchedReply, FetchedRequest
 from streamfw.observe.health import redacted_subscribers
 from streamfw.util.program import program_name
 
@@ -46,6 +48,10 @@ class ServedProcesses(Protocol):
         """Return the reports of the processes that run the app, by the numbers of the workers."""
         ...
 
+    async def ask_fetched(self, request: FetchedRequest) -> FetchedReply:
+        """Return the answer of all processes about the messages that they have fetched."""
+        ...
+
     async def set_paused(self, subscriber: str, paused: bool) -> None:
         """Pause or resume a subscriber in every process. Raises `ValueError` for an unknown one, and `StreamError`."""
 
@@ -60,6 +66,10 @@ class SingleProcess:
     async def reports(self) -> Mapping[str, Report]:
         """Return the report of this process, under an empty key."""
         return {"": await asyncio.to_thread(report_of, self._app, self._loop)}
+
+    async def ask_fetched(self, request: FetchedRequest) -> FetchedReply:
+        """Answer a request about the messages that this process has fetched."""
+        return await asyncio.to_thread(self._app._answer_fetched, request)
 
     async def set_paused(self, subscriber: str, paused: bool) -> None:
         """Pause or resume a subscriber in the app's event loop."""
@@ -173,6 +183,15 @@ def _make_asgi_app(processes: ServedProcesses, token: str | None, is_local: bool
         reports = [msgspec.structs.replace(report, metrics=[]) for report in (await processes.reports()).values()]
         return Response(msgspec.json.encode(reports), media_type="application/json")
 
+    async def fetched(request: Request) -> Response:
+        if not has_token(request):
+            return JSONResponse({"error": "the token (http_token) is missing or wrong"}, 401)
+        try:
+            asked = msgspec.json.decode(await request.body(), type=FetchedRequest)
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            return JSONResponse({"error": str(error)}, 400)
+        return Response(msgspec.json.encode(await processes.ask_fetched(asked)), media_type="application/json")
+
     async def change(request: Request) -> Response:
         if token is None:
             return JSONResponse({"error": "set http_token (STREAMFW_HTTP_TOKEN) to pause subscribers here"}, 403)
@@ -200,6 +219,7 @@ def _make_asgi_app(processes: ServedProcesses, token: str | None, is_local: bool
             Route("/health/ready", ready),
             Route("/metrics", metrics),
             Route("/activity", activity),
+            Route("/fetched", fetched, methods=["POST"]),
             Route("/subscribers/{name}/{verb}", change, methods=["POST"]),
         ]
     )
