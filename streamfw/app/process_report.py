@@ -174,7 +174,7 @@ def _with_rates(current: Activity, previous: Activity) -> Activity:
         counters_before = previous_counters.get(
             (subscriber.handler, subscriber.broker, subscriber.name, subscriber.group), {}
         )
-        # A paused subscriber reports no counters. After its resume, its totals must not count as growth.
+        # A subscriber that was not running has reported no counters. Its totals must not count as growth.
         if not counters_before and previous.subscribers:
             counters_before = subscriber.counters
         handled = _rate(counters_before, subscriber.counters, seconds, "acked")

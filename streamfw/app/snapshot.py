@@ -192,7 +192,7 @@ def _component_snapshot(component: Component, run: AppRun | None) -> ComponentSn
 
 
 def _subscriber_snapshot(subscriber: BuiltSubscriber, built: Built, run: AppRun | None) -> SubscriberSnapshot:
-    """Return a subscriber's snapshot. Without a running pump it has no counters, and its diagnosis says why."""
+    """Return a subscriber's snapshot. Without a running pump it has no gauges, and its diagnosis says why."""
     broker = built.brokers[subscriber.broker]
     # The fields that are known without a running pump.
     static = SubscriberSnapshot(
@@ -214,6 +214,9 @@ def _subscriber_snapshot(subscriber: BuiltSubscriber, built: Built, run: AppRun 
     # It has no open source. Find out why.
     if run is None or pump not in run.pumps.open:
         if subscriber.paused:
+            if pump is not None:  # so that a reader can tell how much is handled right after the resume
+                totals = PumpCounters.sum((subscriber.earlier, pump.counters))
+                static = msgspec.structs.replace(static, counters=msgspec.structs.asdict(totals))
             paused = Diagnosis("paused", "it takes no messages until it is resumed")
             if run is not None and subscriber.paused_everywhere:
                 paused = _group_paused_diagnosis(subscriber, built)

@@ -18,12 +18,12 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from streamfw.contracts.administration import Retrying
-from streamfw.jobs import Ledger
 from streamfw.jobs.keys import FINAL_SUFFIX
 from streamfw.jobs.set_retention import release_purged
 
 from .dead_letters import requeue_all, requeue_or_purge
 from .discard_message import discard_message
+from .jobs import cancel_job
 from .pages import open_dead_letters
 from .pausing import set_paused
 from .request_connection import request_connection
@@ -74,24 +74,13 @@ async def _retry_now(site: Site, request: Request, form: QueryParams) -> Respons
     return site.redirect(request, "queue", **key._asdict())
 
 
-async def _cancel_job(site: Site, request: Request, form: QueryParams) -> Response:
-    store = site.job_store()
-    id = form.get("id", "")
-    async with request_connection(store) as connection:
-        cancelled = await Ledger.of(connection).cancel(id)  # `Ledger` reads and changes the records of jobs
-    if not cancelled:
-        raise HTTPException(409, f"Job {id!r} has ended meanwhile, or does not exist. Nothing was changed.")
-    logger.info("dashboard: job %r on %s was cancelled", id, store.url)
-    return site.redirect(request, "jobs", id=id)
-
-
 CHANGES: Final[Mapping[str, ChangeHandler]] = {
     "requeue": partial(_change_letters, purge=False),
     "purge": partial(_change_letters, purge=True),
     "retry": _retry_now,
     "discard": partial(discard_message, dead_letter=False),
     "deadletter": partial(discard_message, dead_letter=True),
-    "cancel": _cancel_job,
+    "cancel": cancel_job,
     "pause": partial(set_paused, paused=True),
     "resume": partial(set_paused, paused=False),
 }

@@ -193,7 +193,7 @@ async def service(site: Site, request: Request) -> Response:
     drawing = lay_out_service(site.service, site.brokers, site.processes.rates.flows)
     counts = Counter[tuple[str, str]]()
     for watched in site.queues:
-        counts[watched.key[:2]] += watched.depth.waiting or 0
+        counts[watched.key[:2]] += watched.depth.backlog or 0
     return site.page(request, "service", drawing=drawing, keys={watched.key for watched in site.queues}, waiting=counts)
 
 

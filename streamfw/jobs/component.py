@@ -63,7 +63,8 @@ class Jobs(Component):
     - An id that is not printable ASCII, or has over 200 characters, appears in lists as ``#`` and a hash. `get` and
       `cancel` accept that form too.
     - A tool that has a broker's connection but no app reads records through ``Ledger.of(connection)``.
-    - The record of a requeued job stays ``dead`` until the handler starts. A finished set sends no second message.
+    - If your own code requeues a dead letter, its job stays ``dead`` until the handler starts.
+    - A finished set sends no second message when a member is requeued.
     - If the dead letter of a set's final message disappears unseen, as by ``dlq purge --force`` or the server's
       retention, the records of the set stay.
     - `publish_all` blocks the event loop while it encodes the members. Cancelling or releasing a set writes all its

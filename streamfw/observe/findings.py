@@ -94,6 +94,9 @@ def finding_of(
         return Finding("behind", f"{name} is behind", _describe_backlog(queue))
     if queue.backlog and (queue.oldest or 0.0) > late_seconds:
         return Finding("behind", f"{name} is behind", f"{_describe_backlog(queue)} {why_behind(queue, diagnosis)}")
+    if state == "unknown" and queue.backlog:
+        reason = f"{_describe_backlog(queue)} {why_behind(queue, diagnosis)}"
+        return Finding("no worker", f"{name} has no known worker", reason)
     return None
 
 
