@@ -31,7 +31,7 @@ from streamfw.jobs.keys import key_of, report_key
 from streamfw.jobs.recorder import job_name
 from streamfw.jobs.records import ROUND_HEADER, JobRecord
 from streamfw.jobs.removals import PROMPT_PUBLISH_SECONDS, removed_job_record, store_removal_note
-from streamfw.jobs.set_retention import release_removed
+from streamfw.jobs.set_retention import release_if_ended, release_removed
 from streamfw.outbox.waiting_messages import without_prefix
 from streamfw.outcome import DeadLetter
 from streamfw.util.printable import one_line
@@ -98,8 +98,8 @@ class JobRecords:
         `letter` is None unless they became dead letters.
         """
         try:
-            # The message may be the requeued final message of a set. Its record is still dead, and keeps the set from
-            # expiring.
+            # The message may be the requeued final message of a set. If its record is still dead, that keeps the set
+            # from expiring.
             if letter is None:
                 await release_removed(self._records, {(key_of(message_id), self._group) for message_id in message_ids})
             rows = await self._read(message_ids)
@@ -111,7 +111,11 @@ class JobRecords:
             ended_records = [
                 removed_job_record(job, self._group, reason, self._keep_seconds) for job in self._select_open(rows)
             ]
-            return len(await self._records.put(ended_records)) if ended_records else 0
+            if not ended_records:
+                return 0
+            ended_keys = await self._records.put(ended_records)
+            await release_if_ended(self._records, ended_keys)
+            return len(ended_keys)
         except BrokerError as error:
             raise BrokerRefused(
                 f"{len(message_ids):,} messages of {self._name!r} are gone, but their jobs could not be ended: "

@@ -33,6 +33,12 @@ _SETS_PER_READ: Final = 100  # the rows of such a read include results
 async def release_ended(records: Records) -> None:
     """Release the sets whose final message has ended, or has been waiting for longer than an open job is kept."""
     keys = [key for key, state in (await records.tagged(FINALS_TAG)).items() if state not in ("retrying", "dead")]
+    await release_if_ended(records, keys)
+
+
+async def release_if_ended(records: Records, job_keys: Iterable[str]) -> None:
+    """Like `release_ended`, for the final messages among these jobs."""
+    keys = [key for key in job_keys if key.endswith(FINAL_SUFFIX)]
     for start in range(0, len(keys), _SETS_PER_READ):
         for final, set_record in await _read_held_sets(records, keys[start : start + _SETS_PER_READ]):
             if _is_over(final, set_record):
