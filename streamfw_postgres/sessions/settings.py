@@ -20,9 +20,11 @@ import asyncpg
 from asyncpg.transaction import Transaction
 
 from streamfw.brokerkit.failover import ConnectionState
+from streamfw.brokerkit.store.connection_locks import refuse_connection_lock
 from streamfw.contracts.store.watch import StatementWatch
 from streamfw.deprecated.imports import keep_names
 from streamfw.errors import BrokerUnavailable
+from streamfw.unit_of_work import CURRENT_UNIT
 from streamfw_postgres.private import pending_reply
 
 from .older_asyncpg import LEAKS_CANCELLATIONS, wait_for_cancellation
@@ -129,6 +131,7 @@ class Session(asyncpg.Connection):
         if self.watch is None or args:
             self.last_status = await super().execute(query, *args, timeout=timeout)
             return self.last_status
+        self._refuse_connection_lock(query)
         query = self.watch.cleaned(query, scripts=True)
         try:
             with self.watch.statement(query):
@@ -141,7 +144,7 @@ class Session(asyncpg.Connection):
             self.last_status = "ROLLBACK"
         return self.last_status
 
-    async def _do_execute(self, *args: object, **options: object) -> object:
+    async def _do_execute(self, query: str, *args: object, **options: object) -> object:
         """Execute a statement with arguments under `watch`. asyncpg sends every such statement through this method.
 
         If the connection is terminated between preparing and executing the statement, asyncpg uses the protocol that it
@@ -149,27 +152,36 @@ class Session(asyncpg.Connection):
         """
         if LEAKS_CANCELLATIONS:
             await wait_for_cancellation(self)
+        if self.watch is not None:
+            self._refuse_connection_lock(query)
         try:
             with nullcontext() if self.watch is None else self.watch.statement():
-                return await super()._do_execute(*args, **options)  # type: ignore[misc]
+                return await super()._do_execute(query, *args, **options)  # type: ignore[misc]
         except AttributeError as error:
             if not self.is_closed():
                 raise
             raise asyncpg.InterfaceError("connection is closed") from error
 
-    async def _prepare(self, *args: object, **options: object) -> object:
+    async def _prepare(self, query: str, *args: object, **options: object) -> object:
         """Report a use to `watch`.
 
         Explicitly prepared statements and copies of records pass only through this method.
         """
         if self.watch is not None:
+            self._refuse_connection_lock(query)
             self.watch.use()
-        return await super()._prepare(*args, **options)  # type: ignore[misc]
+        return await super()._prepare(query, *args, **options)  # type: ignore[misc]
 
     async def _copy_in(self, *args: object) -> object:
         if self.watch is not None:
             self.watch.use()
         return await super()._copy_in(*args)  # type: ignore[misc]
+
+    def _refuse_connection_lock(self, query: str) -> None:
+        """Refuse an advisory lock that a handler takes in its transaction. Claims and other sessions may take one."""
+        unit = CURRENT_UNIT.get(None)
+        if unit is not None and unit.watch is self.watch:
+            refuse_connection_lock(query, "postgresql")
 
     def terminate(self) -> None:
         """See `asyncpg.Connection.terminate`."""

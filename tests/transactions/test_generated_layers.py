@@ -123,7 +123,7 @@ async def check(site, way, kind, count, caplog):
 
 @pytest.fixture(autouse=True)
 def endless_patience(monkeypatch):
-    monkeypatch.setattr("streamfw.orm.joining.reservations.PASS_AFTER_SECONDS", 600.0)
+    monkeypatch.setattr("streamfw.orm.joining.reservations.MAX_WAIT_SECONDS", 600.0)
 
 
 @pytest.mark.parametrize(("site", "way", "kind"), CELLS[::3], indirect=["site"])

@@ -1,7 +1,9 @@
 """When the ``after_commit`` listeners of joined sessions run, and what they find."""
 
 import tracemalloc
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 import pytest
 from sqlalchemy import ForeignKey, event, text
@@ -19,20 +21,22 @@ from sqlalchemy.orm import (
 )
 
 from streamfw import App, SharedCommit, subscriber
+from streamfw.errors import BrokerRefused, BuildError
 from streamfw.orm.sqlalchemy import Sessions
 
 from .sites import Sale
 from .test_joined_losses import blocking_maker  # noqa: F401
 from .test_joined_neighbours import ONCE
-from .test_joined_sessions import maker, on, sales  # noqa: F401
+from .test_joined_sessions import app_of, maker, on, sales  # noqa: F401
 
 # ruff: noqa: F811
 
+delayed_sales = partial(sales, delay_listeners=True)
+
 
 @on("sqlite")
-@pytest.mark.parametrize("delays", [None, True, False])
-async def test_the_order_of_listeners_is_chosen_or_warned_of(site, blocking_maker, delays, caplog, monkeypatch):
-    monkeypatch.setattr("streamfw.orm.escapes._warned", set())
+@pytest.mark.parametrize("delays", [True, False])
+async def test_the_order_of_listeners_is_chosen(site, blocking_maker, delays):
     heard = []
 
     def keep_files(session):
@@ -53,8 +57,44 @@ async def test_the_order_of_listeners_is_chosen_or_warned_of(site, blocking_make
     components = [Sessions(blocking_maker, join=True, delay_listeners=delays)]
     await site.handled(App(handler, broker=site.url, components=components), [1, 2])
     assert heard == (["commit", "rollback"] if delays is False else ["rollback", "commit"]) * 2
-    named = [said.split()[0].rpartition(".")[2] for said in caplog.messages if "delay_listeners" in said]
-    assert named == (["keep_files", "send_mail"] if delays is None else [])
+
+
+def keep_files(session): ...
+
+
+@on("sqlite")
+@pytest.mark.parametrize("target", ["maker", "base class", "class of an async maker"])
+async def test_a_listener_of_all_sessions_is_refused_at_the_build_until_its_time_is_chosen(site, maker, target):
+    class Tracked(Session): ...
+
+    def handler(n: int): ...
+
+    async def async_handler(n: int): ...
+
+    if target == "class of an async maker":
+        maker.configure(sync_session_class=Tracked)
+    else:
+        maker = sessionmaker(maker.kw["bind"].sync_engine, class_=Tracked)
+    event.listen(maker if target == "maker" else Tracked, "after_commit", keep_files)
+    with pytest.raises(ExceptionGroup) as refused:
+        app_of(site, maker, async_handler).build()
+    assert refused.group_contains(BuildError, match=r"keep_files.*delay_listeners=True.*delay_listeners=False")
+    App(subscriber("orders")(handler), broker="memory://", components=[Sessions(maker, join=True)]).build()
+
+
+@on("sqlite")
+async def test_a_listener_of_one_session_is_refused_at_each_commit(site, blocking_maker, caplog):
+    def handler(n: int):
+        with session, suppress(BrokerRefused):
+            session.add(Sale(id=n))
+            session.commit()
+
+    heard = []
+    session = blocking_maker()
+    event.listen(session, "after_commit", lambda _: heard.append("commit"))
+    await site.handled(app_of(site, blocking_maker, handler, workers=1, middleware=[]), [1, 2])
+    assert (site.sales(), site.waiting("orders.dead"), heard) == ([], [1, 2], [])
+    assert "pass delay_listeners=False" in caplog.text
 
 
 def test_a_choice_that_cannot_be_honoured_is_refused():
@@ -100,7 +140,7 @@ async def test_a_late_listener_reads_models_with_any_kind_of_attribute(site, blo
 
     indexed = []
     Base.metadata.create_all(blocking_maker.kw["bind"])
-    await sales(site, blocking_maker, handler, **ONCE)
+    await delayed_sales(site, blocking_maker, handler, **ONCE)
     assert indexed == [(1, Size(9), 3)]
 
 
@@ -118,7 +158,7 @@ async def test_no_listener_runs_early(site, blocking_maker, beside):
 
     seen = set()
     event.listen(blocking_maker, "after_commit", lambda _: seen.add(len(site.sales())))
-    await sales(site, blocking_maker, handler)
+    await delayed_sales(site, blocking_maker, handler)
     assert seen == {1}
 
 
@@ -133,7 +173,7 @@ async def test_an_async_session_joins_again_after_its_listener_has_loaded_a_row(
     told = []
     async with maker() as session:
         event.listen(session.sync_session, "after_commit", lambda session: told.append(session.info["sale"].id))
-        assert await sales(site, maker, handler, [1, 2], workers=1, **ONCE) == told == [1, 2]
+        assert await delayed_sales(site, maker, handler, [1, 2], workers=1, **ONCE) == told == [1, 2]
 
 
 @on("sqlite")
@@ -152,7 +192,7 @@ async def test_a_loop_of_commits_keeps_each_object_once(site, blocking_maker):
 
     bytes_per_object_and_commit = []
     event.listen(blocking_maker, "after_commit", lambda _: None)
-    await sales(site, blocking_maker, handler, **ONCE)
+    await delayed_sales(site, blocking_maker, handler, **ONCE)
     assert bytes_per_object_and_commit[0] < 30
 
 
@@ -166,7 +206,7 @@ async def test_messages_that_share_a_commit_and_a_session_tell_each_event_once(s
     told = []
     async with maker() as session:
         event.listen(session.sync_session, "after_commit", lambda session: told.extend(session.info.pop("sold", [])))
-        await sales(site, maker, handler, range(8), workers=1, commit=SharedCommit(4, 600), **ONCE)
+        await delayed_sales(site, maker, handler, range(8), workers=1, commit=SharedCommit(4, 600), **ONCE)
     assert told == list(range(8))
 
 
@@ -182,4 +222,4 @@ async def test_a_new_dict_with_the_same_keys_replaces_no_events(site, blocking_m
 
     told = []
     event.listen(blocking_maker, "after_commit", lambda session: told.extend(session.info.pop("changes")["added"]))
-    assert await sales(site, blocking_maker, handler) == told == [0, 1, 2]
+    assert await delayed_sales(site, blocking_maker, handler) == told == [0, 1, 2]

@@ -11,7 +11,7 @@ from sqlalchemy.exc import IntegrityError, StatementError
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, scoped_session
 
-from streamfw import Publisher, current_connection
+from streamfw import Publisher, current_connection, outside_transaction
 from streamfw.errors import BrokerRefused
 from streamfw.unit_of_work import after_commit
 
@@ -27,7 +27,7 @@ ONCE = {"attempts": 1, "middleware": []}
 @on("sqlite")
 @pytest.mark.parametrize("other", ["publish", "parameter", "publish with the parameter"])
 async def test_the_rollback_of_a_session_spares_the_work_of_a_waiting_task(site, maker, other, monkeypatch):
-    monkeypatch.setattr("streamfw.orm.joining.reservations.PASS_AFTER_SECONDS", 600.0)
+    monkeypatch.setattr("streamfw.orm.joining.reservations.MAX_WAIT_SECONDS", 600.0)
     has_written = asyncio.Event()
 
     async def undone():
@@ -50,9 +50,8 @@ async def test_the_rollback_of_a_session_spares_the_work_of_a_waiting_task(site,
 
 
 @on("postgres")
-async def test_a_writer_waits_longer_for_a_lock_or_a_stream(site, maker, monkeypatch):
-    monkeypatch.setattr("streamfw.orm.joining.reservations.PASS_AFTER_SECONDS", 0.001)
-    monkeypatch.setattr("streamfw.orm.joining.reservations.PASS_LOCKS_AFTER_SECONDS", 600.0)
+async def test_a_writer_waits_for_a_lock_or_a_stream(site, maker, monkeypatch):
+    monkeypatch.setattr("streamfw.orm.joining.reservations.MAX_WAIT_SECONDS", 600.0)
     order = []
 
     async def writer(has_begun):
@@ -128,7 +127,7 @@ async def test_reads_of_the_parameter_and_listeners_of_statements_allow_a_rollba
 
 @on("sqlite")
 async def test_the_listener_of_a_statement_does_not_wait_for_another_task(site, maker, monkeypatch):
-    monkeypatch.setattr("streamfw.orm.joining.reservations.PASS_AFTER_SECONDS", 600.0)
+    monkeypatch.setattr("streamfw.orm.joining.reservations.MAX_WAIT_SECONDS", 600.0)
     has_written = asyncio.Event()
     has_listened = asyncio.Event()
     engine = maker.kw["bind"].sync_engine
@@ -203,7 +202,7 @@ async def test_late_listeners_find_what_each_commit_had_in_its_info(site):
 
     async with maker_of(site, blocking=True) as maker:
         event.listen(maker, "after_commit", lambda session: told.append(session.info["events"]))
-        await sales(site, maker, handler, **ONCE)
+        await sales(site, maker, handler, delay_listeners=True, **ONCE)
     assert told == values
 
 
@@ -287,20 +286,27 @@ async def test_a_def_handler_gets_its_scoped_session_back_clean_and_its_listener
         scoped = scoped_session(maker, scopefunc=int)
         event.listen(maker, "after_commit", lambda session: told.append(session.info["last"]))
         event.listen(maker, "after_commit", lambda session: told.append(site.sales()))
-        await sales(site, maker, handler, middleware=[])
+        await sales(site, maker, handler, delay_listeners=True, middleware=[])
     assert told == [2, [1, 2, 3], 3, [1, 2, 3]]
 
 
 @on("sqlite")
-async def test_a_raw_connection_is_warned_of(site, caplog, monkeypatch):
-    monkeypatch.setattr("streamfw.orm.escapes._warned", set())
+@pytest.mark.parametrize("blocking", [False, True])
+async def test_a_raw_connection_is_refused_unless_it_is_meant(site, blocking, caplog, monkeypatch):
+    monkeypatch.setenv("STREAMFW_TRANSACTION_WARNINGS", "false")
 
-    def handler(n: int):
-        maker.kw["bind"].raw_connection().close()
+    def in_thread(n: int):
+        with outside_transaction():
+            maker.kw["bind"].raw_connection().close()
+        with suppress(BrokerRefused):
+            maker.kw["bind"].raw_connection().close()
 
-    async with maker_of(site, blocking=True) as maker:
-        await sales(site, maker, handler, **ONCE)
-    assert "engine.raw_connection() outside of its transaction" in caplog.text
+    async def in_loop(n: int):
+        with suppress(BrokerRefused):
+            await maker.kw["bind"].raw_connection()
+
+    async with maker_of(site, blocking) as maker:
+        assert "Use engine.connect()" in await refusal(site, maker, in_thread if blocking else in_loop, caplog)
 
 
 @on("postgres")

@@ -25,6 +25,8 @@ from .sites import AT_ONCE, Sale, _Raw, by_way_of
 
 INSERT = text("insert into sale values (:n)")
 LOCK = "select * from sale for update"
+OVERTAKEN = "an update could be lost"
+WAITED = "has waited 10 s for that of another task"
 UPDATE = "update sale set id = id - 1 where id < 0"
 
 
@@ -45,9 +47,9 @@ async def fails_once(message, call_next):
     return result
 
 
-def app_of(site, maker, handler, **options):
+def app_of(site, maker, handler, delay_listeners=None, **options):
     options = {"transactional": True, "backoff": AT_ONCE, "attempts": 2, "middleware": [fails_once], **options}
-    components = [Sessions(maker, join=True)]
+    components = [Sessions(maker, join=True, delay_listeners=delay_listeners)]
     return App(
         subscriber("orders", **options)(handler), name="default", broker=site.with_options(), components=components
     )
@@ -148,7 +150,7 @@ async def test_a_blocking_session_in_the_event_loop_is_refused(site, caplog):
 
 @on("postgres", "mysql")
 async def test_concurrent_sessions_that_lock_a_row_lose_no_update(site, maker, monkeypatch):
-    monkeypatch.setattr("streamfw.orm.joining.reservations.PASS_AFTER_SECONDS", 600.0)
+    monkeypatch.setattr("streamfw.orm.joining.reservations.MAX_WAIT_SECONDS", 600.0)
     site.sql("insert into sale values (0)")
 
     async def increment():
@@ -164,25 +166,25 @@ async def test_concurrent_sessions_that_lock_a_row_lose_no_update(site, maker, m
 
 @on("postgres")
 @pytest.mark.parametrize(
-    ("first", "second", "then", "starts_inside", "is_refused"),
+    ("first", "second", "then", "starts_inside", "said"),
     [
-        ("insert into sale values (1)", "insert into sale values (2)", "insert into sale values (3)", False, False),
-        (LOCK, "insert into sale values (2)", UPDATE, True, False),
-        (LOCK, UPDATE, "select 1", False, False),
-        (LOCK, UPDATE, UPDATE, False, True),
-        (LOCK, UPDATE, UPDATE, True, True),
-        ("select * from generate_series(1, 1) a, sale for update", UPDATE, UPDATE, True, True),
-        (UPDATE, UPDATE, UPDATE, False, True),
-        ("select pg_advisory_xact_lock(1)", "select pg_advisory_xact_lock(1)", UPDATE, True, True),
-        ("set local my.tenant = 1", "set local my.tenant = 2", "select 1", False, True),
-        ("insert into sale values (1)", "select * from sale", None, False, True),
+        ("insert into sale values (1)", "insert into sale values (2)", "insert into sale values (3)", False, WAITED),
+        (LOCK, "insert into sale values (2)", UPDATE, True, None),
+        (LOCK, UPDATE, "select 1", False, WAITED),
+        (LOCK, UPDATE, "select 1", True, None),
+        (LOCK, UPDATE, UPDATE, True, OVERTAKEN),
+        ("select * from generate_series(1, 1) a, sale for update", UPDATE, UPDATE, True, OVERTAKEN),
+        (UPDATE, UPDATE, UPDATE, False, WAITED),
+        ("select pg_advisory_xact_lock(1)", "select pg_advisory_xact_lock(1)", UPDATE, True, OVERTAKEN),
+        ("set local my.tenant = 1", "set local my.tenant = 2", "select 1", False, WAITED),
+        ("insert into sale values (1)", "select * from sale", None, False, WAITED),
+        ("select * from sale", UPDATE, "select 1", False, None),
     ],
 )
 async def test_sessions_that_wait_for_each_other(
-    site, maker, first, second, then, starts_inside, is_refused, caplog, monkeypatch
+    site, maker, first, second, then, starts_inside, said, caplog, monkeypatch
 ):
-    monkeypatch.setattr("streamfw.orm.joining.reservations.PASS_AFTER_SECONDS", 0.01)
-    monkeypatch.setattr("streamfw.orm.joining.reservations.PASS_LOCKS_AFTER_SECONDS", 0.05)
+    monkeypatch.setattr("streamfw.orm.joining.reservations.MAX_WAIT_SECONDS", 0.01)
 
     async def other_task(has_begun):
         await has_begun.wait()
@@ -201,15 +203,15 @@ async def test_sessions_that_wait_for_each_other(
                 await session.execute(text(then))
                 await session.commit()
 
-    if is_refused:
-        assert "an update could be lost" in await refusal(site, maker, handler, caplog)
+    if said is not None:
+        assert said in await refusal(site, maker, handler, caplog)
     else:
         assert 9 in await sales(site, maker, handler)
 
 
 @on("postgres")
 async def test_repeatable_read_loses_no_update(site, monkeypatch):
-    monkeypatch.setattr("streamfw.orm.joining.reservations.PASS_AFTER_SECONDS", 600.0)
+    monkeypatch.setattr("streamfw.orm.joining.reservations.MAX_WAIT_SECONDS", 600.0)
     site.sql("insert into sale values (0)")
     interferences = ["update sale set id = 10 where id = 0"]
 
@@ -377,16 +379,6 @@ async def _overtake_a_lock_of_another_session(maker, own):
         await _update(maker)
 
 
-async def _overtake_a_named_lock(maker, own):
-    async def under_lock(work):
-        async with maker.kw["bind"].execution_options(isolation_level="AUTOCOMMIT").connect() as connection:
-            await connection.execute(text("select pg_advisory_lock(1)"))
-            await asyncio.gather(*work)
-            await _update(maker)
-
-    await under_lock([under_lock([])])
-
-
 async def _undo_what_a_trigger_may_have_written(maker, own):
     async with maker() as session:
         await session.execute(INSERT, {"n": 1})
@@ -424,7 +416,6 @@ async def _write_during_a_stream(maker, own):
         ("sqlite", _undo_by_the_parameter, "has undone the writes of a joined session"),
         ("postgres", _overtake_the_parameter, "an update could be lost"),
         ("postgres", _overtake_a_lock_of_another_session, "an update could be lost"),
-        ("postgres", _overtake_a_named_lock, "an update could be lost"),
         ("sqlite", _undo_what_a_trigger_may_have_written, "the work of another session"),
         ("sqlite", _leave_open, "still open when its handler ended"),
         ("postgres", _ask_for_serializable, "isolation_level='SERIALIZABLE'"),
@@ -499,7 +490,7 @@ async def test_commit_listeners_wait_for_the_real_commit(site, maker):
                 await session.flush()
                 await end()
 
-    assert await sales(site, maker, handler) == [0, 1, 3]
+    assert await sales(site, maker, handler, delay_listeners=True) == [0, 1, 3]
     assert told == [(number, [0, 1, 3]) for number in (0, 1, 3)]
 
 

@@ -1,9 +1,7 @@
-"""Joined sessions that are never closed, and whose attempt fails before they have sent a statement."""
+"""Joined sessions that are never closed, and the objects that a program keeps in them."""
 
 import asyncio
 import gc
-import logging
-import threading
 from contextlib import suppress
 
 import pytest
@@ -20,16 +18,18 @@ from sqlalchemy.orm import (
     sessionmaker,
 )
 
-from streamfw import Ack, App, Drop, Message
+from streamfw import Ack, App, Message
 from streamfw.brokerkit.store.callers import maybe_await
+from streamfw.errors import BrokerRefused
 from streamfw.unit_of_work import after_commit
-from tests.helpers import PATIENCE, eventually
+from tests.helpers import eventually
 
-from .test_joined_sessions import maker, on, sales  # noqa: F401
+from .test_joined_sessions import app_of, maker, on, sales  # noqa: F401
 
 # ruff: noqa: F811
 
-NOT_CLOSED = "still has objects from a failed attempt"
+KEPT = "was left in an open session"
+NOT_COMMITTED = "changes that were not committed when its message ended"
 OPTIONS = {"attempts": 3, "middleware": [], "workers": 1}
 
 
@@ -59,8 +59,7 @@ def blocking_maker(site):
 
 
 @pytest.fixture(autouse=True)
-def tables(site, blocking_maker, monkeypatch):
-    monkeypatch.setattr("streamfw.orm.escapes._warned", set())
+def tables(site, blocking_maker):
     Base.metadata.create_all(blocking_maker.kw["bind"])
     site.sql("insert into wallet values (1, 100), (2, 100)")
 
@@ -88,7 +87,7 @@ async def repeats(message, call_next):
 @pytest.mark.parametrize("closes", [False, True])
 @pytest.mark.parametrize("place", ["async", "def", "def in middleware", "to_thread"])
 @pytest.mark.cases("repetition", site=["postgres", "mysql"], closes=[True])
-async def test_a_retry_stores_its_row_once(site, maker, blocking_maker, place, closes, caplog):
+async def test_a_retry_stores_its_row_once(site, maker, blocking_maker, place, closes):
     async_session = async_scoped_session(maker, lambda: None)
     session = scoped_session(blocking_maker, lambda: None)
 
@@ -117,26 +116,10 @@ async def test_a_retry_stores_its_row_once(site, maker, blocking_maker, place, c
     options = OPTIONS | {"middleware": [passes] if "middleware" in place else []}
     await sales(site, maker if place == "async" else blocking_maker, handler, range(5), **options)
     assert charges(site) == list(range(5))
-    assert caplog.text.count(NOT_CLOSED) == (0 if closes else 1)
 
 
 @on("sqlite")
-async def test_a_commit_after_the_last_message_does_not_miss_a_row_in_silence(site, blocking_maker, caplog):
-    async def handler(n: int):
-        if n == 1:
-            buffer.add(Charge(amount=n))
-            raise Drop
-
-    with blocking_maker() as buffer:
-        await sales(site, blocking_maker, handler, range(2), **OPTIONS)
-        assert NOT_CLOSED not in caplog.text
-        buffer.commit()
-    assert charges(site) == []
-    assert caplog.text.count(NOT_CLOSED) == 1
-
-
-@on("sqlite")
-async def test_a_call_that_middleware_repeats_stores_its_row_once(site, maker, caplog):
+async def test_a_call_that_middleware_repeats_stores_its_row_once(site, maker):
     async def closes(message, call_next):
         async with session:
             return await call_next(message)
@@ -152,99 +135,18 @@ async def test_a_call_that_middleware_repeats_stores_its_row_once(site, maker, c
     session = maker()
     await sales(site, maker, handler, **OPTIONS | {"middleware": [closes, repeats]})
     assert charges(site) == [1]
-    assert NOT_CLOSED not in caplog.text
 
 
 @on("sqlite")
-@pytest.mark.parametrize("change", ["column", "append", "backref", "delete"])
-async def test_the_changes_of_a_kept_object_are_taken_back(site, maker, change):
-    async def handler(n: int, message: Message):
-        seen.append((wallet.balance, len(wallet.charges), len(session.deleted)))
-        if change == "column":
-            wallet.balance -= 1
-        elif change == "append":
-            wallet.charges.append(Charge(amount=n))
-        elif change == "backref":
-            session.add(Charge(amount=n, wallet=wallet))
-        elif message.attempt < 3:
-            await session.delete(wallet)
-        call_bank(message)
-        await session.commit()
-
-    seen = []
-    async with maker(expire_on_commit=False) as session:
-        wallet = await session.get(Wallet, 1, options=[selectinload(Wallet.charges)])
-        await session.commit()
-        await sales(site, maker, handler, **OPTIONS)
-    assert seen == [(100, 0, 0)] * 3
-    assert site.sql("select balance from wallet where id = 1") == [(99 if change == "column" else 100,)]
-    assert charges(site) == ([1] if change in ("append", "backref") else [])
-
-
-@on("sqlite")
-async def test_the_change_of_an_expired_object_is_taken_back(site, blocking_maker):
-    def handler(n: int):
-        if n == 1 and not failed:
-            failed.append(n)
-            wallet.balance = 0
-            raise ConnectionError("the bank is down")
-        session.commit()
-
-    failed = []
-    with blocking_maker() as session:
-        wallet = session.get(Wallet, 1)
-        session.commit()
-        await sales(site, blocking_maker, handler, **OPTIONS)
-        assert wallet.balance == 100
-
-
-@on("sqlite")
-async def test_the_pending_changes_of_earlier_messages_stay(site, maker):
-    async def handler(n: int, message: Message):
-        session.add(Charge(amount=n))
-        first.balance -= 1
-        if n == 1:
-            await session.delete(second)
-        else:
-            call_bank(message)
-        handled.append(n)
-        if len(handled) == 3:
-            await session.commit()
-
-    handled = []
-    async with maker(expire_on_commit=False) as session:
-        first, second = await session.scalars(select(Wallet).order_by(Wallet.id).options(selectinload(Wallet.charges)))
-        await session.commit()
-        await sales(site, maker, handler, [1, 2, 3], **OPTIONS)
-    assert charges(site) == [1, 2, 3]
-    assert site.sql("select id, balance from wallet") == [(1, 97)]
-
-
-@on("sqlite")
-async def test_earlier_changes_that_a_failed_attempt_has_committed_are_not_lost_in_silence(site, maker, caplog):
-    async def handler(n: int, message: Message):
-        session.add(Charge(amount=n))
-        if n == 2:
-            await session.commit()
-            call_bank(message)
-
-    async with maker() as session:
-        await sales(site, maker, handler, [1, 2], **OPTIONS)
-    assert caplog.text.count(NOT_CLOSED) == 1
-
-
-@on("sqlite")
-@pytest.mark.parametrize("binds", ["other", "both"])
-async def test_the_objects_of_another_engine_stay(site, blocking_maker, binds, caplog):
+async def test_the_session_of_another_engine_stays_open(site, blocking_maker):
     def handler(n: int, message: Message):
         session.add(Charge(amount=message.attempt))
         call_bank(message)
 
     other = create_engine("sqlite://")
-    session = Session(other) if binds == "other" else blocking_maker(binds={Charge: other})
+    session = Session(other)
     await sales(site, blocking_maker, handler, **OPTIONS)
     assert [charge.amount for charge in session.new] == [1, 2, 3]
-    assert NOT_CLOSED not in caplog.text
 
 
 @on("sqlite")
@@ -262,30 +164,6 @@ async def test_middleware_cannot_commit_what_a_failed_handler_has_added(site, bl
     with blocking_maker() as session:
         await sales(site, blocking_maker, handler, middleware=[records_failures])
     assert charges(site) == []
-
-
-@on("sqlite")
-@pytest.mark.parametrize("end", ["nothing", "close", "close first", "with"])
-async def test_objects_that_a_failed_attempt_has_loaded_get_one_warning(site, maker, end, caplog):
-    async def pay(session, n):
-        wallets.append(await session.get(Wallet, n))
-        wallets[-1].balance = 0
-        await session.commit()
-
-    async def handler(n: int):
-        if end == "with":
-            async with maker() as own:
-                return await pay(own, n)
-        if end == "close first":
-            await session.close()
-        await pay(session, n)
-        if end == "close":
-            await session.close()
-
-    wallets = []
-    async with maker() as session:
-        await sales(site, maker, handler, [1, 2], workers=1)
-    assert caplog.text.count(NOT_CLOSED) == (1 if end == "nothing" else 0)
 
 
 @pytest.fixture
@@ -311,28 +189,27 @@ async def test_a_delayed_listener_keeps_no_object_of_a_failed_attempt(site, bloc
 
     with blocking_maker() as session:
         event.listen(session, "after_commit", lambda _: None)
-        await sales(site, blocking_maker, handler, [1, 2], workers=1)
+        await sales(site, blocking_maker, handler, [1, 2], workers=1, delay_listeners=True)
     assert charges(site) == [1, 2]
 
 
 @on("sqlite")
 @pytest.mark.usefixtures("without_collector")
-async def test_the_objects_of_a_session_that_a_failed_attempt_has_dropped_can_join_another(site, maker):
-    async def handler(n: int, message: Message):
+async def test_the_objects_of_a_dropped_session_can_join_another_in_the_same_message(site, maker):
+    async def load():
         session = maker(expire_on_commit=False)
-        if cached:
-            session.add(cached[0])
-        else:
-            cached.append(await session.get(Wallet, 1))
+        wallet = await session.get(Wallet, 1)
         await session.commit()
-        call_bank(message)
+        return wallet
 
-    cached = []
-    logging.disable()  # a captured record would keep the handler's frame
-    try:
-        await sales(site, maker, handler, **OPTIONS)
-    finally:
-        logging.disable(logging.NOTSET)
+    async def handler(n: int):
+        wallet = await load()
+        async with maker.begin() as session:
+            session.add(wallet)
+            wallet.balance -= 1
+
+    await sales(site, maker, handler)
+    assert site.sql("select balance from wallet where id = 1") == [(99,)]
 
 
 @on()
@@ -357,7 +234,7 @@ async def test_the_objects_of_a_dropped_session_that_has_published_can_join_anot
 
 
 @on("sqlite")
-async def test_a_step_after_the_rollback_can_commit_what_the_attempt_has_added(site, maker, caplog):
+async def test_a_step_after_the_rollback_can_commit_what_the_attempt_has_added(site, maker):
     async def handler(n: int, message: Message):
         async def save():
             async with audit:
@@ -367,10 +244,10 @@ async def test_a_step_after_the_rollback_can_commit_what_the_attempt_has_added(s
         await after_commit(save, otherwise=save)
         audit.add(Charge(amount=message.attempt))
         call_bank(message)
+        await audit.commit()
 
     await sales(site, maker, handler, **OPTIONS)
     assert charges(site) == [1, 2, 3]
-    assert NOT_CLOSED not in caplog.text
 
 
 @on("postgres")
@@ -404,47 +281,125 @@ async def test_the_next_message_of_a_thread_does_not_commit_the_row_of_a_failed_
     assert charges(site) == ([1, 2] if first_use == "add" else [])
 
 
-@on("postgres")
-async def test_the_next_message_of_a_thread_does_not_commit_the_change_of_a_failed_call(site, blocking_maker):
-    @event.listens_for(blocking_maker.kw["bind"], "rollback")
-    def delay_rollback(_):
-        if failed and not rolls_back.is_set():
-            rolls_back.set()
-            has_committed.wait(PATIENCE)
+async def dead_letters(site, maker, handler, numbers, **options):
+    await site.handled(app_of(site, maker, handler, **OPTIONS | {"attempts": 1} | options), numbers)
+    return site.waiting("orders.dead")
 
-    def handler(n: int):
-        if n == 1:
-            wallet.balance -= 10
-            if not failed:
-                failed.append(n)
-                raise ConnectionError("the bank is down")
-        else:
-            assert rolls_back.wait(PATIENCE)
-        session.commit()
-        has_committed.set()
 
-    failed = []
-    rolls_back = threading.Event()
-    has_committed = threading.Event()
-    with blocking_maker(expire_on_commit=False) as session:
-        wallet = session.get(Wallet, 1)
-        session.commit()
-        await sales(site, blocking_maker, handler, [1, 2], attempts=3, workers=2, middleware=[])
-    assert site.sql("select balance from wallet where id = 1") == [(90,)]
+USES = {
+    "read": lambda session, wallet, held: wallet.balance,
+    "read the key": lambda session, wallet, held: wallet.id,
+    "read a collection": lambda session, wallet, held: wallet.charges,
+    "write": lambda session, wallet, held: setattr(wallet, "balance", 0),
+    "add": lambda session, wallet, held: session.add(wallet),
+    "merge": lambda session, wallet, held: session.merge(wallet),
+    "delete": lambda session, wallet, held: session.delete(wallet),
+    "refer": lambda session, wallet, held: session.add(Charge(amount=0, wallet=wallet)),
+    "append to its list": lambda session, wallet, held: held.append(Charge(amount=0)),
+}
 
 
 @on("sqlite")
-async def test_a_list_that_the_program_holds_still_belongs_to_its_object(site, maker):
-    async def handler(n: int, message: Message):
-        held.append(Charge(amount=n))
-        call_bank(message)
-        await session.commit()
+@pytest.mark.filterwarnings("ignore:This collection has been invalidated")
+@pytest.mark.parametrize("use", USES)
+async def test_an_object_that_was_left_in_a_session_refuses_every_use(site, blocking_maker, use, caplog):
+    def handler(n: int):
+        if n == 1:
+            wallet = session.get(Wallet, 1, options=[selectinload(Wallet.charges)])
+            kept.extend([wallet, wallet.charges])
+        else:
+            with suppress(BrokerRefused):
+                USES[use](session, *kept)
+        session.add(Charge(amount=n))
+        session.commit()
 
-    async with maker(expire_on_commit=False) as session:
-        wallet = await session.get(Wallet, 1, options=[selectinload(Wallet.charges)])
-        held = wallet.charges
-        await session.commit()
-        await sales(site, maker, handler, [1, 2], **OPTIONS)
-        assert wallet.charges is held
-        assert sorted(charge.amount for charge in held) == [1, 2]
-    assert site.sql("select amount from charge where wallet_id = 1 order by 1") == [(1,), (2,)]
+    kept = []
+    with blocking_maker(expire_on_commit=False) as session:
+        assert await dead_letters(site, blocking_maker, handler, [1, 2]) == [2]
+    assert (charges(site), site.sql("select balance from wallet")) == ([1], [(100,), (100,)])
+    assert f"this Wallet {KEPT}" in caplog.text
+
+
+@on("sqlite")
+async def test_the_object_of_a_closed_session_can_be_cached(site, maker):
+    async def handler(n: int):
+        async with maker(expire_on_commit=False) as session:
+            if not cached:
+                cached.append(await session.get(Wallet, 1))
+            session.add(Charge(amount=cached[0].balance + n))
+            await session.commit()
+
+    cached = []
+    await sales(site, maker, handler, [1, 2], workers=1)
+    assert charges(site) == [101, 102]
+
+
+@on("sqlite")
+@pytest.mark.parametrize("is_dropped", [False, True])
+@pytest.mark.parametrize("change", ["add", "set", "delete", "set the same value"])
+async def test_changes_that_are_never_committed_fail_the_attempt(site, blocking_maker, change, is_dropped, caplog):
+    def work():
+        session = blocking_maker() if is_dropped else lasting
+        if change == "add":
+            session.add(Charge(amount=1))
+        elif change == "delete":
+            session.delete(session.get(Wallet, 1))
+        else:
+            session.get(Wallet, 1).balance = 0 if change == "set" else 100
+
+    def handler(n: int):
+        work()
+        if is_dropped:
+            gc.collect(1)
+
+    is_change = change != "set the same value"
+    with blocking_maker() as lasting:
+        assert await dead_letters(site, blocking_maker, handler, [1]) == ([1] if is_change else [])
+        assert (list(lasting), lasting.in_transaction()) == ([], False)
+    assert (NOT_COMMITTED in caplog.text) == is_change
+
+
+@on("sqlite")
+@pytest.mark.parametrize(
+    ("middleware_does", "said"),
+    [("add", "Flush that session before call_next"), ("flush", None), ("keep", KEPT), ("load again", None)],
+)
+async def test_middleware_that_shares_its_session_and_calls_again(site, maker, middleware_does, said, caplog):
+    async def audits(message, call_next):
+        failures[:] = [ConnectionError]
+        async with session:
+            wallet = await session.get(Wallet, 1)
+            session.add(Charge(amount=0))
+            if middleware_does != "add":
+                await session.flush()
+            result = await repeats(message, call_next)
+            if middleware_does == "load again":
+                wallet = await session.get(Wallet, 1)
+            if middleware_does in ("keep", "load again"):
+                wallet.balance = 0
+            await session.commit()
+            return result
+
+    async def handler(n: int):
+        session.add(Charge(amount=n))
+        await session.flush()
+        if failures:
+            raise failures.pop()
+
+    failures = []
+    session = maker()
+    dead = await dead_letters(site, maker, handler, [1], middleware=[audits])
+    assert (dead, charges(site)) == (([], [0, 1]) if said is None else ([1], []))
+    assert said is None or said in caplog.text
+
+
+@on("sqlite")
+async def test_a_thread_without_the_context_can_use_a_session_that_has_joined(site, blocking_maker):
+    async def handler(n: int):
+        session = blocking_maker()
+        await asyncio.to_thread(session.get, Wallet, 1)
+        session.add(Charge(amount=n))
+        await asyncio.get_running_loop().run_in_executor(None, session.commit)
+
+    await sales(site, blocking_maker, handler)
+    assert charges(site) == [1]

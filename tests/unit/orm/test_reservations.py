@@ -9,54 +9,56 @@ from streamfw.orm.joining.reservations import Mutex, Reservation
 from tests.virtual_time import elapsed
 
 
-def take_in_task(reservation, only_reads=False):
-    return asyncio.create_task(greenlet_spawn(reservation.reserve_nested, only_reads))
+def take_in_task(reservation, *arguments):
+    return asyncio.create_task(greenlet_spawn(reservation.reserve_nested, *arguments))
 
 
 def nested(owners):
     reservations = [Reservation(blocking=True)]
     for owner in owners:
-        reservations.append(reservations[0].reserve_nested(only_reads=False))
+        reservations.append(reservations[0].reserve_nested())
         reservations[-1].owner = owner
     return reservations[1:]
 
 
-@pytest.mark.parametrize(
-    ("facts", "waits"),
-    [
-        ("", 1),
-        ("locks", 10),
-        ("locks only_reads", 1),
-        ("streams only_reads", 10),
-        ("task_ended", 0),
-        ("task_ended locks", 10),
-        ("task_ended locks only_reads", 0),
-    ],
-)
+@pytest.mark.parametrize("task_has_ended", [False, True])
 @pytest.mark.virtual_time
-async def test_a_holder_is_passed_after_a_wait(facts, waits):
+async def test_a_task_gives_up_after_ten_seconds_with_the_same_holder(task_has_ended):
     handler = Reservation(blocking=False)
-    holder = await (take_in_task(handler) if "task_ended" in facts else greenlet_spawn(handler.reserve_nested, False))
-    holder.is_exclusive = "locks" in facts
-    holder.excludes_readers = "streams" in facts
-    for _ in range(2):
-        (await take_in_task(handler, "only_reads" in facts)).end()
-        assert (elapsed(), holder.was_passed) == (waits, waits > 0)
+    await (take_in_task(handler) if task_has_ended else greenlet_spawn(handler.reserve_nested))
+    assert (await take_in_task(handler), elapsed()) == (None, 10)
+
+
+@pytest.mark.virtual_time
+async def test_a_task_does_not_give_up_during_a_query():
+    handler = Reservation(blocking=False)
+    holder = await greenlet_spawn(handler.reserve_nested)
+    asyncio.get_running_loop().call_later(25, holder.end)
+    assert await take_in_task(handler, lambda: True) is not None
+    assert elapsed() == 25
+
+
+@pytest.mark.parametrize(("holder_at", "writer_at"), [(0, 2), (2, 0)])
+@pytest.mark.parametrize(("relies_on", "is_overtaken"), [("a", True), ("b", False), ("", False)])
+def test_a_task_is_overtaken_by_a_change_of_its_tables(relies_on, is_overtaken, holder_at, writer_at):
+    reservations = nested("xyz")
+    reservations[holder_at].tables = set(relies_on)
+    reservations[writer_at].record_change({"a"})
+    assert reservations[holder_at].is_overtaken() == is_overtaken
 
 
 @pytest.mark.parametrize("within_ended_turn", [False, True])
 @pytest.mark.virtual_time
-async def test_tasks_in_a_moving_line_pass_nobody(within_ended_turn):
+async def test_tasks_in_a_moving_line_do_not_give_up(within_ended_turn):
     async def session(around):
-        reservation = await greenlet_spawn(around.reserve_nested, False)
-        reservation.is_exclusive = True
+        reservation = await greenlet_spawn(around.reserve_nested)
         await asyncio.sleep(7.3)
         reservation.end()
         reservation.end()
         return elapsed()
 
     handler = Reservation(blocking=False)
-    outer = await greenlet_spawn(handler.reserve_nested, False)
+    outer = await greenlet_spawn(handler.reserve_nested)
     sessions = asyncio.gather(*(session(outer) for _ in range(3)))
     await asyncio.sleep(0.5)
     if within_ended_turn:
@@ -70,41 +72,20 @@ async def test_tasks_in_a_moving_line_pass_nobody(within_ended_turn):
 async def test_a_turn_lasts_until_the_one_within_it_has_ended():
     handler = Reservation(blocking=False)
     for seconds in 0.2, 0.6:
-        asyncio.get_running_loop().call_later(seconds, (await greenlet_spawn(handler.reserve_nested, False)).end)
+        asyncio.get_running_loop().call_later(seconds, (await greenlet_spawn(handler.reserve_nested)).end)
     await take_in_task(handler)
     assert elapsed() == 0.6
-
-
-@pytest.mark.parametrize(("holder_at", "writer_at"), [(0, 2), (2, 0)])
-@pytest.mark.parametrize(
-    ("relies_on", "changes", "passed", "refused"),
-    [
-        ("a", "a", False, "write"),
-        ("a", "b", True, ""),
-        ("", "*", True, ""),
-        ("*", "*", False, ""),
-        ("*", "b", True, "write"),
-        ("a", "*", True, "read write"),
-    ],
-)
-def test_what_an_overtaken_task_may_not_do(relies_on, changes, passed, refused, holder_at, writer_at):
-    reservations = nested("xyz")
-    holder = reservations[holder_at]
-    holder.tables = set(relies_on)
-    reservations[0].was_passed = passed
-    reservations[writer_at].record_change(set(changes))
-    assert (holder.is_overtaken(True), holder.is_overtaken(False)) == ("read" in refused, "write" in refused)
 
 
 def test_a_task_is_overtaken_in_all_its_sessions_and_only_by_others():
     locking, other, writing = reservations = nested("xyx")
     locking.tables = {"a"}
     writing.record_change({"a"})
-    assert not locking.is_overtaken(False)
+    assert not locking.is_overtaken()
     other.record_change({"a"})
-    assert [reservation.is_overtaken(False) for reservation in reservations] == [True, False, True]
+    assert [reservation.is_overtaken() for reservation in reservations] == [True, False, True]
     locking.end()
-    assert not writing.is_overtaken(False)
+    assert not writing.is_overtaken()
 
 
 @pytest.mark.virtual_time

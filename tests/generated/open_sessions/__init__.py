@@ -1,0 +1,1 @@
+"""Generated programs whose joined sessions outlive a message."""
