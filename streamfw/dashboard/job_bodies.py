@@ -12,13 +12,13 @@ from typing import Final
 from starlette.exceptions import HTTPException
 
 from streamfw.broker import Connection, Subscription
-from streamfw.contracts.administration import Administration, Retrying
+from streamfw.contracts.administration import Administration
 from streamfw.discarding.cancelled_jobs import find_job_queue
 from streamfw.jobs import Ledger
 from streamfw.jobs.actions import is_dead_letter_of, read_jobs
-from streamfw.jobs.keys import key_of
 from streamfw.jobs.lookup import JobView
 from streamfw.jobs.records import JobRecord
+from streamfw.observe.message_search import MessageFilter, peek_delivers, search_claimed, search_waiting
 from streamfw.observe.messages import MAX_SHOWN_CHARS
 
 from .dead_letters import find_letter
@@ -74,7 +74,7 @@ async def _find_body(site: Site, id: str, letters: QueueKey | None) -> bytes | N
         return None
     broker = site.job_store() if queue.broker is None else site.broker({"broker": queue.broker})
     async with request_connection(broker, _SEARCH_SECONDS) as connection:
-        return await _body_in_queue(connection, queue.subscription, record.key)
+        return await _body_in_queue(connection, queue.subscription, id)
 
 
 async def _body_of_letter(site: Site, record: JobRecord, letters: QueueKey) -> bytes | None:
@@ -84,10 +84,11 @@ async def _body_of_letter(site: Site, record: JobRecord, letters: QueueKey) -> b
     return None if letter is None else letter.body
 
 
-async def _body_in_queue(connection: Connection, subscription: Subscription, key: str) -> bytes | None:
-    if getattr(connection, "peek_delivers", False):  # looking would use up the attempts of waiting messages
+async def _body_in_queue(connection: Connection, subscription: Subscription, id: str) -> bytes | None:
+    if peek_delivers(connection):  # looking would use up the attempts of waiting messages
         return None
-    messages = list(await Administration.of(connection).peek(subscription, 10_000))
-    if isinstance(connection, Retrying):
-        messages += await connection.retries(subscription, 1000)
-    return next((message.body for message in messages if key_of(message.message_id) == key), None)
+    wanted = MessageFilter(message_id=id)
+    found = await search_claimed(connection, subscription, wanted)
+    if not found.matches:
+        found = await search_waiting(connection, subscription, wanted, enough=1)
+    return found.matches[0].body if found.matches else None

@@ -311,6 +311,8 @@ def _with_trend(queue: WatchedQueue, diagnosis: Diagnosis, finding: Finding | No
 
 def _slow_call_finding(subscriber: Subscriber, flow: SubscriberRates) -> Finding:
     reason = f"A call of {subscriber.handler} has been running for {age(flow.longest)}."
+    if flow.diagnosis is not None and flow.diagnosis.slow:  # it names the key, the message and the handler's line
+        reason += f" {as_sentence(flow.diagnosis.reason)}"
     return Finding("slow", f"{subscriber.queue.name} ({subscriber.queue.group}) has a slow call", reason)
 
 

@@ -24,6 +24,7 @@ from streamfw.jobs.keys import FINAL_SUFFIX, is_digest
 from streamfw.jobs.recorder import job_name
 from streamfw.jobs.records import MESSAGE_GONE, JobRecord, SetRecord
 from streamfw.jobs.removals import removed_job_record
+from streamfw.observe.message_search import peek_delivers
 
 from .removing import discard
 
@@ -129,7 +130,7 @@ async def _remove_from_queue(
     async with AsyncExitStack() as stack:
         connection = await _connect(stack, store, queue.broker, built)
         # Where a search counts as a delivery, it would use up the attempts of the other messages.
-        if not isinstance(connection, Discarding) or getattr(connection, "peek_delivers", False):
+        if not isinstance(connection, Discarding) or peek_delivers(connection):
             return
         for record in records:
             if time.monotonic() > deadline:
