@@ -33,7 +33,7 @@ from .dialect import MySqlDialect
 from .queue import Queue
 from .rowlock import max_open_claims, uses_row_locks
 from .schema import apply_migrations, missing_steps
-from .settings import DRIVERS, Form, Settings, SslMode, parse_settings
+from .settings import DRIVERS, Form, Isolation, Settings, SslMode, parse_settings
 
 
 def differences(subscription: Subscription, capabilities: Capabilities) -> Iterator[tuple[str, str]]:
@@ -70,6 +70,8 @@ class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
     - `auto_migrate` (true): create the tables when connecting.
     - `xa` (true): run handlers in XA transactions, in which the server refuses a commit and DDL. Some tools cannot
       read them in MySQL's binary log.
+    - `isolation` (none): the isolation level of transactional handlers: ``read_committed``, ``repeatable_read`` or
+      ``serializable``. None: the default of the server, or of the ORM's engine.
     - `command_timeout` (15.0): seconds until a connection without an answer counts as dead.
     - `connect_timeout` (10.0): seconds to connect.
     - `unix_socket` (none): the path of a socket to use instead of the host.
@@ -114,6 +116,7 @@ class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
         max_body: int | None = None,
         auto_migrate: bool | None = None,
         xa: bool | None = None,
+        isolation: Isolation | None = None,
         command_timeout: float | None = None,
         connect_timeout: float | None = None,
         unix_socket: str | None = None,

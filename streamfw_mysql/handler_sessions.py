@@ -37,8 +37,8 @@ class HandlerSessions:
     engine, as its `Origin`.
 
     - `rows` runs a query on one of streamfw's own connections, so it also works while a handler's connection is busy.
-    - `setup_sql` is the first statement of each transaction. `has_xa` says whether the transactions use XA.
-    - `verified_lenders` has the ORMs that are known to use the broker's database.
+    - `setup_sql` is the first statement of each transaction. `has_xa` is the option `xa`.
+    - `lender_levels` has the ORMs that are known to use the broker's database, with their sessions' isolation level.
     - `read_only`: the server has refused a handler's write. No handler starts until a write works again.
     """
 
@@ -48,16 +48,19 @@ class HandlerSessions:
         self.rows = rows
         self.size = settings.pool_size
         self.timeout = settings.command_timeout  # seconds per statement
-        self.pool = LinkPool(login, self.size, _IDLE_SECONDS, "autocommit = 0")
+        self.pool = LinkPool(login, self.size, _IDLE_SECONDS, "autocommit = 0", for_handlers=True)
         self.silence = SilenceCheck(self.timeout, owner)  # finds statements of handlers that get no reply
-        self.verified_lenders: set[object] = set()
+        self.lender_levels: dict[object, str] = {}
+        self.stated_level = settings.isolation
         self.read_only = False
         self.has_xa = settings.xa
+        self._xa_error: BrokerRefused | None = None  # the server's answer, if it has no XA
         self.setup_sql = "set autocommit = 0"
 
-    async def try_xa(self, pool: LinkPool) -> BrokerRefused | None:
-        """Run an empty XA transaction on a connection of `pool`. If the server refuses it, turn XA off and return the
-        server's error."""
+    async def try_xa(self, pool: LinkPool) -> None:
+        """Run an empty XA transaction on a connection of `pool`, and keep the server's answer for `require_xa`."""
+        if not self.has_xa:
+            return
         link = await pool.acquire()
         xid = f"'{new_token()}'"  # a unique id for the XA transaction
         try:
@@ -67,18 +70,24 @@ class HandlerSessions:
             await link.run(f"xa start {xid}; xa end {xid}; xa rollback {xid}")
         except BrokerRefused as error:
             link.abort()
-            self.has_xa = False
-            return error
+            self._xa_error = error
         finally:
             pool.release(link)
-        return None
+
+    def require_xa(self) -> None:
+        """Raise `BrokerRefused` if handlers are to run in XA transactions, and the server has refused one."""
+        if self._xa_error is not None:
+            raise BrokerRefused(
+                f"{self._xa_error}. Transactional handlers need XA, so that the server refuses DDL or a commit in the "
+                "middle of a message. If no handler sends these or `lock tables`, set the broker's option xa=false"
+            )
 
     async def connect(self, blocking: bool) -> object:
         """Open a driver's connection for an ORM: of PyMySQL if `blocking`, and otherwise of asyncmy.
 
         See `streamfw.contracts.store.sql.Origin`.
         """
-        link = await self.login.connect(f"wait_timeout = {_IDLE_SECONDS}, autocommit = 0")
+        link = await self.login.connect(f"wait_timeout = {_IDLE_SECONDS}, autocommit = 0", for_handlers=True)
         if not blocking:
             return link.driver
         link.close()  # this connection was only opened to find out whether the server has TLS

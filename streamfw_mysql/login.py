@@ -27,6 +27,7 @@ from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 
 from .asyncmy_compat import connection_type
 from .errors import DRIVER_ERRORS, Lost, translate_error
+from .isolation import OWN_LEVEL, SHOW_LEVEL, is_stricter, parse_level, set_session_level_sql
 from .link import DecodingMode, Link
 from .private import ASYNCMY
 from .session import REQUIRED_VARIABLES, has_snapshot_isolation
@@ -34,8 +35,6 @@ from .settings import Settings
 
 _DRIVER_CLASS: Final = connection_type(__VERSION__)
 _MIN_VERSIONS: Final = {"MySQL": (8, 0, 21), "MariaDB": (10, 6, 0)}  # for `skip locked`
-# Read committed takes no gap locks, so a claim never blocks an insert.
-_SET_ISOLATION: Final = "set session transaction isolation level read committed"
 # The server's init_connect runs after the handshake, and may have replaced the character set that the handshake has
 # chosen.
 _CHARSET_VARIABLES: Final = """character_set_client = utf8mb4, character_set_results = utf8mb4,
@@ -46,7 +45,8 @@ _READ_UPTIME: Final = "select unix_timestamp(); show global status like 'Uptime'
 # The first script of each connection. `Login._open` appends the pool's own variables to the unfinished ``set session``
 # at its end. Only MariaDB executes ``/*M! .. */``: without that setting, it would turn a long list of ids into a join,
 # which may scan the table.
-_SETUP_SCRIPT: Final = f"""{_SET_ISOLATION};
+_SETUP_SCRIPT: Final = f"""{SHOW_LEVEL};
+{set_session_level_sql(OWN_LEVEL)};
 set session {_CHARSET_VARIABLES}, {REQUIRED_VARIABLES}, autocommit = 1, completion_type = 0,
   unique_checks = 1, sql_big_selects = 1
   /*M! , in_predicate_conversion_threshold = 0 */;
@@ -84,6 +84,7 @@ class Login:
         self.watch = ServerWatch()  # notices that the server was restarted or replaced
         self._started_by = 0  # the latest time at which the server can have started, by its own clock
         self.version = ""  # the server's, set by the first login
+        self.handler_level: str = OWN_LEVEL  # the option `isolation`, or else the server's default at the last login
         self.in_utc = False  # whether new sessions have that time zone, set by the first login
         self.has_tokens = True  # whether the server allows the named locks that identify sessions; see `reaper`
         # The sessions that the reaper must kill. Each key is a token, and its value is the session's id, or 0 if
@@ -96,15 +97,20 @@ class Login:
         self.abandoned[token] = session_id
         self.has_abandoned.set()
 
-    async def connect(self, variables: str) -> Link:
+    @property
+    def handlers_have_snapshots(self) -> bool:
+        """Whether handlers run at a level with snapshots and gap locks."""
+        return is_stricter(self.handler_level, OWN_LEVEL)
+
+    async def connect(self, variables: str, for_handlers: bool = False) -> Link:
         """Open a connection, and set these variables of its session. Raises `BrokerError`."""
-        return await self.admission.connect(self._open(variables))
+        return await self.admission.connect(self._open(variables, for_handlers))
 
     async def _try_login(self) -> None:
         """Open and close a connection. `admission` calls this to find out whether a refused login works again."""
         (await self.connect("autocommit = 1")).close()
 
-    async def _open(self, variables: str) -> Link:
+    async def _open(self, variables: str, for_handlers: bool) -> Link:
         """Connect, set up the session, check the server's version, and take the session's token."""
         settings = self._settings
         doing = f"connecting to {settings.unix_socket or settings.address}"
@@ -124,8 +130,11 @@ class Login:
             version, link.max_packet, zone, server_id = results[-2].rows[0]  # the script's ``select``
             self.in_utc = zone in ("UTC", "Etc/UTC", "+00:00")
             self._check_version(version)
+            self.handler_level = settings.isolation or parse_level(results[0].rows[0][1])
+            if for_handlers and self.handlers_have_snapshots:
+                await link.run(set_session_level_sql(self.handler_level), doing, settings.connect_timeout)
             # Turn it off: even in read committed, it can roll back a statement that both reads and locks.
-            if has_snapshot_isolation(version):
+            elif has_snapshot_isolation(version):
                 await link.run("set innodb_snapshot_isolation = off", doing, settings.connect_timeout)
             await self._take_token(link, doing)
             await self._read_start_time(link, doing)
@@ -174,7 +183,8 @@ class Login:
             init_command=f"set session {_CHARSET_VARIABLES}, wait_timeout = {idle_seconds}",
         )
         driver = await in_thread(connect)
-        await in_thread(lambda: driver.query(_SET_ISOLATION))
+        if (stated := settings.isolation) is not None:
+            await in_thread(lambda: driver.query(set_session_level_sql(stated)))
         return driver
 
     def _connect_error(self, error: BaseException, doing: str) -> BrokerError:

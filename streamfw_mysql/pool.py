@@ -27,9 +27,10 @@ class LinkPool:
     ``set session`` of each connection.
     """
 
-    def __init__(self, login: Login, size: int, wait_timeout: int, variables: str) -> None:
+    def __init__(self, login: Login, size: int, wait_timeout: int, variables: str, for_handlers: bool = False) -> None:
         self.wait_timeout = wait_timeout
         self._variables = variables
+        self._for_handlers = for_handlers  # its sessions have the isolation level of handlers
         self._login = login
         self._capacity = asyncio.Semaphore(size)
         self._unused: list[Link] = []
@@ -55,7 +56,7 @@ class LinkPool:
 
     async def _connect(self) -> Link:
         variables = f"wait_timeout = {self.wait_timeout}, {self._variables}"
-        return await self.pace.connect(partial(self._login.connect, variables), Link.close)
+        return await self.pace.connect(partial(self._login.connect, variables, self._for_handlers), Link.close)
 
     def shorten_wait_timeout(self, seconds: int) -> None:
         """Let the server end an idle session after at most `seconds`. Unused sessions are replaced for that."""

@@ -39,6 +39,7 @@ from .connection_proxy import ConnectionProxy
 from .errors import DRIVER_ERRORS, KILLED, READ_ONLY_ERRORS, Lost, error_number, is_read_only_error
 from .foreign_connections import LentLink
 from .handler_sessions import HandlerSessions
+from .isolation import OWN_LEVEL, SHOW_LEVEL, is_stricter, parse_level, set_next_level_sql
 from .link import Link, new_token
 from .pool import LinkPool
 from .session import REQUIRED_VARIABLES, MySqlSession, has_snapshot_isolation
@@ -191,7 +192,9 @@ class HandlerTransaction(LongTransaction):
         self._session_row: Sequence[Any] = ()  # of `_SELECT_SESSION`: the session's id, its user and its idle limits
         self._began_at = time.monotonic()  # monotonic time
         self._token = new_token()  # names the XA transaction, and the lock by which `reaper` finds the session
-        if handlers.has_xa:
+        if internal:  # our own statements need neither a snapshot nor protection from a handler
+            self._opening += (set_next_level_sql(OWN_LEVEL),)
+        elif handlers.has_xa:
             xid = f"'{self._token}'"
             self._opening += (f"xa start {xid}",)  # sent with the first work
             self._commit_sql = f"xa end {xid}", f"xa commit {xid} one phase"  # instead of a plain commit
@@ -200,9 +203,10 @@ class HandlerTransaction(LongTransaction):
         if handlers.login.has_tokens:
             self._add_named_locks(f"'{self._token}'", handlers.reaper.mark_sql())
         # An ORM has set up its session itself, so all variables that we need are switched around our work. On our own
-        # connection, only the time zone may differ.
-        if lender is not None:
-            set_variables, restore_variables = switch_statements(has_snapshot_isolation(handlers.login.version))
+        # connection, only the time zone and ``innodb_snapshot_isolation`` may differ.
+        has_snapshot_variable = has_snapshot_isolation(handlers.login.version)
+        if lender is not None or (has_snapshot_variable and handlers.login.handlers_have_snapshots):
+            set_variables, restore_variables = switch_statements(has_snapshot_variable)
             self._surrounding_sql = (set_variables,), (restore_variables,)
         elif not handlers.login.in_utc:
             self._surrounding_sql = (_SWITCH_TO_UTC,), (_RESTORE_ZONE,)
@@ -244,11 +248,15 @@ class HandlerTransaction(LongTransaction):
         self.connection = loan.driver
         self.watch = loan.watch
         link.report_waits(self.watch)
-        if lender not in self._handlers.verified_lenders:
+        if lender not in self._handlers.lender_levels:
             broker_rows = await self._handlers.rows(f"select {DATABASE_IDENTITY}")
             if (await link.send([f"select {DATABASE_IDENTITY}"])).rows[0][0] != broker_rows[0][0]:
                 raise BrokerRefused("MySQL: the ORM's connection does not lead to the broker's database")
-            self._handlers.verified_lenders.add(lender)
+            self._handlers.lender_levels[lender] = parse_level((await link.send([SHOW_LEVEL])).rows[0][1])
+        stated = self._handlers.stated_level
+        if stated is not None and is_stricter(stated, self._handlers.lender_levels[lender]):
+            setup, *start = self._opening
+            self._opening = (setup, set_next_level_sql(stated), *start)
         # An event listener of the ORM's engine may have begun a transaction. Commit it, because ``xa start`` would fail
         # in it.
         self._opening = (*["commit"] * link.in_transaction, *self._opening)

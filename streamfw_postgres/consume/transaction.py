@@ -34,6 +34,7 @@ from streamfw.errors import LeaseLost
 from streamfw_postgres.errors import DRIVER_ERRORS
 from streamfw_postgres.history.tables import DONE, History, delete_with_history, history_cte
 from streamfw_postgres.schema.identifiers import with_schema
+from streamfw_postgres.sessions.isolation import begin_sql
 from streamfw_postgres.sessions.pool import HandlerPool, end_connection, is_ended, with_new_proxy
 from streamfw_postgres.sessions.settings import LEASE_LOST, Pooled
 from streamfw_postgres.store.scripts import Statement, run_script
@@ -242,7 +243,7 @@ class HandlerTransaction(SettlingTransaction[PostgresDelivery]):
         """Begin by deleting the rows. Raises `LeaseLost` if one was lost."""
         if self.terms.shared:
             return await self._run_with_marks(script)
-        if script[0] == "begin isolation level serializable":
+        if self._begins_serializable:
             store_ctids = _store_ctids_script(self._queue.schema, [delivery.id for delivery in self._deliveries])
             if await self._run_and_delete_rows(store_ctids + script, by_ctid=True):
                 return
@@ -300,7 +301,7 @@ class HandlerTransaction(SettlingTransaction[PostgresDelivery]):
         Return the status of the commit. An error may come from before or after the commit. If only the new transaction
         has failed, the commit counts, and `following` will meet the error by itself.
         """
-        begin = f"begin isolation level {self._pool.isolation.replace('_', ' ')}"
+        begin = begin_sql(self._pool.isolation)
         chain = ";".join([CLOSE_GUARD, "commit", begin, *self._guard_statements()])
         marks = cast("TransactionMarks | None", self.following_marks)
         if marks is None:

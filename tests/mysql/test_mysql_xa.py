@@ -2,9 +2,14 @@
 
 import pytest
 
-from streamfw import App, Backoff, Message, subscriber
+from streamfw import Ack, App, Backoff, Message, subscriber
+from streamfw.broker import Subscription
+from streamfw.contracts.preflight import connect_read_only
+from streamfw.contracts.store.few_connections import own_transaction
+from streamfw.errors import BrokerRefused
 from streamfw.inbox import Inbox
 from streamfw_mysql import MySqlBroker, Queue, Transaction
+from streamfw_mysql.link import Link
 from tests.helpers import eventually
 from tests.services import mysql as servers
 
@@ -69,3 +74,53 @@ async def test_without_xa_an_inbox_repeats_no_handler_that_has_committed_everyth
         await eventually(lambda: not mysql.sql(LEFT))
     assert mysql.sql("select * from effect") == [(2 if ending == "rollback" else 1,)]
     assert "inbox then skips the retry" in caplog.text
+
+
+@pytest.fixture
+def server_without_xa(monkeypatch):
+    """Make the server refuse each XA statement, by a syntax error."""
+    send = Link.run
+
+    def run(link, sql, *arguments):
+        return send(link, sql.replace("xa start", "xa is unknown"), *arguments)
+
+    monkeypatch.setattr(Link, "run", run)
+
+
+@pytest.mark.parametrize("options", [{"transactional": True}, {"transactional": "default", "broker": "other"}])
+async def test_a_server_without_xa_refuses_transactional_subscribers_until_the_option_says_so(
+    mysql, url, server_without_xa, options
+):
+    mysql.sql("create table effect (n int)")
+
+    @subscriber("a", **options)
+    async def handle(number: int, db: Transaction):
+        await db.cursor().execute("insert into effect values (%s)", [number])
+
+    def app_at(url):
+        return App(handle, name="shop", brokers={"default": url, "other": "memory://"})
+
+    with pytest.raises(BrokerRefused, match="xa=false"):
+        async with app_at(url).running():
+            pass
+    async with connect_read_only(MySqlBroker(url)) as connection:
+        with pytest.raises(BrokerRefused, match="xa=false"):
+            await connection.check_server([Subscription("a", transactional=True)])
+
+    async with app_at(f"{url}&xa=false").running() as app:
+        await app.publish("a", 7, broker=options.get("broker", "default"))
+        await eventually(lambda: mysql.sql("select * from effect") == [(7,)])
+
+
+async def test_a_server_without_xa_serves_other_subscribers_and_our_own_transactions(url, server_without_xa):
+    seen = []
+
+    @subscriber("a")
+    async def handle(number: int):
+        seen.append(number)
+
+    async with App(handle, name="shop", broker=url).running() as app:
+        async with own_transaction(app.connection("default")) as unit:
+            await unit.finish(Ack())
+        await app.publish("a", 7)
+        await eventually(lambda: seen == [7])

@@ -2,11 +2,12 @@
 
 import asyncpg
 import pytest
-from sqlalchemy import NullPool, create_engine, event, text
+from sqlalchemy import Engine, NullPool, create_engine, event, text
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
 from streamfw import App, SharedCommit, subscriber
+from streamfw.errors import BrokerRefused
 from streamfw.orm.sqlalchemy import Sessions
 from streamfw_postgres import Queue, Transaction
 from tests.helpers import eventually
@@ -32,10 +33,15 @@ WAYS = {
 @pytest.mark.cases("slow", level=["read committed", "repeatable read"])
 @pytest.mark.parametrize("level", ["read committed", "repeatable read", "serializable"])
 @pytest.mark.parametrize("way", WAYS)
-async def test_handlers_on_postgres_have_the_brokers_level(database, migrated, way, level):
+@pytest.mark.parametrize("is_stated", [True, False], ids=["stated", "default"])
+async def test_handlers_on_postgres_have_the_brokers_level_or_else_the_databases(
+    database, migrated, way, level, is_stated
+):
     source, options = WAYS[way]
     isolation = level.replace(" ", "_")
-    other_level = "repeatable read" if level == "serializable" else "serializable"
+    default_level = level
+    if is_stated:
+        default_level = "repeatable read" if level == "serializable" else "serializable"
     seen = []
 
     @subscriber(source, **{"transactional": True, "prefetch": 50, **options})
@@ -47,8 +53,9 @@ async def test_handlers_on_postgres_have_the_brokers_level(database, migrated, w
             seen.append(error)
 
     with Postgres(database) as db:
-        await db.sql(JOB, f"alter database {database.database} set default_transaction_isolation = '{other_level}'")
-    async with App(work, brokers={"default": db.broker(isolation=isolation), "other": "memory://"}).running() as app:
+        await db.sql(JOB, f"alter database {database.database} set default_transaction_isolation = '{default_level}'")
+    broker = db.broker(isolation=isolation if is_stated else None)
+    async with App(work, name="shop", brokers={"default": broker, "other": "memory://"}).running() as app:
         await app.publish_many("job", [{"n": 1}] * BACKLOG, broker=options.get("broker", "default"))
         await eventually(lambda: len(seen) >= BACKLOG)
     assert set(seen) == {level}
@@ -94,7 +101,7 @@ async def level_of_session(database, blocking, of_engine, of_listener):
 
     handler = handler_of("def" if blocking else "async", work)
     broker = site.with_options(isolation="repeatable_read")
-    await site.handled(App(handler, broker=broker, components=[sessions]), range(2))
+    await site.handled(App(handler, name="shop", broker=broker, components=[sessions]), range(2))
     (level,) = seen
     return level
 
@@ -119,17 +126,43 @@ async def test_a_session_on_postgres_has_the_stricter_level(
 
 
 @drivers
-@pytest.mark.parametrize("statement", ["select 1", "set local shop.tenant = 7"])
-async def test_a_listener_that_begins_at_a_weaker_level_on_postgres_is_named(
-    database, migrated, blocking, statement, caplog
+@pytest.mark.parametrize("statement", ["select 1", "set transaction isolation level read committed"])
+async def test_a_listener_that_begins_below_the_stated_level_on_postgres_is_refused(
+    database, migrated, blocking, statement
 ):
-    assert await level_of_session(database, blocking, None, statement) == "read committed"
-    assert caplog.text.count("give the engine isolation_level='REPEATABLE READ'") == 1
+    with pytest.raises(BrokerRefused, match="give the engine isolation_level='REPEATABLE READ'"):
+        await level_of_session(database, blocking, None, statement)
+
+
+async def test_a_listener_that_begins_only_later_transactions_below_the_stated_level_stores_nothing(database, migrated):
+    site = Site("postgresql", database)
+
+    async def work(number, db):
+        await db.write(number)
+
+    def set_tenant(connection):
+        connection.exec_driver_sql("set local shop.tenant = 7")
+
+    async def run(app):
+        async with app.running():
+            event.listen(Engine, "begin", set_tenant)
+            try:
+                await app.publish("orders", 1)
+                await eventually(site.sales)
+            finally:
+                event.remove(Engine, "begin", set_tenant)
+
+    async with site.subscriber("async session", work) as (handler, components):
+        app = App(handler, name="shop", broker=site.with_options(isolation="serializable"), components=components)
+        with pytest.raises(BrokerRefused, match="give the engine isolation_level='SERIALIZABLE'"):
+            await run(app)
+    assert (site.sales(), site.waiting("orders")) == ([], [1])
 
 
 @pytest.mark.mysql
 @pytest.mark.parametrize("kind", ["async", "def"])
-async def test_handlers_on_mysql_see_what_others_commit_meanwhile(mysql, kind):
+@pytest.mark.parametrize(("options", "visible"), [({}, 0), ({"isolation": "read_committed"}, 1)], ids=["", "stated"])
+async def test_handlers_on_mysql_see_what_others_commit_meanwhile_only_in_read_committed(mysql, kind, options, visible):
     site = Site("mysql", mysql)
     count = text("select count(*) from sale")
     new_rows = []
@@ -139,5 +172,6 @@ async def test_handlers_on_mysql_see_what_others_commit_meanwhile(mysql, kind):
         site.sql(f"insert into sale values ({number})")
         new_rows.append(session.scalar(count) - before)
 
-    await site.handled(App(handler_of(kind, work), broker=site.with_options()), range(BACKLOG))
-    assert new_rows == [1] * BACKLOG
+    app = App(handler_of(kind, work), name="shop", broker=site.with_options(**options))
+    await site.handled(app, range(BACKLOG))
+    assert new_rows == [visible] * BACKLOG

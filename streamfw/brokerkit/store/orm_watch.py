@@ -65,6 +65,13 @@ class OrmWatch:
         """Return the number of the reported wait, or None if the ORM does not wait."""
         return self.uses if self.running else None
 
+    def abort_wait(self) -> None:
+        """End the connection on which the ORM waits, if there is one, because its server was replaced."""
+        _, driver = self.wait
+        if self.running and driver is not None:
+            self.wait = "connecting", None  # if the abort does not free the worker, the next probe raises
+            self._abort_connection(driver)
+
     async def _probe(self, still_waits: Callable[[], bool]) -> None:
         """Act on a wait that has outlasted the timeout: abort its connection if that is lost.
 

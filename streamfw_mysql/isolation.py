@@ -1,0 +1,36 @@
+"""The isolation levels of MySQL sessions.
+
+streamfw's own sessions use read committed, which takes no gap locks, so a claim never blocks an insert. A handler gets
+the level of the broker's option `isolation`, and without it the level that its session would have without streamfw.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+OWN_LEVEL: Final = "read_committed"
+# MariaDB before 11.1 has only the second name, and MySQL only the first.
+SHOW_LEVEL: Final = "show session variables where variable_name in ('transaction_isolation', 'tx_isolation')"
+_WEAKEST_FIRST: Final = ("read_uncommitted", "read_committed", "repeatable_read", "serializable")
+
+
+def parse_level(value: str | bytes) -> str:
+    """Return a value of `SHOW_LEVEL`, such as ``REPEATABLE-READ``, in the spelling of the option `isolation`."""
+    if isinstance(value, bytes):
+        value = value.decode()
+    return value.lower().replace("-", "_")
+
+
+def is_stricter(level: str, other: str) -> bool:
+    """Return whether `level` is stricter than `other`."""
+    return _WEAKEST_FIRST.index(level) > _WEAKEST_FIRST.index(other)
+
+
+def set_session_level_sql(level: str) -> str:
+    """Return the statement that sets the level of all later transactions of a session."""
+    return f"set session transaction isolation level {level.replace('_', ' ')}"
+
+
+def set_next_level_sql(level: str) -> str:
+    """Return the statement that sets the level of only the next transaction."""
+    return f"set transaction isolation level {level.replace('_', ' ')}"
