@@ -23,7 +23,7 @@ from streamfw.discarding.removal_context import RemovalContext
 from streamfw.engine.assembly.built_app import Built
 from streamfw.errors import BrokerError, Unsupported
 from streamfw.message import Message
-from streamfw.observe.message_search import MessageFilter, search_claimed, search_waiting, without_ids_of
+from streamfw.observe.message_search import MessageFilter, read_oldest, search_claimed, search_waiting, without_ids_of
 from streamfw.observe.messages import time_of
 from streamfw.util.printable import one_line
 from streamfw.util.quantities import counted
@@ -65,19 +65,21 @@ def peek(
 
     async def read_matching(connection: Connection) -> Sequence[Message]:
         subscription = await resolve_subscription(connection, place, name, group)
-        found = await search_waiting(connection, subscription, wanted, enough=skip + limit)
-        messages = list(found.matches)
-        read_count = found.read
-        if not wanted.matches_all:
+        if wanted.matches_all:
+            messages, has_more = await read_oldest(connection, subscription, skip + limit)
+            read_count = len(messages)
+        else:
             claimed = await search_claimed(connection, subscription, wanted)
-            messages = [*without_ids_of(claimed.matches, messages), *messages]
-            read_count += claimed.read
+            found = await search_waiting(connection, subscription, wanted, enough=skip + limit)
+            messages = [*without_ids_of(claimed.matches, found.matches), *found.matches]
+            read_count = claimed.read + found.read
+            has_more = claimed.has_more or found.has_more
         if built is not None and len(messages) < skip + limit:
             stored = await _peek_store(connection, subscription, built, place.broker_name)
             messages += wanted.apply(stored)
             read_count += len(stored)
         if not wanted.matches_all:
-            _say_how_far(len(messages), read_count, found.has_more)
+            _say_how_far(len(messages), read_count, has_more)
         return messages[skip : skip + limit]
 
     messages = on_broker(place.broker, read_matching)

@@ -17,7 +17,6 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 
-from streamfw.contracts.administration import Retrying
 from streamfw.jobs.keys import FINAL_SUFFIX
 from streamfw.jobs.set_retention import release_purged
 
@@ -28,6 +27,7 @@ from .pages import open_dead_letters
 from .pausing import set_paused
 from .request_connection import request_connection
 from .site import WAIT_AFTER_CHANGE_SECONDS, Site
+from .waiting_page import retry_now
 
 logger = logging.getLogger("streamfw")
 ChangeHandler: TypeAlias = Callable[[Site, Request, QueryParams], Awaitable[Response]]
@@ -59,25 +59,10 @@ async def _change_letters(site: Site, request: Request, form: QueryParams, *, pu
     return site.page(request, "changed", broker=broker, key=key, changed=changed, verb=verb)
 
 
-async def _retry_now(site: Site, request: Request, form: QueryParams) -> Response:
-    """End the delay of one message that waits for its retry."""
-    broker = site.broker(form)
-    key = site.key(form)
-    message_id = form.get("id", "")
-    async with request_connection(broker) as connection:
-        retried = await Retrying.of(connection).retry_now(broker.subscription_of(key), [message_id])
-    if not retried:
-        raise HTTPException(409, "This retry has begun meanwhile, or it waits where the broker cannot end its delay.")
-    logger.info("dashboard: message %r of %r on %s is retried now", message_id, key.name, broker.url)
-    broker.hurry()
-    await site.refresh(WAIT_AFTER_CHANGE_SECONDS)
-    return site.redirect(request, "queue", **key._asdict())
-
-
 CHANGES: Final[Mapping[str, ChangeHandler]] = {
     "requeue": partial(_change_letters, purge=False),
     "purge": partial(_change_letters, purge=True),
-    "retry": _retry_now,
+    "retry": retry_now,
     "discard": partial(discard_message, dead_letter=False),
     "deadletter": partial(discard_message, dead_letter=True),
     "cancel": cancel_job,

@@ -16,9 +16,11 @@ from starlette.responses import Response
 
 from streamfw.broker import Subscription
 from streamfw.contracts.administration import Discarding
-from streamfw.discarding import discard, refusal
+from streamfw.discarding import Removed, discard, refusal
 from streamfw.errors import Unsupported
+from streamfw.observe.fetched import FetchedAction
 from streamfw.observe.findings import as_sentence
+from streamfw.observe.message_search import MessageFilter
 from streamfw.observe.outbox_queues import outbox_wait
 
 from .broker_watcher import BrokerWatcher, WatchedQueue
@@ -26,6 +28,7 @@ from .problems import retries_of
 from .request_connection import BROKER_TIMEOUT_SECONDS, request_connection
 from .service import QueueKey
 from .site import WAIT_AFTER_CHANGE_SECONDS, Site
+from .waiting_messages import ask_processes, find_waiting, flows_of
 
 logger = logging.getLogger("streamfw")
 
@@ -49,26 +52,30 @@ async def message(site: Site, request: Request) -> Response:
     broker, queue = await _require_queue(site, query)
     subscription = _subscription_with_dead_letter(broker, queue.key)
     id = query.get("id", "")
-    # The reports of the queue's subscribers, which may know the retry.
-    flows = [flow for subscriber, flow in site.processes.rates.flows.items() if subscriber.queue == queue.key]
-    retry = next((candidate for candidate in retries_of(queue, flows) if candidate.message_id == id), None)
+    retries = retries_of(queue, flows_of(site, queue.key))
+    retry = next((candidate for candidate in retries if candidate.message_id == id), None)
     async with request_connection(broker) as connection:
         # `refusal` returns why the broker cannot do it, or None.
         discard_refusal = refusal(connection, subscription, one=True)
         dead_letter_refusal = refusal(connection, subscription, dead_letter=True)
     if discard_refusal is not None:
         raise HTTPException(409, as_sentence(discard_refusal))
+    listing = await find_waiting(site, broker, queue, MessageFilter(message_id=id), enough=1)
+    row = next(iter(listing.rows), None)
+    # A process has the message, and does not run it now.
+    force = retry is not None or (row is not None and row.state in ("retrying", "fetched"))
     letters_at = subscription.listed_at if dead_letter_refusal is None else None
     # The letter first goes to the subscriber's `on_dead_letter`.
     is_handled = letters_at not in (None, subscription.dead_letter)
     letter_values = {"letters_at": letters_at, "letter_is_handled": is_handled}
-    return site.page(request, "message", broker=broker, key=queue.key, id=id, retry=retry, **letter_values)
+    message_values = {"id": id, "row": row, "retry": retry, "force": force}
+    return site.page(request, "message", broker=broker, key=queue.key, **message_values, **letter_values)
 
 
 async def discard_message(site: Site, request: Request, form: QueryParams, *, dead_letter: bool) -> Response:
     """Discard the message or make it a dead letter, as confirmed.
 
-    The form for a message that waits for its retry has `force`, because a worker may hold that message meanwhile.
+    The form has `force` if the message may wait in a process, where the broker counts it as claimed.
     """
     broker, queue = await _require_queue(site, form)
     # The dashboard may have been restarted with another broker since the confirmation page was shown.
@@ -78,24 +85,66 @@ async def discard_message(site: Site, request: Request, form: QueryParams, *, de
     id = form.get("id", "")
     force = "force" in form
     subscription = _subscription_with_dead_letter(broker, key)
-    app = site.service.app
-    built = None if app is None else app.build()
     try:
-        async with request_connection(broker) as connection:
-            try:
-                removed = await discard(connection, subscription, id, dead_letter=dead_letter, built=built, force=force)
-            except Unsupported as error:
-                raise HTTPException(409, f"{as_sentence(str(error))} Nothing was changed.") from None
+        removed = await _remove(site, broker, queue, id, dead_letter=dead_letter, force=force)
+    except Unsupported as error:
+        raise HTTPException(409, f"{as_sentence(str(error))} Nothing was changed.") from None
     finally:
+        site.processes.hurry()
         broker.hurry()  # read the broker's queues again at once
     if not removed.count:
-        reason = "A worker has this message." if removed.claimed else "This message no longer waits."
+        reason = (
+            "A process has this message, and may be running it." if removed.claimed else "This message no longer waits."
+        )
         raise HTTPException(409, " ".join([reason, *removed.notes, "Nothing was changed."]))
-    verb = "made a dead letter" if dead_letter else "discarded"
+    verb = "made a dead letter" if dead_letter else "deleted"
     logger.info("dashboard: message %r of group %r of %r on %s was %s", id, key.group, key.name, broker.url, verb)
     await site.refresh(WAIT_AFTER_CHANGE_SECONDS)
     letters_at = subscription.listed_at if dead_letter else None
     return site.page(request, "discarded", key=key, id=id, verb=verb, removed=removed, letters_at=letters_at)
+
+
+async def _remove(
+    site: Site, broker: BrokerWatcher, queue: WatchedQueue, id: str, *, dead_letter: bool, force: bool
+) -> Removed:
+    """Remove a message from the process that has it, or else from its broker. Raises `Unsupported`.
+
+    A process frees the message's key at once, and can do so on any broker. But only the removal from the broker ends a
+    job as cancelled, so that comes first for a queue of jobs.
+    """
+
+    async def remove_from_process() -> Removed:
+        action: FetchedAction = "deadletter" if dead_letter else "delete"
+        reply = await ask_processes(site, queue.key, action, MessageFilter(message_id=id))
+        return Removed(count=reply.changed)
+
+    has_jobs = queue.key in site.service.job_queues
+    if not has_jobs and (removed := await remove_from_process()).count:
+        return removed
+    result = await _remove_from_broker(site, broker, queue, id, dead_letter=dead_letter, force=force)
+    is_removed = isinstance(result, Removed) and result.count > 0
+    if has_jobs and not is_removed and (removed := await remove_from_process()).count:
+        return removed
+    if isinstance(result, Unsupported):
+        raise result
+    return result
+
+
+async def _remove_from_broker(
+    site: Site, broker: BrokerWatcher, queue: WatchedQueue, id: str, *, dead_letter: bool, force: bool
+) -> Removed | Unsupported:
+    """Remove a message from its broker. Return a refusal, which `request_connection` would show as an outage."""
+    subscription = _subscription_with_dead_letter(broker, queue.key)
+    built = None if site.service.app is None else site.service.app.build()
+    retries = retries_of(queue, flows_of(site, queue.key))
+    last_error = next((retry.error for retry in retries if retry.message_id == id), "")
+    async with request_connection(broker) as connection:
+        try:
+            return await discard(
+                connection, subscription, id, dead_letter=dead_letter, built=built, force=force, last_error=last_error
+            )
+        except Unsupported as error:
+            return error
 
 
 async def _require_queue(site: Site, values: Mapping[str, str]) -> tuple[BrokerWatcher, WatchedQueue]:
@@ -108,7 +157,7 @@ async def _require_queue(site: Site, values: Mapping[str, str]) -> tuple[BrokerW
         raise HTTPException(404, f"There is no queue {key.name!r} of group {key.group!r}.")
     if not can_discard(broker, key):
         reason = "It is an outbox or has dead letters, or its broker cannot do that."
-        raise HTTPException(409, f"The dashboard discards no message of {key.name!r}. {reason}")
+        raise HTTPException(409, f"The dashboard deletes no message of {key.name!r}. {reason}")
     if not values.get("id"):
         raise HTTPException(400, "The id of a message is needed.")
     return broker, broker.queues[key]

@@ -22,7 +22,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 
-from streamfw.contracts.administration import Administration, DeadLetters, MessageHistory, Retrying
+from streamfw.contracts.administration import Administration, DeadLetters, MessageHistory
 from streamfw.jobs import Ledger
 from streamfw.jobs.actions import is_dead_letter_of, read_jobs
 from streamfw.jobs.requeues import with_job_reopening
@@ -43,10 +43,10 @@ from .request_connection import BROKER_TIMEOUT_SECONDS, request_connection
 from .schedules import run, schedules
 from .site import Site
 from .topology import lay_out_service
+from .waiting_page import waiting
 
 PageHandler: TypeAlias = Callable[[Site, Request], Awaitable[Response]]
 _OVERVIEW_ROWS: Final = 50  # queues on the first screen
-_WAITING_MESSAGES_SHOWN: Final = 20
 _ROWS_PER_PAGE: Final = 50  # dead letters, running handlers or retries
 
 
@@ -141,7 +141,6 @@ async def queue(site: Site, request: Request) -> Response:
         raise HTTPException(404, f"There is no queue {key.name!r} of group {key.group!r}. It may have been removed.")
     flows = {subscriber: flow for subscriber, flow in site.processes.rates.flows.items() if subscriber.queue == key}
     actions = {"pause": pause_store_of(site, key) is not None, "history": broker.place.broker.offers(MessageHistory)}
-    actions["retry"] = broker.place.broker.offers(Retrying)
     actions["discard"] = can_discard(broker, key)
     watched = broker.queues.get(key)
     # `now` has each process's last report.
@@ -153,23 +152,6 @@ async def queue(site: Site, request: Request) -> Response:
     }
     # `can` says which buttons the page shows.
     return site.page(request, "queue", broker=broker, key=key, queue=watched, flows=flows, can=actions, **lists)
-
-
-async def waiting(site: Site, request: Request) -> Response:
-    """Render the first waiting messages of a queue, unless peeking would count as a delivery."""
-    broker = site.broker(request.query_params)
-    key = site.key(request.query_params)
-    await broker.wait_for_reading(BROKER_TIMEOUT_SECONDS)
-    if key not in broker.queues:
-        raise HTTPException(404, f"There is no queue {key.name!r} of group {key.group!r}.")
-    async with request_connection(broker) as connection:
-        administration = Administration.of(connection)
-        # A connection need not derive from `Administration`.
-        peek_delivers = getattr(administration, "peek_delivers", False)
-        messages = (
-            None if peek_delivers else await administration.peek(broker.subscription_of(key), _WAITING_MESSAGES_SHOWN)
-        )
-    return site.page(request, "waiting", key=key, found=messages, can_discard=can_discard(broker, key))
 
 
 async def history(site: Site, request: Request) -> Response:
@@ -264,7 +246,7 @@ async def letter(site: Site, request: Request) -> Response:
             404, f"This letter is not among the oldest {MAX_LETTERS_READ:,}. Look with `streamfw dlq show --id`."
         )
     if wanted_letter is None:
-        raise HTTPException(404, "This letter is no longer there. It was requeued or purged.")
+        raise HTTPException(404, "This letter is no longer there. It was retried or deleted.")
     broker = site.broker(request.query_params)
     key = site.key(request.query_params)
     return site.page(

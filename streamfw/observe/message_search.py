@@ -88,12 +88,12 @@ async def search_waiting(
     if peek_delivers(connection):  # read only once, because each read counts
         max_limit = _MAX_DELIVERED
         limit = _MAX_DELIVERED
-    if wanted.matches_all and enough is not None:  # no search: the caller says how many to read
-        max_limit = enough
-        limit = enough
+    if wanted.matches_all and enough is not None:
+        max_limit = min(max_limit, enough)
+        limit = min(limit, enough)
 
     while True:
-        messages, has_more = await _read_oldest(connection, subscription, limit)
+        messages, has_more = await read_oldest(connection, subscription, limit)
         # In a thread, because an app may run in this event loop.
         matches = await asyncio.to_thread(wanted.apply, messages)
         if not has_more or (enough is not None and len(matches) >= enough):
@@ -119,7 +119,7 @@ def without_ids_of(messages: Sequence[Message], shown: Sequence[Message]) -> lis
     return [message for message in messages if message.message_id not in shown_ids]
 
 
-async def _read_oldest(connection: Connection, subscription: Subscription, limit: int) -> tuple[list[Message], bool]:
+async def read_oldest(connection: Connection, subscription: Subscription, limit: int) -> tuple[list[Message], bool]:
     """Return the retries and the first `limit` messages of a queue, and whether it may have more."""
     retries: Sequence[Message] = ()
     if isinstance(connection, Retrying) and subscription.group:  # only some brokers can list their retries
