@@ -98,6 +98,10 @@ class Component:
         """Return what is wrong, one sentence per mistake. Called at build, without I/O. `App.build` raises them."""
         return ()
 
+    def _refusals(self, use: ComponentUse) -> Iterable[str]:
+        """Like `check`, for what keeps the app from running, but not commands from opening its data."""
+        return ()
+
     async def begin(self, app: RunningApp) -> None:
         """Open what the component needs. The brokers are connected, and no handler runs yet.
 

@@ -29,6 +29,7 @@ from typing import Any, Final, TypeVar
 import asyncmy
 
 from streamfw.brokerkit.sql.database import Work
+from streamfw.brokerkit.store.connection_locks import refuse_connection_lock
 from streamfw.brokerkit.store.orm_watch import OrmWatch
 from streamfw.brokerkit.store.time_limits import limit_reached
 from streamfw.contracts.store.sql import Lender, Loan
@@ -307,6 +308,7 @@ class HandlerTransaction(LongTransaction):
         if not isinstance(sql, str):
             with nullcontext() if self._run_lock.locked() else self.watch.statement():
                 return await query(sql, unbuffered)
+        refuse_connection_lock(sql, "mysql")
         with self.watch.statement(sql):
             return await query(self.watch.cleaned(sql), unbuffered)
 

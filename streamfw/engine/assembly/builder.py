@@ -28,7 +28,7 @@ from streamfw.vocabulary.declaration import Declaration
 from .built_app import AppDeclaration, Built, BuiltSubscriber, subscriptions_at
 from .checks.app_name import missing_name_refusals
 from .findings import Findings
-from .resources.components import component_mistakes, components_among
+from .resources.components import component_uses, components_among
 from .resources.publishers import PublisherBuilder, unread_message_warnings
 from .resources.services import Services, make_services
 from .selection import SubscriberSelection
@@ -189,8 +189,11 @@ def _checked_components(
         (subscriber.using, [*subscriber.using.middleware, *subscriber.compiled.components])
         for subscriber in subscribers
     ]
-    for name, mistake in component_mistakes(components, users, app.publish_middleware, services.brokers):
-        findings.add_mistake(name, mistake)
+    for component, use in component_uses(components, users, app.publish_middleware, services.brokers):
+        for mistake in component.check(use):
+            findings.add_mistake(component.describe(), mistake)
+        for refusal in component._refusals(use):
+            findings.refuse(component.describe(), refusal)
     for subscriber in subscribers:
         findings.warn(*inbox_warnings(subscriber.using))
     return components

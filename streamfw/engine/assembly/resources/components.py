@@ -18,7 +18,7 @@ from streamfw.outcome.policy import FailureCallback
 from streamfw.vocabulary.middleware import Middleware, PublishMiddleware
 
 __all__ = [
-    "component_mistakes",
+    "component_uses",
     "components_among",
     "handler_layers",
     "misplaced_components",
@@ -40,13 +40,13 @@ def components_among(*lists: object) -> list[Component]:
     return components
 
 
-def component_mistakes(
+def component_uses(
     components: Sequence[Component],
     users: Sequence[tuple[UsingSubscriber, Sequence[object]]],
     publish_middleware: Sequence[object],
     brokers: Mapping[str, Broker],
-) -> Iterator[tuple[str, str]]:
-    """Yield pairs of a component's name and a mistake.
+) -> Iterator[tuple[Component, ComponentUse]]:
+    """Yield each component, and how the app uses it.
 
     `users` has each subscriber with its middleware and the components that fill its parameters.
     """
@@ -56,8 +56,7 @@ def component_mistakes(
             subscribers=tuple(subscriber for subscriber, used in users if any(entry is component for entry in used)),
             publishes=any(layer is component for layer in publish_middleware),
         )
-        for mistake in component.check(use):
-            yield component.describe(), mistake
+        yield component, use
 
 
 def misplaced_components(components: Sequence[object], middleware: Sequence[Component]) -> Iterator[str]:
