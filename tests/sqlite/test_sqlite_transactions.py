@@ -13,7 +13,7 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 
-from streamfw import App, Backoff, Message, SharedCommit
+from streamfw import App, Backoff, Message, SharedCommit, outside_transaction
 from streamfw.broker import Subscription
 from streamfw.contracts.store.transactions import Terms
 from streamfw.errors import BrokerRefused, StreamError, Unsupported
@@ -124,7 +124,7 @@ async def test_another_broker_on_the_file_does_not_wait_for_the_handler(file):
 
     @app.subscriber("orders", transactional=True)
     async def sell(number: int):
-        with pytest.raises(StreamError) as refusal:
+        with pytest.raises(StreamError) as refusal, outside_transaction():
             await app.publish("sold", number, broker="db")
         errors.append(str(refusal.value))
 

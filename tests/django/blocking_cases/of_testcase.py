@@ -12,6 +12,7 @@ from django.test import SimpleTestCase, TestCase, TransactionTestCase, tag
 from shop.handlers import app, atomic, events, note, once, plain, shared, tenant, work
 from shop.models import Order
 
+from streamfw import outside_transaction
 from streamfw.orm.current import current_transaction
 from streamfw.testing import SyncTestApp, TestApp
 
@@ -205,6 +206,15 @@ class InTransaction(Cases, TestCase):
             self.handle("plain", create)
             self.handle("atomic", create)
         assert hooks == [self.fail]
+
+    def test_a_block_outside_the_transaction_shares_the_connection_of_the_test(self):
+        def audit(value):
+            with outside_transaction():
+                create(len(items()))
+
+        create("first")
+        self.handle("atomic", audit)
+        assert items() == ["1", "first"]
 
 
 class WithOneTestApp(TestCase):
