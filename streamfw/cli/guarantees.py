@@ -32,7 +32,10 @@ _TRANSACTION_IN_STORE = (
     "in the store {!r}, with an inbox and an outbox: the writes happen once, two messages with one id count as one, "
     "and what the handler publishes is sent at least once"
 )
-_NO_INBOX_WARNING = "; no inbox is part of that transaction, so a redelivery can repeat the writes: add Inbox({!r})"
+_TRANSACTION_IN_NAMED_DATABASE = (
+    "in {!r}, with an inbox: the handler's writes are committed first, then its message is settled; the writes happen "
+    "once, and two messages with one id count as one"
+)
 _ORDER_WITH_TRACKED = (
     "over all processes of a group, by {}, and no copy of a finished message runs; but Tracked keeps only the order of "
     "one publishing process, and if the broker loses or refuses a message, or its publisher dies, stalls or is cut "
@@ -110,13 +113,10 @@ def _own_guarantees(subscriber: BuiltSubscriber, broker: Broker, app_store: str 
 def _transaction_guarantees(subscriber: BuiltSubscriber, app_store: str | None) -> Iterator[tuple[str, str]]:
     """Yield the guarantees of the handler's transaction, and the notes on shared commits, ORMs and borrowed pools."""
     plan = subscriber.transaction
-    if plan.requires_inbox:  # the transaction runs in the store, and the build adds an inbox to it
+    if plan.chosen_by_build:
         yield "transactions", _TRANSACTION_IN_STORE.format(plan.database)
-    elif plan.database is not None and not plan.settles:  # the commit does not acknowledge the message
-        text = f"in {plan.database!r}: the handler's writes are committed first, then its message is settled"
-        if plan.deduplication is None:
-            text += _NO_INBOX_WARNING.format(plan.database)
-        yield "transactions", text
+    elif plan.requires_inbox:
+        yield "transactions", _TRANSACTION_IN_NAMED_DATABASE.format(plan.database)
     # The commit also acknowledges the message, in a database other than the app's store. A "positional" broker is a log
     # that acknowledges by offset.
     elif plan.settles and app_store not in (None, plan.database) and subscriber.capabilities.settlement != "positional":

@@ -63,11 +63,11 @@ def semantic_changes(
     current: BrokerSetup, target: BrokerSetup, subscribers: Sequence[BuiltSubscriber], uses: FeatureUses
 ) -> list[SemanticChange]:
     """Return what would change its meaning without an error. `subscribers`: those of the default broker."""
-    # The handlers that run in a transaction with an inbox, or in one whose commit also acknowledges the message.
+    # The handlers whose database the build has chosen, or whose commit also acknowledges the message.
     transactional = [
         handler_of(subscriber)
         for subscriber in subscribers
-        if subscriber.transaction.requires_inbox or subscriber.transaction.settles
+        if subscriber.transaction.chosen_by_build or subscriber.transaction.settles
     ]
     return [
         *_unique_message_changes(current, target, uses),

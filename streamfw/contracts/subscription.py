@@ -68,6 +68,9 @@ class PumpControl(Protocol):
     def has_idle_worker(self) -> bool:
         """True if a worker would take a new delivery at once, within this process's share of the limits."""
 
+    def report_obstacle(self, activity: str, error: BaseException, seconds: float) -> None:
+        """Let health fail for the next `seconds`, because messages wait for an `activity` that has met `error`."""
+
     def defer_if_busy(self, known: bool) -> bool:
         """Return whether a source without a backlog should delay its next claim, and record the reason for the
         subscriber's state.
@@ -368,6 +371,9 @@ class NoPump:
     def __init__(self) -> None:
         self.solo = Solo()
         self.on_crowded: Callable[[], None] | None = None
+
+    def report_obstacle(self, activity: str, error: BaseException, seconds: float) -> None:
+        """Do nothing."""
 
     def defer_if_busy(self, known: bool) -> bool:
         return False

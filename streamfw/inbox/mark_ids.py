@@ -8,7 +8,7 @@ fields:
 - `content` is only written, so that later copies can find it.
 - `copy_of` is only searched: a mark with it means that the original of this message is handled. If the id also has
   `content`, that must be the mark's only tag.
-- `former` is the tag that an earlier release gives to this message.
+- `former` is a further tag by which the message counts as handled.
 
 An ordinary message has the *plain tag*, made from the app and the broker alone. Three kinds of messages need more:
 
@@ -20,9 +20,6 @@ An ordinary message has the *plain tag*, made from the app and the broker alone.
 - A pattern or a binding brings messages of several names (topics, subjects or routes) to one subscriber. Such a message
   is known by its id and name. Its mark also has the tag without the name, which is all that release 0.6 writes and
   reads. A mark with only that tag counts for every name.
-
-Release 0.7 knows a message that has made a *detour* through a dead letter exchange by the name under which it returned.
-That name gives the `former` tag.
 
 The tags are stored, so their recipe must never change.
 """
@@ -44,13 +41,11 @@ class MarkScope:
         self._scope_tag = _hash_tag(app, broker)  # the plain tag
         self._keep = keep
 
-    def mark_id(
-        self, identity: str, message: Message, name: str | None = None, returned_as: str | None = None
-    ) -> MarkId:
+    def mark_id(self, identity: str, message: Message, name: str | None = None) -> MarkId:
         """Return the id under which `message` is marked.
 
         `identity` is the result of the inbox's `key`. `name` is the name that the message was published to, if names
-        count, and `returned_as` the one under which it has returned from a detour.
+        count.
         """
         mark = self._mark_without_name(identity, message)
         if name is None:
@@ -64,7 +59,7 @@ class MarkScope:
                 return mark
             if _is_position_in(name, identity):
                 return _maybe_requeued(mark, name)
-        return _with_name(mark, name, returned_as)
+        return _with_name(mark, name)
 
     def _mark_without_name(self, identity: str, message: Message) -> MarkId:
         """Return the mark id that a message has if its name does not count."""
@@ -105,7 +100,7 @@ def failure_mark(mark: MarkId) -> MarkId:
     return failure
 
 
-def _with_name(nameless: MarkId, name: str, returned_as: str | None) -> MarkId:
+def _with_name(nameless: MarkId, name: str) -> MarkId:
     """Return the mark id for one name of a message. It also carries the tag without the name."""
     tag = _hash_tag(nameless.tag, name)
     mark = MarkId(f"{nameless.message_id}#{tag}")
@@ -113,8 +108,6 @@ def _with_name(nameless: MarkId, name: str, returned_as: str | None) -> MarkId:
     mark.tag = tag
     mark.content = nameless.tag
     mark.copy_of = nameless.tag
-    if returned_as not in (None, name):
-        mark.former = _hash_tag(nameless.tag, returned_as)
     mark.published = nameless.published
     mark.keep = nameless.keep
     return mark
@@ -128,7 +121,7 @@ def _maybe_requeued(nameless: MarkId, name: str) -> MarkId:
     """
     if nameless.content is not None:  # it is known by its content already
         return nameless
-    mark = _with_name(nameless, name, None)
+    mark = _with_name(nameless, name)
     mark.former = nameless.copy_of
     return mark
 

@@ -13,22 +13,16 @@ This package does not import the back ends. So it recognizes their source object
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeAlias
 
 from streamfw.broker import Routed, Subscription
 from streamfw.message import ORIGIN, Message
 
-Names: TypeAlias = tuple[str | None, str | None]
-"""The name of a message, and the name under which it has returned from a detour.
 
-Without a detour, the two are equal. None stands for the only name of a subscription.
-"""
+def name_finder(subscription: Subscription) -> Callable[[Message], str | None] | None:
+    """Return the function that finds the name of a message, or None if the source can have only one name.
 
-
-def name_finder(subscription: Subscription) -> Callable[[Message], Names] | None:
-    """Return the function that finds the names of a message, or None if the source can have only one name.
-
-    For ``on_dead_letter=``, a dead letter has the names of its original.
+    The function returns None for the only name of a subscription.
+    For ``on_dead_letter=``, a dead letter has the name of its original.
     """
     reads_dead_letters = subscription.letters_of is not None
     subscription = subscription.letters_of or subscription
@@ -38,23 +32,28 @@ def name_finder(subscription: Subscription) -> Callable[[Message], Names] | None
     has_routing_keys = hasattr(source, "bind")  # a queue or stream of RabbitMQ
     has_rules = any(getattr(source, option, None) for option in ("pattern", "exchange", "bind"))
 
-    def name_of(message: Message, exchange: str, routing_key: str) -> str | None:
+    def name_of(message: Message) -> str | None:
+        route = getattr(message, "route_before_detour", None)
+        exchange, routing_key = route or (getattr(message, "exchange", ""), getattr(message, "routing_key", ""))
         if exchange and has_routing_keys:
             return f"{exchange}\0{routing_key}"
-        name = exchange or message.name  # `TestApp` also puts a topic or subject into `exchange`
+        name: str = exchange or message.name  # `TestApp` also puts a topic or subject into `exchange`
         if reads_dead_letters:
             name = message.headers.get(ORIGIN, name)
-        if name == subscription.name and not has_rules:
-            return None
-        return name
+        if name != subscription.name or has_rules:
+            return name
+        # RabbitMQ may have bindings that the code does not show. Without a name, the message would count as a copy of
+        # every routed message with its id. An id that is made from a stream's offset needs no name.
+        if has_routing_keys and not _is_offset_in(name, message.message_id):
+            return name
+        return None
 
-    def names_of(message: Message) -> Names:
-        latest_name = name_of(message, getattr(message, "exchange", ""), getattr(message, "routing_key", ""))
-        if route := getattr(message, "route_before_detour", None):
-            return name_of(message, *route), latest_name
-        return latest_name, latest_name
+    return name_of
 
-    return names_of
+
+def _is_offset_in(stream: str, message_id: str) -> bool:
+    name, _, offset = message_id.rpartition("-")
+    return name == stream and offset.isdigit()
 
 
 def reads_several_names(subscription: Subscription) -> bool:

@@ -13,13 +13,14 @@ A message is skipped only if its stamp is marked and its label is not. The same 
 repeated the headers: a handler that passes them on, or a service that resets or copies a row of its table. Such a
 message is handled.
 
-These subscribers have not asked for an inbox. If the database refuses the marks, for lack of the table or of a right, a
-subscriber therefore warns and goes on without marks.
+If the database refuses the marks, for lack of the table or of a right, a message with a stamp waits.
+
+A user's table without a column for headers cannot store a stamp. There the transaction that inserts the row writes the
+mark, so that a copy inserts nothing; see `mark_of_insert`.
 """
 
 from __future__ import annotations
 
-import logging
 import os
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -34,24 +35,20 @@ from streamfw.component import Component, UsingSubscriber
 from streamfw.contracts.store.marks import MarkId, Marks
 from streamfw.contracts.worker_state import untimed
 from streamfw.errors import ArgumentError, BrokerError
-from streamfw.message import NO_HEADERS, SEND_HEADER, STAMP_HEADER, Message, MessageBatch
+from streamfw.message import NO_HEADERS, SEND_HEADER, STAMP_HEADER, Message, MessageBatch, Outgoing
 from streamfw.message.delivery import Delivery
-from streamfw.outcome import ACK, Retry
+from streamfw.outcome import ACK, Alone, Retry
 from streamfw.unit_of_work import CURRENT_UNIT, add_step
 from streamfw.vocabulary.middleware import Call
 
-logger = logging.getLogger("streamfw")
+from .waiting import describe_refusal, wait_for_remedy
+
 _KEEP_SECONDS: Final = 7 * 24 * 3600.0  # as in an inbox; a relay that was killed may be down for days
 _RETRY_SECONDS: Final = 1.0  # until a message is tried again whose mark met an outage or a lock
-_REFUSAL_COOLDOWN_SECONDS: Final = 600.0  # without marks, after a refusal
 _PRUNE_SECONDS: Final = 5.0  # between two removals of old marks
 _PRUNE_BATCH_SIZE: Final = 2_000  # marks that one removal takes at most
 _COMMON_TAG: Final = 1  # the tag that every mark has
 _STAMP_BYTES: Final = STAMP_HEADER.encode()  # the header's name, as it occurs in undecoded headers
-_REFUSED_WARNING: Final = (
-    "%s: a message that an outbox or Tracked sends twice can be handled twice, because the database refuses the marks "
-    "of the inbox: %s"
-)
 
 
 def new_stamp() -> str:
@@ -104,29 +101,31 @@ def send_of(message: Message) -> PublishSend | None:
     identity = b""
     if not (isinstance(message, Delivery) and message.local_id):
         identity = message.message_id.encode("utf-8", "surrogatepass")
+    return _send(stamp, identity, message.headers.raw(SEND_HEADER))
+
+
+def _send(stamp: bytes, identity: bytes, label: bytes | None) -> PublishSend:
     publish = blake2b(stamp + b" " + identity, digest_size=12).hexdigest()
-    return PublishSend(f"publish {publish}", message.headers.raw(SEND_HEADER) or b"")
+    return PublishSend(f"publish {publish}", label or b"")
+
+
+def mark_of_insert(table: QueueTable, message: Outgoing) -> tuple[str, MarkId] | None:
+    """Return the consumer and the mark to write with the row of a message, or None if the row needs no mark.
+
+    The message is a copy if that mark exists without its `MarkId.tag`.
+    """
+    if table.headers is not None or not (stamp := message.headers.raw(STAMP_HEADER)):
+        return None
+    send = _send(stamp, message.message_id.encode("utf-8", "surrogatepass"), message.headers.raw(SEND_HEADER))
+    return f"/{message.name}", send.own_mark(_KEEP_SECONDS)
 
 
 class PublishMarks:
-    """The marks of publishes in one database. `where` names their user in the log."""
+    """The marks of publishes in one database."""
 
-    def __init__(self, where: str, marks: Callable[[], Marks]) -> None:
+    def __init__(self, marks: Callable[[], Marks]) -> None:
         self.marks = marks
-        self._where = where
-        self._refused_until = 0.0
         self._prune_at = 0.0
-
-    @property
-    def is_refused(self) -> bool:
-        """Whether the database has lately refused the marks."""
-        return time.monotonic() < self._refused_until
-
-    def record_refusal(self, error: BrokerError) -> None:
-        """Warn, and do without marks for some minutes."""
-        if not self.is_refused:
-            logger.warning(_REFUSED_WARNING, self._where, error)
-        self._refused_until = time.monotonic() + _REFUSAL_COOLDOWN_SECONDS
 
     @property
     def should_prune(self) -> bool:
@@ -151,7 +150,7 @@ def once_per_publish(call: Call, subscriber: UsingSubscriber, marks: Callable[[]
 
     It must run in a transaction of the database that has the `marks`.
     """
-    stamped = _StampedCall(call, subscriber, PublishMarks(subscriber.where, marks))
+    stamped = _StampedCall(call, subscriber, PublishMarks(marks))
 
     def call_once(message: Message | MessageBatch) -> Awaitable[object]:
         if isinstance(message, MessageBatch):
@@ -185,21 +184,22 @@ class _StampedCall:
     def __init__(self, call: Call, subscriber: UsingSubscriber, store: PublishMarks) -> None:
         self._call = call
         self._store = store
+        self._subscription = subscriber.subscription
         self._components = [layer for layer in subscriber.middleware if isinstance(layer, Component)]
         self._consumer = consumer_of_stamps(subscriber.subscription)
 
     async def call(self, message_or_batch: Message | MessageBatch, messages: Sequence[Message]) -> object:
         """Mark the publishes of `messages`, and call the handler without the copies."""
-        if self._store.is_refused:
-            return await self._call(message_or_batch)
         try:
             with untimed():  # The wait does not count towards the handler's timeout.
                 copies = await self._mark_publishes(messages)
         except BrokerError as error:
             if error.transient:
                 raise Retry(after=_RETRY_SECONDS, counted=False) from error
-            self._store.record_refusal(error)
-            raise Retry(after=0.0, counted=False) from error  # the failed statement may have ended the transaction
+            has_others = any(send_of(message) is None for message in messages)
+            if has_others:  # A transaction has one outcome, and the messages without a stamp need not wait.
+                raise Alone() from error
+            raise wait_for_remedy(self._subscription, describe_refusal(error)) from error
         if not copies:
             return await self._call(message_or_batch)
         # `add_step` runs a function after the commit.

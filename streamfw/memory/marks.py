@@ -42,8 +42,6 @@ class MemoryMarks(Marks):
     key ("", name) records which process now has that name.
     """
 
-    tagged = True
-
     def __init__(self, store: MemoryStore) -> None:
         self._clock = store.clock
         self._marks = store.marks

@@ -20,22 +20,32 @@ from contextlib import contextmanager
 from typing import Final
 
 from streamfw.contracts.store.marks import Marks
-from streamfw.errors import BrokerError
+from streamfw.errors import BrokerError, BrokerUnavailable
 from streamfw.inbox.publish_marks import PublishMarks, PublishSend
+from streamfw.inbox.waiting import describe_refusal
 
 _MARK_RETENTION_SECONDS: Final = 24 * 3600.0  # a copy is never far behind the message that has finished
+
+
+@contextmanager
+def _refusal_as_outage() -> Iterator[None]:
+    try:
+        yield
+    except BrokerError as error:
+        if error.transient:
+            raise
+        raise BrokerUnavailable(describe_refusal(error)) from error
 
 
 class FinishedPublishes:
     """The finished publishes of one app. Methods that query the store raise only transient `BrokerError`.
 
-    If the store refuses a query for good, for example for a missing right, `is_refused` is set, and the marks are no
-    longer used.
+    A refusal, for example for a missing right, counts as an outage that lasts until an operator ends it.
     """
 
     def __init__(self, app: str, marks: Callable[[], Marks]) -> None:
         self._consumer = f"{app} (tracked)"
-        self._store = PublishMarks(f"Tracked of app {app!r}", marks)
+        self._store = PublishMarks(marks)
         # For each finished publish without a mark, the labels that finished it.
         self._unwritten: dict[str, set[bytes]] = {}
         self._collectors: list[list[PublishSend]] = []  # one list for each open `collect_recorded` block
@@ -72,27 +82,22 @@ class FinishedPublishes:
 
     async def write(self, sends: Sequence[PublishSend]) -> None:
         """Mark these sends in the store."""
-        if sends and not self._store.is_refused:
+        if sends:
             marks = [send.own_mark(_MARK_RETENTION_SECONDS) for send in sends]
-            try:
+            with _refusal_as_outage():
                 await self._store.marks().add(self._consumer, marks)
-            except BrokerError as error:
-                if error.transient:
-                    raise
-                self._store.record_refusal(error)
         self.forget(sends)
 
     async def prune(self) -> None:
         """Remove old marks, if that is due."""
-        if not self._store.is_refused:
-            await self._store.prune()
+        await self._store.prune()
 
     async def copies_among(self, sends: Sequence[PublishSend]) -> set[PublishSend]:
         """Return the sends whose publish has a mark of another send."""
-        if not sends or self._store.is_refused:
+        if not sends:
             return set()
         marks = self._store.marks()
-        try:
+        with _refusal_as_outage():
             # First find the publishes that any send has finished. Then ask whether it was this same send, which is no
             # copy.
             finished_marks = await marks.known(self._consumer, [send.any_mark() for send in sends])
@@ -100,9 +105,4 @@ class FinishedPublishes:
             if not sends_by_mark:
                 return set()
             own_marks = await marks.known(self._consumer, list(sends_by_mark))
-        except BrokerError as error:
-            if error.transient:
-                raise
-            self._store.record_refusal(error)
-            return set()
         return {send for mark, send in sends_by_mark.items() if mark not in own_marks}

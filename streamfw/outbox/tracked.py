@@ -235,7 +235,7 @@ class Tracked(Sender):
     def _new_finished_publishes(self, app: RunningApp) -> FinishedPublishes | None:
         """Return the marks of finished messages. None for a store of another package that cannot keep them."""
         store = app.connection(self._store)
-        if not isinstance(store, MarkStore) or not store.marks().tagged:
+        if not isinstance(store, MarkStore):
             return None
         return FinishedPublishes(self._app_name, store.marks)
 

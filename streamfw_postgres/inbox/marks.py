@@ -50,8 +50,6 @@ class PostgresMarks(Marks):
     - `require_table`: checks the table before the first statement.
     """
 
-    tagged = True  # this store understands `MarkId`
-
     def __init__(
         self,
         new_connection: Callable[[], DedicatedConnection],

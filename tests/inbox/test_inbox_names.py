@@ -5,7 +5,6 @@ import pytest
 from streamfw import App, Backoff, Batch, subscriber
 from streamfw.inbox import Inbox
 from streamfw.inbox.mark_ids import MarkScope
-from streamfw.memory.marks import MemoryMarks
 from streamfw.message.delivery import Delivery
 from streamfw.testing import TestApp
 from streamfw_kafka import Topic
@@ -169,17 +168,11 @@ async def test_a_name_that_the_options_do_not_show_warns_when_it_arrives(rabbit,
     @subscriber(RabbitQueue("all", exchange=EVENTS, bind="paid"), middleware=[Inbox("db", key=str)])
     async def handle(event: str) -> None: ...
 
-    async with App(handle, brokers={"default": rabbit.url, "db": "memory://"}).running() as app:
+    async with App(handle, name="shop", brokers={"default": rabbit.url, "db": "memory://"}).running() as app:
         for count, name in enumerate(["events", "events", "all", "all"], 1):
             await app.publish(name, "", key="paid")
             await counted(app, "acked", count)
             assert caplog.text.count("per_name=False") == (name == "all")
-
-
-async def test_a_store_without_tags_warns_once(monkeypatch, caplog):
-    monkeypatch.setattr(MemoryMarks, "tagged", False)
-    await handled_in_memory(TOPICS, Inbox())
-    assert caplog.text.count("let Inbox(key=) include the name") == 1
 
 
 class InLog(Delivery):

@@ -69,7 +69,7 @@ async def test_a_detour_does_not_change_the_identity(rabbit, queue, way_back, ki
 
 
 @pytest.mark.parametrize("store", ["sqlite", "postgres"])
-async def test_a_return_route_that_is_also_the_name_of_an_event(rabbit, store, request, caplog):
+async def test_a_return_route_that_is_also_the_name_of_an_event(rabbit, store, request):
     declare_loop(rabbit.url, ("events", "payment.made"))
     sent = ["made 1", "refunded 1", "refunded 2", "made 2"]
     failing = {"refunded 1", "refunded 2"}
@@ -89,7 +89,6 @@ async def test_a_return_route_that_is_also_the_name_of_an_event(rabbit, store, r
             await app.publish("events", event, key=f"payment.{kind}", message_id=identity)
             await counted(app, "acked", count)
     assert booked == sent
-    assert caplog.text.count("give the loop a routing key of its own") == 1
 
 
 async def test_a_requeue_after_a_detour_keeps_the_identity(rabbit):

@@ -49,8 +49,6 @@ def _key(identity: str) -> bytes:
 class SqlMarks(Marks):
     """`Marks` in plain SQL."""
 
-    tagged = True
-
     def __init__(self, database: Database) -> None:
         self._database = database
         self._dialect = database.dialect

@@ -15,9 +15,11 @@ from streamfw.brokerkit.own_tables.publishing import rejection
 from streamfw.brokerkit.own_tables.routes import TableRoutes
 from streamfw.errors import BrokerRefused, PublishError, Rejected
 from streamfw.errors.publishes import with_cause
+from streamfw.inbox.publish_marks import mark_of_insert
 from streamfw.message import Outgoing
 
 from .database import Session, qmarks
+from .insert_marks import mark_unless_copy, remove_expired, unmark
 from .own_layout import OwnLayout
 
 ReadLayout: TypeAlias = Callable[[Session, QueueTable], Awaitable[OwnLayout]]
@@ -74,10 +76,25 @@ class OwnInserts:
                 if layout.facts != stale.facts:  # the table was altered
                     result = await _insert_message(session, layout, message, now)
             results.append(result)
+        if marked := sum(mark_of_insert(table, message) is not None for message in messages):
+            await remove_expired(session, layout.dialect, now, marked)
         return results
 
 
 async def _insert_message(session: Session, layout: OwnLayout, message: Outgoing, now: int) -> PublishError | None:
+    """Insert the row of a message, unless it is a relay's copy. Return why the table refuses it, or None."""
+    if (consumer_and_mark := mark_of_insert(layout.table, message)) is None:
+        return await _insert_unmarked(session, layout, message, now)
+    consumer, mark = consumer_and_mark
+    if not await mark_unless_copy(session, layout.dialect, consumer, mark, now):
+        return None
+    error = await _insert_unmarked(session, layout, message, now)
+    if error is not None:
+        await unmark(session, consumer, mark)
+    return error
+
+
+async def _insert_unmarked(session: Session, layout: OwnLayout, message: Outgoing, now: int) -> PublishError | None:
     try:
         reason = await insert_row(session, layout, layout.new_row(message, now))
     except Rejected as error:

@@ -75,10 +75,10 @@ class MarkId(str):
 
 
 class Marks(ABC):
-    """The stored marks, by consumer and message id. A *claim* is a mark of unfinished work, which expires."""
+    """The stored marks, by consumer and message id. A *claim* is a mark of unfinished work, which expires.
 
-    tagged: bool = False
-    """True if the store understands `MarkId`. Others get plain message ids."""
+    An id may be a `MarkId`, whose tags a store must keep and compare. `MarkId.of` converts the others.
+    """
 
     @abstractmethod
     async def add(self, consumer: str, ids: Sequence[str], unit: UnitOfWork | None = None) -> Collection[str]:

@@ -157,6 +157,10 @@ class PumpController:
 
     # -- reports and commands
 
+    def report_obstacle(self, activity: str, error: BaseException, seconds: float) -> None:
+        """See `PumpControl.report_obstacle`."""
+        self._parts.troubles.record_for(activity, error, seconds)
+
     def defer_if_busy(self, known: bool) -> bool:
         """Return whether the source should delay its next claim, and leave new messages to other processes.
 

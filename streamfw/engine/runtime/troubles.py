@@ -6,6 +6,7 @@ with each error, and with None at the first success.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from typing import Final
 
@@ -22,6 +23,7 @@ class Troubles(dict[str, BaseException]):
     def __init__(self, log: SubscriberLog) -> None:
         super().__init__()
         self._log = log
+        self._expiries: dict[str, asyncio.TimerHandle] = {}
 
     def record(self, activity: str, error: BaseException | None) -> None:
         """Record and log that an activity has failed. An `error` of None means that the activity works again.
@@ -35,3 +37,10 @@ class Troubles(dict[str, BaseException]):
         if activity not in self or not isinstance(error, BrokerError):
             self._log(logging.WARNING, "%s: %s; trying again", activity, error, error=error)
         self[activity] = error
+
+    def record_for(self, activity: str, error: BaseException, seconds: float) -> None:
+        """Record a failure whose end this process may never see. It expires after `seconds`, unless it recurs."""
+        self.record(activity, error)
+        if activity in self._expiries:
+            self._expiries[activity].cancel()
+        self._expiries[activity] = asyncio.get_running_loop().call_later(seconds, self.pop, activity, None)

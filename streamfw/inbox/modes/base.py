@@ -17,6 +17,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -28,12 +29,13 @@ from streamfw.contracts.worker_state import untimed
 from streamfw.errors import BrokerError
 from streamfw.inbox.after_verdict import HasSucceeded, after_verdict, call_and_record_successes
 from streamfw.inbox.following import Follower
-from streamfw.inbox.identifier import MessageIdentifier
+from streamfw.inbox.identifier import MessageIdentifier, MissingId
 from streamfw.inbox.locks import IdLock
 from streamfw.inbox.state import InboxState
+from streamfw.inbox.waiting import NO_ID, wait_for_remedy
 from streamfw.message import Message, MessageBatch
 from streamfw.message.delivery import Delivery
-from streamfw.outcome import ACK, Retry
+from streamfw.outcome import ACK, Alone, Outcome, Retry
 from streamfw.outcome.call_result import messages_of
 from streamfw.unit_of_work import add_step
 from streamfw.vocabulary.middleware import Next
@@ -55,6 +57,7 @@ class BaseMode(ABC):
         self.state = state
         self.consumer = identifier.consumer  # the name under which this subscriber's marks are stored
         self.identify = identifier.identify
+        self._subscription = subscriber.subscription
         self._inner_components = [layer for layer in inner if isinstance(layer, Component)]
         # A wait for a lock takes at most a tenth of the handler's timeout.
         self._lock_timeout = min(state.retry_after, (subscriber.subscription.timeout or math.inf) / 10)
@@ -79,7 +82,10 @@ class BaseMode(ABC):
         While a message is locked or the store is unreachable, it is retried without using an attempt.
         """
         messages = messages_of(message_or_batch)
-        ids = [self.identify(message) for message in messages]
+        try:
+            ids = [self.identify(message) for message in messages]
+        except MissingId:
+            raise self._outcome_without_id(messages) from None
         keys = {(self.consumer, MarkId.of(identity).message_id) for identity in ids if identity is not None}
         if not keys:
             return await call_next(message_or_batch)
@@ -106,6 +112,14 @@ class BaseMode(ABC):
                 await self.state.locks.release(lock)
             else:
                 await after_verdict(partial(self._release, lock), if_detached=True)
+
+    def _outcome_without_id(self, messages: Sequence[Message]) -> Outcome:
+        """Return the outcome of a call in which a message lacks the id that its subscriber relies on."""
+        for message in messages:
+            with suppress(MissingId):
+                self.identify(message)
+                return Alone()  # A transaction has one outcome, and this message must not wait with the others.
+        return wait_for_remedy(self._subscription, NO_ID)
 
     async def _release(self, lock: IdLock, succeeded: HasSucceeded) -> None:
         await self.state.locks.release(lock, partial(self.finish, lock, succeeded))

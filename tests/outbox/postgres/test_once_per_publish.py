@@ -72,7 +72,7 @@ async def test_a_publish_with_the_id_and_headers_of_its_message_is_no_copy(url, 
         await eventually(lambda: seen == [2, 1, 0])
 
 
-async def test_a_role_without_rights_on_the_inbox_goes_on_with_a_warning(url, other, bank, caplog):
+async def test_a_relayed_message_waits_until_the_role_may_write_the_inbox(url, other, bank):
     role = f"narrow_{secrets.token_hex(4)}"
     await bank.execute(f"""
         create role {role} login password 'secret';
@@ -84,12 +84,32 @@ async def test_a_role_without_rights_on_the_inbox_goes_on_with_a_warning(url, ot
         narrow = replace(other, user=role, password="secret").dsn
         async with App(booking(attempts=1), broker=narrow).running() as app, sender(url, other.dsn).running() as shop:
             await shop.publish_many("payments", [1, 2], key_of=lambda amount: "a")
-            await eventually(lambda: bank.fetchval("select count(*) = 2 from booking"))
-            assert app.health().ok
+            await eventually(lambda: app.snapshot().subscribers[0].counters["retried"] > 2)
+            await app.publish("payments", 3)
+            await eventually(lambda: booked(bank))
+            assert await booked(bank) == [3]
+            assert "permission denied for table inbox" in str(app.health())
+            assert "grant select, insert, update, delete" in str(app.health())
+            await bank.execute(f"grant insert on streamfw.inbox to {role}")
+            await eventually(lambda: bank.fetchval("select count(*) = 3 from booking"))
     finally:
         await bank.execute(f"drop owned by {role}; drop role {role}")
-    assert caplog.text.count("can be handled twice") == 1
-    assert "permission denied for table inbox" in caplog.text
+
+
+async def test_a_row_whose_answer_is_lost_is_inserted_once_into_a_table_without_headers(url, sql, other, bank):
+    await bank.execute(f"create table job (id serial primary key, body text); alter table job owner to {other.user}")
+    await bank.execute("""
+        insert into streamfw.inbox (consumer, message_id, marked_at, keep)
+        values ('/payments', 'old', now() - interval '8 days', '7 days')""")
+    async with Proxy.to_tcp("127.0.0.1", other.port) as proxy:
+        dsn = f"{other.at('127.0.0.1', proxy.port).dsn}?sslmode=disable"
+        target = PostgresBroker(dsn, routes={"payments": QueueTable("job", id="id", payload="body")})
+        async with sender(url, target).running() as shop:
+            lost = proxy.lose_answer(request=b"424242", answer=b"Z\x00\x00\x00\x05I")
+            await shop.publish("payments", 424242)
+            await eventually(empty(sql))
+    assert lost.is_set()
+    assert (await bank.fetchval("select count(*) from job"), await bank.fetchval(MARKS)) == (1, 1)
 
 
 @pytest.mark.parametrize("headers", ["headers", None])

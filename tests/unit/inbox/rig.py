@@ -7,6 +7,7 @@ import pytest
 
 from streamfw.broker import Subscription
 from streamfw.component import UsingSubscriber
+from streamfw.memory import MemoryBroker
 from streamfw.memory.marks import MemoryMarks
 from streamfw.message import SEND_HEADER, STAMP_HEADER, MessageBatch
 from streamfw.message.delivery import Delivery
@@ -42,7 +43,7 @@ def given(messages):
 
 def using(*middleware, subscription=None, **fields):
     subscription = subscription or Subscription("orders", "billing")
-    usual = {"where": "bill", "broker": "default", "app": "shop", "capabilities": None}
+    usual = {"where": "bill", "broker": "default", "app": "shop", "capabilities": MemoryBroker().capabilities}
     return UsingSubscriber(subscription=subscription, middleware=middleware, **usual | fields)
 
 

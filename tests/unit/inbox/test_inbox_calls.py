@@ -277,7 +277,8 @@ def same(message):
         ({"key": same, "per_name": False}, "a b", 1, None),
         ({"key": same, "reads": RabbitQueue("orders", declare="passive")}, "a b", 2, None),
         ({}, "a ar br", 2, None),
-        ({}, "b ab ab", 2, "a retry loop"),
+        ({}, "b ab ab", 2, None),
+        ({}, "ab b ab b", 2, None),
         ({"key": lambda _: None}, "a a", 2, None),
         ({"key": lambda _: ""}, "a a", 2, "has no id"),
     ],
@@ -306,9 +307,10 @@ async def test_an_id_that_the_source_has_made_up_identifies_nothing(options, han
 @pytest.mark.parametrize(
     ("mode", "subscriber", "inner", "expected"),
     [
-        (None, {}, None, "done"),
+        (None, {}, None, "claim"),
+        ("done", {}, None, "done"),
         (None, {"store": "db"}, None, "transactional"),
-        (None, {"store": "other", "marked": True}, None, "done"),
+        (None, {"store": "other", "marked": True}, None, "claim"),
         ("claim", {"store": "db"}, None, "claim"),
         ("claim", {"store": "db", "marked": True}, None, "transactional"),
         ("claim", {}, Inbox("db"), "claim"),

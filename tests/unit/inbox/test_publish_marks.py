@@ -13,6 +13,7 @@ from streamfw.component import Component
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw.inbox.publish_marks import PublishMarks, once_per_publish, send_of
 from streamfw.message import STAMP_HEADER, Message
+from streamfw.outcome import Alone
 from streamfw.outcome.call_result import messages_of
 from streamfw.unit_of_work import CURRENT_STEPS, CURRENT_UNIT, Steps
 from tests.virtual_time import in_virtual_time
@@ -67,17 +68,19 @@ async def test_groups_share_their_marks_only_in_an_own_table(source, second):
 
 
 @in_virtual_time
-async def test_after_a_refusal_it_does_without_marks_for_ten_minutes(caplog):
+async def test_after_a_refusal_the_message_waits_and_health_names_the_grant():
     marks = new_marks()
-    marks.add.side_effect = [DEFAULT, BrokerUnavailable("away"), BrokerRefused("no table"), DEFAULT, DEFAULT]
-    deliver = subscribe(marks)
+    marks.add.side_effect = [DEFAULT, BrokerUnavailable("away"), *[BrokerRefused("denied")] * 3, DEFAULT, DEFAULT]
+    subscription = Subscription("orders", "billing")
+    subscription.pump = Mock()
+    deliver = subscribe(marks, subscription=subscription)
     await deliver("a1")
-    assert (await deferral(deliver("a2")), await deferral(deliver("a2"))) == (1, 0)
-    for pause, handled in (599, "a2"), (2, None):
-        await asyncio.sleep(pause)
-        assert await deliver("a2") == handled
-    assert caplog.text.count("can be handled twice") == 1
-    assert marks.expire.call_count == 2
+    assert [await deferral(deliver("a2")) for _ in range(3)] == [1, 2, 2]
+    assert "grant select, insert, update, delete" in str(subscription.pump.report_obstacle.call_args.args[1])
+    assert await deliver("-") == "-"
+    with pytest.raises(Alone):
+        await deliver("- a2")
+    assert await deliver("a2") is None
     assert {one.keep for call in marks.add.call_args_list for one in call.args[1]} == {7 * 86_400}
 
 
@@ -85,7 +88,7 @@ async def test_after_a_refusal_it_does_without_marks_for_ten_minutes(caplog):
 async def test_old_marks_are_removed_every_five_seconds_or_while_there_are_more():
     marks = new_marks()
     marks.expire.side_effect = [2000, 1999, BrokerUnavailable("away")]
-    store = PublishMarks("bill", lambda: marks)
+    store = PublishMarks(lambda: marks)
     for pause, removals in (0, 1), (0, 2), (4, 2), (2, 3), (0, 3):
         await asyncio.sleep(pause)
         await store.prune()

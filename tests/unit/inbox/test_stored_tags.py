@@ -6,13 +6,12 @@ from types import SimpleNamespace
 import pytest
 
 from streamfw.broker import Subscription
-from streamfw.inbox.identifier import FirstNames
 from streamfw.inbox.mark_ids import MarkScope
 from streamfw.inbox.message_names import name_finder
 from streamfw.message import ORIGIN, ORIGIN_OFFSET, ORIGIN_PARTITION, Message
 from streamfw.message.delivery import Delivery
 from streamfw_kafka import Topic
-from streamfw_rabbit import RabbitQueue
+from streamfw_rabbit import RabbitQueue, Stream
 
 
 def tag(*parts, body=b""):
@@ -45,8 +44,7 @@ def facts(mark):
     [
         (made(Delivery, "a"), [], (PLAIN, None, None, None, 0)),
         (made(Delivery, "a"), ["paid"], BY_NAME),
-        (made(Message, "a"), ["paid", "paid"], BY_NAME),
-        (made(Delivery, "a"), ["paid", "retry"], (NAMED, PLAIN, PLAIN, tag(PLAIN, "retry"), 0)),
+        (made(Message, "a"), ["paid"], BY_NAME),
         (made(Delivery, "a-5", timed_id=True), [], (TIMED, PLAIN, PLAIN, None, 0)),
         (made(Delivery, "a-5", timed_id=True), ["paid"], (TIMED, NAMED, PLAIN, None, 0)),
         (made(InLog, "a-5"), [], (tag(CONTENT, 2.0), CONTENT, None, None, 2)),
@@ -72,26 +70,22 @@ def test_the_mark_of_a_message(message, names, expected):
 @pytest.mark.parametrize(
     ("source", "name", "route", "expected"),
     [
-        (Topic("all"), "all", {}, (None, None)),
-        (Topic("all"), "paid", {}, ("paid", "paid")),
-        (Topic("all", pattern="a.*"), "all", {}, ("all", "all")),
-        (RabbitQueue("all"), "all", {}, (None, None)),
-        (RabbitQueue("all", exchange="e", bind="k"), "all", {}, ("all", "all")),
-        (RabbitQueue("all"), "all", {"exchange": "e", "routing_key": "k"}, ("e\0k", "e\0k")),
-        (RabbitQueue("all"), "all", {"route_before_detour": ("e", "k")}, ("e\0k", None)),
+        (Topic("all"), "all", {}, None),
+        (Topic("all"), "paid", {}, "paid"),
+        (Topic("all", pattern="a.*"), "all", {}, "all"),
+        (RabbitQueue("all"), "all", {}, "all"),
+        (RabbitQueue("all", exchange="e", bind="k"), "all", {}, "all"),
+        (RabbitQueue("all"), "all", {"exchange": "e", "routing_key": "k"}, "e\0k"),
+        (RabbitQueue("all"), "all", {"route_before_detour": ("e", "k")}, "e\0k"),
+        (Stream("all"), "all", {}, "all"),
+        (Stream("all"), "all", {"message_id": "all-17"}, None),
     ],
 )
-def test_the_names_of_a_message_and_of_its_dead_letter(source, name, route, expected, is_letter):
+def test_the_name_of_a_message_and_of_its_dead_letter(source, name, route, expected, is_letter):
+    route = {"message_id": "a", **route}
     subscription = Subscription("all", "billing", source=source)
     message = SimpleNamespace(name=name, headers={ORIGIN: "elsewhere"}, **route)
     if is_letter:
         subscription = SimpleNamespace(letters_of=subscription)
         message = SimpleNamespace(name="all.dead", headers={ORIGIN: name}, **route)
     assert name_finder(subscription)(message) == expected
-
-
-def test_only_the_first_names_are_kept():
-    names = FirstNames()
-    for number in range(1100):
-        names.record(number)
-    assert names == set(range(1000))

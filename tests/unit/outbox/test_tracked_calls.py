@@ -386,24 +386,28 @@ async def test_while_removals_fail_only_an_order_needs_a_look(ordered_by):
     assert process.finished.known.call_count == (2 if ordered_by else 1)
 
 
-@pytest.mark.parametrize(
-    ("ordered_by", "fault", "warnings"),
-    [(None, "away", 0), ("key", "known", 1), ("key", "add", 1), (None, "no tags", 0), ("key", "no tags", 0)],
-)
 @in_virtual_time
-async def test_without_marks_copies_run_and_messages_still_end(ordered_by, fault, warnings, caplog):
-    process = Process(ordered_by)
-    if fault == "no tags":
-        process.finished.tagged = False
-    elif fault == "away":
-        process.finished.known.side_effect = AWAY
-    else:
-        getattr(process.finished, fault).side_effect = [REFUSED]
+async def test_without_an_order_copies_run_while_the_marks_cannot_be_read():
+    process = Process(None)
+    process.finished.known.side_effect = AWAY
     async with process.running():
         for text in "a1", "a2":
             await process.deliver(text)
             assert await process.removed() == "a"
-    assert (process.handled, caplog.text.count("can be handled twice")) == (["a1", "a2"], warnings)
+    assert process.handled == ["a1", "a2"]
+
+
+@in_virtual_time
+async def test_an_ordered_message_waits_while_the_marks_are_refused():
+    process = Process("key")
+    process.finished.known.side_effect = REFUSED
+    async with process.running():
+        assert await deferral(process.deliver("a1")) == 1
+        assert "grant select, insert" in process.component.health().reason
+        process.finished.known.side_effect = None
+        for text in "a1", "a2":
+            await process.deliver(text)
+    assert process.handled == ["a1"]
 
 
 @in_virtual_time

@@ -62,6 +62,8 @@ from streamfw.vocabulary.middleware import Middleware
 # The fewest attempts of a dead-letter handler. A crash uses up an attempt, and that must not lose the call, such as a
 # refund, even if the main subscriber has ``attempts=1``.
 _MIN_ATTEMPTS: Final = 5
+# Seconds. No option sets this lease, so it is short: after a crash, a dead letter waits for it.
+_INBOX_LEASE: Final = 10.0
 # The options of `QueueTable` that name the columns which may differ between two dead letters of the same row.
 _VOLATILE_COLUMN_OPTIONS: Final = ("attempts", "due", "leased_until", "error", "status", "done", "headers", "created")
 
@@ -153,7 +155,9 @@ def with_inherited_middleware(
         inbox_store = database or store.name or declaration.broker
         problem = "no inbox can remember its calls, so it would run again for a copy or a requeued message"
         if brokers[inbox_store].offers(MarkStore):
-            inbox = Inbox(inbox_store, key=partial(_inbox_key, main.declaration.source), per_name=True)
+            inbox = Inbox(
+                inbox_store, key=partial(_inbox_key, main.declaration.source), per_name=True, lease=_INBOX_LEASE
+            )
             layers.insert(0, store.add_inbox(inbox))
         elif database is None:
             findings.warn(f"{main.declaration.where}: on_dead_letter: {problem}{SET_STORE_HINT}")

@@ -25,12 +25,15 @@ IN_STORE = ("db", False, "inbox")
 IN_QUEUE = ("default", True, "stamps")
 
 
-def build(default="queue", store="db", source="orders", **options):
+def build(default="queue", store="db", source="orders", ignore_refusals=False, **options):
     @subscriber(source, **options)
     async def ship(message: Message) -> None: ...
 
     brokers = {"default": URLS[default], "db": URLS["db"], "other": URLS["other"]}
-    return App(ship, name="shop", brokers=brokers, store=store).build()
+    app = App(ship, name="shop", brokers=brokers, store=store)
+    if ignore_refusals:
+        app._ignore_refusals()
+    return app.build()
 
 
 def row_of(built):
@@ -54,10 +57,12 @@ def row_of(built):
         (True, {"source": QueueTable("orders", id="id")}, IN_QUEUE),
         ("default", {}, IN_QUEUE),
         ("default", {"middleware": [Inbox("default")]}, ("default", True, "inbox")),
-        ("default", {"source": Wal("orders")}, ("default", False, None)),
-        ("db", {}, ("db", False, None)),
+        ("default", {"source": Wal("orders")}, ("default", False, "inbox")),
+        ("db", {}, IN_STORE),
+        ("db", {"broker": "db"}, ("db", True, "stamps")),
+        ("other", {"default": "amqp", "store": None}, ("other", False, "inbox")),
         ("db", {"middleware": [Inbox()]}, IN_STORE),
-        ("db", {"middleware": [Inbox(mode="claim")]}, ("db", False, None)),
+        ("db", {"middleware": [Inbox(mode="claim")]}, IN_STORE),
     ],
 )
 def test_each_row(option, setup, expected):
@@ -67,7 +72,7 @@ def test_each_row(option, setup, expected):
 
 
 @pytest.mark.parametrize(
-    ("option", "setting", "setup", "expected", "warns"),
+    ("option", "setting", "setup", "expected", "is_refused"),
     [
         *[("db", "true", {"default": default}, IN_STORE, True) for default in ("queue", "log", "amqp", "db")],
         ("db", "true", {"store": None}, IN_QUEUE, True),
@@ -77,14 +82,15 @@ def test_each_row(option, setup, expected):
         ("db", "false", {}, (None, False, None), False),
     ],
 )
-def test_the_setting_beside_the_option(option, setting, setup, expected, warns, monkeypatch):
+def test_the_setting_beside_the_option(option, setting, setup, expected, is_refused, monkeypatch):
     monkeypatch.setenv(SETTING, setting)
-    built = build(transactional=option, **setup)
-    assert row_of(built) == expected
-    assert [f"overrides transactional={option!r}" in text for text in built.warnings] == [True] * warns
-    for text in built.warnings:
-        advised = build(transactional=literal_eval(text.rpartition("=")[2].split()[0]), **setup)
-        assert advised.warnings == []
+    assert row_of(build(transactional=option, ignore_refusals=is_refused, **setup)) == expected
+    if is_refused:
+        with pytest.raises(ExceptionGroup, match=f"overrides transactional={option!r}") as raised:
+            build(transactional=option, **setup)
+        monkeypatch.delenv(SETTING)
+        advice = str(raised.value.exceptions[0]).rpartition("transactional=")[2].split()[0]
+        advised = build(transactional=literal_eval(advice), **setup)
         assert setup == {"default": "db"} or row_of(advised) == expected  # one database under two names
 
 
@@ -103,22 +109,38 @@ def test_the_commits(options, expected):
 
 
 @pytest.mark.parametrize(
-    ("option", "inboxes", "lacks_inbox"), [(True, 0, False), ("db", 0, True), ("default", 0, True), ("db", 1, False)]
+    ("option", "own_inboxes", "inboxes"), [(True, 0, 1), ("db", 0, 1), ("other", 0, 1), ("db", 1, 1), ("default", 0, 0)]
 )
-def test_check_says_that_a_named_database_gets_no_inbox(option, inboxes, lacks_inbox):
-    built = build(transactional=option, middleware=[Inbox()] * inboxes)
+def test_a_commit_that_does_not_acknowledge_has_one_inbox(option, own_inboxes, inboxes):
+    built = build(transactional=option, middleware=[Inbox()] * own_inboxes)
+    assert len(built.subscribers[0].using.middleware) == inboxes
     shown = notable_guarantees(built.subscribers[0], built.brokers["default"], built.store)
-    assert ("no inbox" in shown["transactions"]) == lacks_inbox
-    assert ("inbox" in shown) != lacks_inbox
+    assert ("with an inbox" in shown["transactions"], "inbox" in shown) == (inboxes, inboxes)
 
 
-async def test_the_name_of_the_store_with_the_setting_writes_there_once(tmp_path, monkeypatch):
+def test_rows_without_ids_are_refused_where_only_an_inbox_stops_repeats():
+    def build_reader(column=None, **options):
+        return build(
+            source=QueueTable("orders", id="id", message_id=column), broker="other", transactional="db", **options
+        )
+
+    with pytest.raises(ExceptionGroup, match="its rows have no message id"):
+        build_reader()
+    assert row_of(build_reader(middleware=[Inbox(key=lambda message: None)])) == IN_STORE
+    assert row_of(build_reader("uid")) == IN_STORE
+
+
+def test_an_inbox_under_another_name_of_the_database_is_refused():
+    with pytest.raises(ExceptionGroup, match=r"write Inbox\('db'\)"):
+        build(default="db", store=None, transactional="db", middleware=[Inbox()])
+
+
+async def test_a_named_database_gets_the_writes_once(tmp_path):
     @subscriber("orders", transactional="db")
     async def ship(order: int, transaction: Transaction) -> None:
         await transaction.execute("create table if not exists shipped (id)")
         await transaction.execute("insert into shipped values (1)")
 
-    monkeypatch.setenv(SETTING, "true")
     app = App(
         ship,
         name="default",

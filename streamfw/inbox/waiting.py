@@ -1,0 +1,36 @@
+"""Makes a message wait while it cannot get the mark that keeps its writes from being stored twice.
+
+A *mark* is the stored record that a message was handled. Only an operator or a deploy can end such a wait. So the wait
+uses no attempts, and the subscriber's health names the remedy meanwhile.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from streamfw.broker import Subscription
+from streamfw.errors import BrokerError, BrokerRefused
+from streamfw.outcome import Retry
+
+_RETRY_SECONDS: Final = 2.0
+# The message may go to another process or be purged, so a report expires unless a further try renews it.
+_REPORT_SECONDS: Final = 5 * _RETRY_SECONDS
+NO_ID: Final = (
+    "a message has no id, so its writes could be stored twice, and it waits: add Inbox(key=) with a function that "
+    "identifies such messages, or that returns None if their writes may repeat"
+)
+
+
+def describe_refusal(error: BrokerError) -> str:
+    """Return why a database refuses marks, with the remedy."""
+    return (
+        f"{error}; without the inbox's table, a message that an outbox or Tracked sends twice would have its effect "
+        "twice: migrate the database if that table is missing, and grant select, insert, update, delete on it "
+        "(`inbox` in streamfw's schema on Postgres, `streamfw_mark` on MySQL)"
+    )
+
+
+def wait_for_remedy(subscription: Subscription, reason: str) -> Retry:
+    """Let the subscriber's health report `reason`, and return the outcome with which a message waits."""
+    subscription.pump.report_obstacle("marking a message", BrokerRefused(reason), _REPORT_SECONDS)
+    return Retry(after=_RETRY_SECONDS, counted=False)
