@@ -152,6 +152,11 @@ class Case(namedtuple("Case", AXES, defaults=[values[0] for values in AXES.value
         return self.transaction == "store" or (self.transaction == "own" and own)
 
     @property
+    def requires_inbox(self):
+        """The commit of a handler's transaction does not acknowledge its message, so the build adds an inbox."""
+        return self.in_sql and (self.transaction == "store" or self.source == "wal" or self.queue == "shared")
+
+    @property
     def in_mysql(self):
         return self.source == "mysql" and self._in_the_source
 

@@ -77,12 +77,17 @@ def settles_in_its_transaction(case):
     return case.transaction == "own" and case.in_sql and case.source != "wal" and case.queue != "shared"
 
 
+def _has_inbox(case, group):
+    """databases/inbox.md: the group has its own inbox, or the one that its transaction brings."""
+    return case.inbox != "none" or (case.requires_inbox and group != OTHER_GROUP)
+
+
 def gives_way_to_a_duplicate(case, ledger, item, other):
     """unique-messages.md: a lost advisory lock leaves no trace, so `other` seems to wait although it was handled.
 
     The unique `item` then gives way to it, and the inbox skips it.
     """
-    if case.source != "advisory" or case.inbox == "none" or settles_in_its_transaction(case):
+    if case.source != "advisory" or not _has_inbox(case, MAIN_GROUP) or settles_in_its_transaction(case):
         return False
     begun = ledger.by_item("begin", MAIN_GROUP).get(other)
     handled = ledger.by_item("handled", MAIN_GROUP).get(other)
@@ -327,8 +332,7 @@ def _beside_its_original(case, ledger, item, earlier, later):
     """guarantees.md: without an order, nothing stops a tracked copy until its original has ended."""
     if not is_resent(case) or case.order != "none" or case.inbox not in ("none", "done"):
         return False
-    in_the_store = (case.store, case.transaction) == ("db", "store") and case.queue != "own"  # it brings an inbox
-    if (settles_in_its_transaction(case) or (in_the_store and case.inbox == "none")) and earlier.group != OTHER_GROUP:
+    if (settles_in_its_transaction(case) or case.requires_inbox) and earlier.group != OTHER_GROUP:
         return False
     second = max((_call_of(ledger, run) for run in (earlier, later)), key=lambda call: call.place)
     return second.time < earlier.time + _MARKING + _stalls(ledger, earlier.time, second.time)
@@ -342,7 +346,7 @@ def _refused_by_a_full_queue(ledger, earlier):
 
 def _senders(case, group):
     """Return how many subscribers pass a message on before its handler. Each may send it again."""
-    if case.inbox != "none" or (settles_in_its_transaction(case) and group != OTHER_GROUP):
+    if _has_inbox(case, group) or (settles_in_its_transaction(case) and group != OTHER_GROUP):
         return 0
     if case.waits_in_the_store and group != OTHER_GROUP:
         return 1
@@ -377,10 +381,10 @@ def _cause_of_repeat(case, ledger, item, earlier, later, used):
     # With an order the handler is cancelled first. Only the step that stores its mark can still be cut off.
     if (case.order == "none" or case.inbox != "none") and _outlasts_a_rebalance(case, ledger, call, run):
         return "it outlasted a rebalance"
-    unchecked = case.inbox == "none" and gets_every_copy(case, earlier.group)
+    unchecked = not _has_inbox(case, earlier.group) and gets_every_copy(case, earlier.group)
     if unchecked or _beside_its_original(case, ledger, item, earlier, later):
         return "tracked and sent again"
-    one_position = case.inbox == "none" and case.source in ("stream", "wal")
+    one_position = not _has_inbox(case, earlier.group) and case.source in ("stream", "wal")
     if one_position and _behind_the_position(case, ledger, item, earlier, later):
         return "finished behind the position"
     if _copies(case, ledger, item, earlier.group):

@@ -161,8 +161,8 @@ def handlers_of_a_key_never_overlap(case, ledger):
 
 def _exactly_once(case):
     """guarantees.md, "The outbox"."""
-    if case.inbox == "transactional" or (case.store == "db" and case.transaction == "store" and case.queue != "own"):
-        return not (case.publisher == "foreign" and case.source in ("rabbit", "stream"))  # these have no ids
+    if case.inbox == "transactional" or case.requires_inbox:
+        return True
     in_kafka = case.in_kafka and case.queue != "shared" and case.outbox == "none"
     return case.inbox == "none" and (in_kafka or settles_in_its_transaction(case))
 

@@ -1,6 +1,7 @@
 """The apps of a case, written as a user would write them."""
 
 import asyncio
+import hashlib
 import itertools
 import secrets
 import time
@@ -81,6 +82,10 @@ async def layer(message, call_next):
     return await call_next(message)
 
 
+def id_or_body(message):
+    return message.message_id or hashlib.sha256(message.body).hexdigest()
+
+
 class Service:
     """One app. Its `role` is a group of the ledger, or `WEB`. `doomed`: it may be killed."""
 
@@ -106,9 +111,16 @@ class Service:
         tracked = []
         if case.outbox == "tracked" and role != LATE:
             tracked = [Tracked(**self._db, names=[self.name], again=SHORT if case.crashes else LONG)]
+        # databases/inbox.md: another client's messages in a queue of RabbitMQ have no id, so they need a key
+        self._identity = (
+            {"key": id_or_body, "per_name": True} if (case.source, case.publisher) == ("rabbit", "foreign") else {}
+        )
         inbox = [self._inbox()] if case.inbox != "none" and role != WEB else []
-        if self._scope and not inbox and self._has_store and case.transaction == "store":
-            layers_of_the_app = [Inbox(scope=self._scope)]  # in place of the one that the store adds
+        has_own = inbox and case.marks != "other"
+        if (self._scope or self._identity) and case.requires_inbox and role not in (WEB, OTHER_GROUP) and not has_own:
+            database = self._db if case.transaction == "store" else {"store": "default"}
+            layers_of_the_app = [Inbox(**database, scope=self._scope, **self._identity)]  # in place of the added one
+            layers_of_the_app += inbox if case.inbox_on == "app" else []
         else:
             layers_of_the_app = inbox if case.inbox_on == "app" else []
         self.merges, self._router, self.jobs = f"{site.name}_merges", Router(), None
@@ -197,9 +209,13 @@ class Service:
             # A copy must not outlive its mark. A busy machine can end the short lease of any relay.
             has_short_leases = case.crashes or case.pace == "slow"
             resent = (case.outbox == "tracked" and case.crashes) or (case.relayed and has_short_leases)
-            return Inbox(store, keep=timedelta(seconds=LONG if resent else 1))
+            return Inbox(store, "done", keep=timedelta(seconds=LONG if resent else 1))
         return Inbox(
-            **(self._db if store == "db" else {"store": store}), mode=case.inbox, lease=self._lease, scope=self._scope
+            **(self._db if store == "db" else {"store": store}),
+            mode=case.inbox,
+            lease=self._lease,
+            scope=self._scope,
+            **self._identity,
         )
 
     def _limit(self):
