@@ -78,7 +78,7 @@ def show_moves(
     if not same_broker(broker.address(), current_app.brokers["default"].address()):
         say("\nWaiting messages, retries and dead letters do not move with the URL.")
         if current_app.store not in (None, "default"):
-            say("Delayed messages in the store do, if outbox_aliases has the former URL.")
+            say("Scheduled messages in the store do, if outbox_aliases has the former URL.")
 
 
 def _broker_setups(current_app: Built, broker: Broker, store: str | None) -> tuple[BrokerSetup, BrokerSetup]:

@@ -84,7 +84,7 @@ def _subscriber_row(subscriber: BuiltSubscriber) -> tuple[str, ...]:
         f"by {declaration.ordered_by}" if declaration.ordered_by else "none",
         _describe_transaction(subscriber.transaction),
         "no limit" if declaration.attempts is None else str(declaration.attempts),
-        subscription.dead_letter or "none: discarded",
+        subscription.dead_letter or "none: deleted",
     )
 
 
@@ -296,7 +296,7 @@ def _show_limits(built: Built) -> None:
         for limit in limits_of(subscriber.declaration.limit):
             say(f"{handler_of(subscriber)}: {limit}.")
         if subscriber.subscription.dead_letter is None and not is_broadcast(subscriber.subscription.name):
-            say(f"{handler_of(subscriber)}: dead_letter=None, so what fails for good is discarded.", "yellow")
+            say(f"{handler_of(subscriber)}: dead_letter=None, so what fails for good is deleted.", "yellow")
 
 
 def _show_unread_names(built: Built) -> None:

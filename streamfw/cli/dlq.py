@@ -87,7 +87,7 @@ from .typer_program import Program
 
 T = TypeVar("T")
 
-commands = Program(help="Look at dead letters, put them back, or discard them.", invoke_without_command=True)
+commands = Program(help="Look at dead letters, retry them, or delete them.", invoke_without_command=True)
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Where the dead letters are, as in orders.dead.")]
 IdsOption = Annotated[list[str] | None, typer.Option("--id", metavar="ID", help="A message id; may be repeated.")]
@@ -238,7 +238,7 @@ async def _find_dead_letter_name(
 @commands.callback()
 @reporting
 def every(context: typer.Context, broker: BrokerUrl = None, app: AppOption = None, json: AsJson = False) -> None:
-    """Show where dead letters are, and how many. The commands below look at them, put them back, or discard them."""
+    """Show where dead letters are, and how many. The commands below look at them, retry them, or delete them."""
     if context.invoked_subcommand is not None:
         return
     depths, errors = depths_with_brokers(broker, app)
@@ -401,7 +401,7 @@ def requeue(
     group: GroupOption = None,
     search: SearchOption = None,
 ) -> None:
-    """Put dead letters back where they came from. Only the group that failed gets them, and starts at attempt 1."""
+    """Retry dead letters. Only the group that failed gets them, and starts at attempt 1."""
     target = _DeadLetterTarget(name, url_if_elsewhere(name, broker, app), app, group)
     if search is not None:
         if ids or not search:  # an unset variable of the shell must not choose all letters
@@ -412,8 +412,8 @@ def requeue(
 
     async def requeue_chosen(dead_letters: DeadLetters) -> None:
         counts = await _count_sample(dead_letters, chosen_ids)
-        _refuse_live_queue(name, counts, "put back")
-        _report_result(await dead_letters.requeue(chosen_ids), "put back", name, chosen_ids, counts)
+        _refuse_live_queue(name, counts, "retried")
+        _report_result(await dead_letters.requeue(chosen_ids), "retried", name, chosen_ids, counts)
 
     target.run(requeue_chosen, "requeue", *(_id_options(chosen_ids) or ["--all"]))
 
@@ -432,14 +432,14 @@ async def _requeue_matching(dead_letters: DeadLetters, name: str, search: str) -
                 matches.add([letter])
             else:
                 unmatched_ids.add(letter.message_id)
-    _refuse_live_queue(name, matches, "put back")
+    _refuse_live_queue(name, matches, "retried")
     chosen_ids = [message_id for message_id in matches.ids if message_id not in unmatched_ids]
     requeued = await dead_letters.requeue(chosen_ids) if chosen_ids else 0
-    _report_result(requeued, "put back", name, chosen_ids, matches)
+    _report_result(requeued, "retried", name, chosen_ids, matches)
     if shared_ids := [message_id for message_id in matches.ids.elements() if message_id in unmatched_ids]:
         raise CommandError(
             f"{len(shared_ids)} left in {name}, because dead letters that do not match have the same ids, as when two "
-            f"groups fail on one message. --id and --all put those back too. The ids: {join_first_few(shared_ids)}"
+            f"groups fail on one message. --id and --all retry those too. The ids: {join_first_few(shared_ids)}"
         )
 
 
@@ -455,31 +455,31 @@ def purge(
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
     force: Annotated[bool, typer.Option("--force", help="Skip the check that they are dead letters.")] = False,
 ) -> None:
-    """Discard dead letters for good. Other messages in the same queue stay."""
+    """Delete dead letters for good. Other messages in the same queue stay."""
     chosen_ids = _chosen_ids(ids, all_, "purge")
     target = _DeadLetterTarget(name, url_if_elsewhere(name, broker, app), app, group)
     # --all asks for confirmation. The name is checked first, so that the user does not confirm a useless purge.
     if chosen_ids is None and not yes:
         if not force and _is_the_wrong_name(target):
-            say("0 discarded.")
+            say("0 deleted.")
             return
         group_clause = "" if group is None else f" of group {group}"
         confirm_on(
-            target.find_broker(), f"Discard every {'message' if force else 'dead letter'}{group_clause} in {name}?"
+            target.find_broker(), f"Delete every {'message' if force else 'dead letter'}{group_clause} in {name}?"
         )
 
     purged_final_messages: list[Message] = []
 
     async def discard(dead_letters: DeadLetters) -> None:
         if force:
-            _report_result(await dead_letters.purge(chosen_ids), "discarded", name, chosen_ids, _LetterCounts())
+            _report_result(await dead_letters.purge(chosen_ids), "deleted", name, chosen_ids, _LetterCounts())
             return
         counts = await _count_letters(dead_letters, chosen_ids)
-        _refuse_live_queue(name, counts, "discarded")
+        _refuse_live_queue(name, counts, "deleted")
         if not counts.live_ids:  # the usual case: all chosen messages are dead letters
             discarded = await dead_letters.purge(chosen_ids) if counts.ids else 0
             purged_final_messages.extend(counts.final_messages)
-            _report_result(discarded, "discarded", name, chosen_ids, counts)
+            _report_result(discarded, "deleted", name, chosen_ids, counts)
             return
         # Live messages are among the chosen ones. Purge only the ids that no live message has.
         dead_ids = sorted(counts.ids.keys() - counts.live_ids.keys())  # brokers purge by id
@@ -487,9 +487,9 @@ def purge(
         purged_final_messages.extend(
             letter for letter in counts.final_messages if letter.message_id not in counts.live_ids
         )
-        say(f"{discarded} discarded.")
+        say(f"{discarded} deleted.")
         remaining = counts.ids.total() - discarded
-        text = f"{remaining} left in {name}: no dead letters, or they share such an id; --force discards them"
+        text = f"{remaining} left in {name}: no dead letters, or they share such an id; --force deletes them"
         if chosen_ids is not None:
             raise CommandError(text)
         say(text, "yellow")
@@ -508,7 +508,7 @@ def _is_the_wrong_name(target: _DeadLetterTarget) -> bool:
     no such queue, or if its messages are no dead letters.
     """
     result = target.run(lambda dead_letters: _count_sample(dead_letters, None), "purge", "--all")
-    _refuse_live_queue(target.name, result.value, "discarded")
+    _refuse_live_queue(target.name, result.value, "deleted")
     return result.correct_name is not None and not result.value.ids
 
 
@@ -581,6 +581,6 @@ def _report_result(
         say(f"{count} {past_verb}.")
     if chosen_ids is not None and count < len(chosen_ids):
         reason = f"not in {name} (any more)"
-        if past_verb != "discarded" and counts.live_ids:
+        if past_verb != "deleted" and counts.live_ids:
             reason += ", or without an origin to go back to"
         raise CommandError(f"{len(chosen_ids) - count} of {len(chosen_ids)} ids could not be {past_verb}: {reason}")

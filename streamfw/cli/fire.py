@@ -40,7 +40,7 @@ def fire(
     except ValueError as error:  # the app has no such schedule
         raise CommandError(str(error)) from None
     # Refuse an in-memory broker, and a database that does not exist yet. No running process reads either.
-    require_data(not_memory(schedule_broker, "nobody would get the firing from"))
+    require_data(not_memory(schedule_broker, "nobody would get the run from"))
     if (message_id := asyncio.run(loaded_app.fire(schedule))) is None:
-        raise CommandError(f"{schedule!r} was not fired: it has overlap='skip', and an earlier firing is unfinished")
+        raise CommandError(f"{schedule!r} was not fired: it has overlap='skip', and an earlier run is unfinished")
     print(message_id)

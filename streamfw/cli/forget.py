@@ -64,9 +64,9 @@ def forget(
     ] = None,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
 ) -> None:
-    """Discard what waits for a group that no longer runs, and collect no more messages for it.
+    """Delete what waits for a group that no longer runs, and collect no more messages for it.
 
-    The messages' jobs are cancelled. Without a group, discard the messages that were published to a misspelt queue. To
+    The messages' jobs are cancelled. Without a group, delete the messages that were published to a misspelt queue. To
     empty the queue of a group that is still needed, use purge.
     """
     if (name is None) == (unread is None):
@@ -84,7 +84,7 @@ def forget(
         subscription = await resolve_subscription(connection, place, name, group)
         if not subscription.group and name.endswith(".dead"):
             raise CommandError(
-                f"dead letters wait at {name!r}: discard them with {command('dlq', 'purge', name, '--all')}"
+                f"dead letters wait at {name!r}: delete them with {command('dlq', 'purge', name, '--all')}"
             )
         # A subscriber may read one of the user's own tables as its queue. `routes` knows the names of such tables.
         routes = routes_of(place.broker)
@@ -110,10 +110,10 @@ def forget(
     if not yes:
         messages_text = "messages" if waiting is None else counted(waiting, "message")
         group_text = f"group {one_line(group_name)}" if group_name else "no group"
-        confirm_on(place.broker, f"Discard the {messages_text} at {one_line(name)} that wait for {group_text}?")
+        confirm_on(place.broker, f"Delete the {messages_text} at {one_line(name)} that wait for {group_text}?")
 
     discarded = _GroupRemover(place, broker, app).withdraw(name, group_name)
-    say(f"Forgotten; {counted(discarded, 'message')} discarded.")
+    say(f"Forgotten; {counted(discarded, 'message')} deleted.")
 
 
 def _warn_of_outbox(name: str, count: int | None) -> None:
@@ -202,7 +202,7 @@ class _GroupRemover:
         try:
             removed = await discarding.purge(connection, subscription, built=built)
         except Unsupported as error:
-            warn(f"jobs and delayed messages in the store stay as they are: {error}")
+            warn(f"jobs and scheduled messages in the store stay as they are: {error}")
             return 0
         if removed.jobs:
             say(f"{counted(removed.jobs, 'job')} cancelled.")
@@ -232,8 +232,8 @@ def _forget_unread(url: str | None, app: str | None, group: str | None, unread_s
             count = (queue.waiting or 0) + (queue.delayed or 0) + (queue.in_work or 0)
             text = f"group {one_line(queue.group)} of {one_line(queue.name)}, unread for {age(queue.unread or 0.0)}"
             _warn_of_outbox(queue.name, count)
-            if yes or confirm_on(broker, f"Discard the {count:,} messages for {text}?", abort=False):
+            if yes or confirm_on(broker, f"Delete the {count:,} messages for {text}?", abort=False):
                 discarded = remover.withdraw(queue.name, queue.group)
-                say(f"Forgotten: {text}; {counted(discarded, 'message')} discarded.")
+                say(f"Forgotten: {text}; {counted(discarded, 'message')} deleted.")
         if not unread_queues:
             say(f"{broker.describe()}: every group was read since then, or is paused, or the broker does not know.")

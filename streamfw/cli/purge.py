@@ -47,7 +47,7 @@ def purge(
     ] = False,
     json: AsJson = False,
 ) -> None:
-    """Discard one group's waiting messages, including delayed ones and retries. The group stays subscribed.
+    """Delete one group's waiting messages, including scheduled ones and retries. The group stays subscribed.
 
     Messages that a process has taken stay, and other groups keep their copies. The messages' jobs are cancelled.
     """
@@ -63,9 +63,9 @@ def purge(
     )
     if json:
         return say_json(removed)
-    say(f"{counted(removed.count, 'message')} discarded{_jobs_clause(removed, 'cancelled')}.")
+    say(f"{counted(removed.count, 'message')} deleted{_jobs_clause(removed, 'cancelled')}.")
     if removed.claimed:
-        say(f"Workers keep {counted(removed.claimed, 'message')}. To discard those too, stop them and purge again.")
+        say(f"Workers keep {counted(removed.claimed, 'message')}. To delete those too, stop them and purge again.")
     _print_notes(removed, queue.broker)
 
 
@@ -81,7 +81,7 @@ def discard(
     force: Annotated[bool, typer.Option("--force", help="Also from a process that has it, or an outbox.")] = False,
     json: AsJson = False,
 ) -> None:
-    """Discard one message of one group, or make it a dead letter. The next message with its key can then run.
+    """Delete one message of one group, or make it a dead letter. The next message with its key can then run.
 
     Exits with 1 if nothing was removed.
     """
@@ -113,9 +113,9 @@ def discard(
         if dead_letter_name != subscription.dead_letter:
             say(f"It is listed at {dead_letter_name} after on_dead_letter has run.")
         words = ("dlq", "requeue", dead_letter_name, "--id", id, "--group", subscription.group)
-        say(f"To put it back: {suggest_command(queue.broker, *words)}")
+        say(f"To retry it: {suggest_command(queue.broker, *words)}")
     else:
-        say(f"{counted(removed.count, 'message')} discarded{_jobs_clause(removed, 'cancelled')}.")
+        say(f"{counted(removed.count, 'message')} deleted{_jobs_clause(removed, 'cancelled')}.")
     if removed.claimed:
         say(f"Workers keep {counted(removed.claimed, 'message')} with the same id.")
     _print_notes(removed, queue.broker)
@@ -207,4 +207,4 @@ class _TargetQueue:
         """Ask, and end the command unless the answer is yes."""
         if json:
             raise CommandError("--json needs --yes, because a question would be a part of the output")
-        confirm_on(self.broker, f"Discard {messages_text} at {self.subscription.name} for {self.group_text}?")
+        confirm_on(self.broker, f"Delete {messages_text} at {self.subscription.name} for {self.group_text}?")

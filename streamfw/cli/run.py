@@ -78,7 +78,7 @@ def run(
         typer.Option("--http", metavar="[HOST:]PORT", help="Serve health and metrics there, for all processes."),
     ] = None,
     until_empty: Annotated[
-        bool, typer.Option("--until-empty", help="Drain and exit with 0 when no message is due or in work.")
+        bool, typer.Option("--until-empty", help="Drain and exit with 0 when no message is due or running.")
     ] = False,
     paused: Annotated[list[str] | None, typer.Option(hidden=True, help="Subscribers that start paused.")] = None,
     lifeline: Annotated[int | None, typer.Option(hidden=True, help="A worker's end, from its supervisor.")] = None,

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from streamfw.observe.depths import Depth
 from streamfw.observe.diagnosis import Diagnosis
-from streamfw.observe.findings import has_finding
+from streamfw.observe.findings import WORDS, has_finding
 from streamfw.observe.http.activity import SubscriberActivity
 from streamfw.observe.http.reports import Report
 from streamfw.observe.outbox_queues import RELAY_GROUP, outbox_wait
@@ -82,7 +82,7 @@ def _describe_outbox(outbox: Sequence[Depth]) -> str:
     waiting = sum(depth.backlog or 0 for depth in outbox)
     delayed = sum(depth.delayed or 0 for depth in outbox)
     if delayed:
-        return f"{waiting:,} waiting, {delayed:,} delayed"
+        return f"{waiting:,} waiting, {delayed:,} scheduled or retrying"
     return f"{counted(waiting, 'message')} waiting" if waiting else "empty"
 
 
@@ -93,8 +93,8 @@ def _queue_row(reading: QueueReading) -> dict[str, str]:
         "queue": depth.name,
         "group": f"{depth.group} (paused)" if depth.paused else depth.group or "(none yet)",
         "waiting": number(depth.waiting),
-        "delayed": number(depth.delayed),
-        "in work": number(depth.in_work),
+        "scheduled or retrying": number(depth.delayed),
+        "running": number(depth.in_work),
         "oldest": "" if depth.oldest is None else age(depth.oldest),
         "consumers": number(depth.consumers),
         "done /s": _format_rate(sum(subscriber.handled_rate or 0.0 for subscriber in reading.rated_subscribers))
@@ -103,10 +103,12 @@ def _queue_row(reading: QueueReading) -> dict[str, str]:
         "failed /s": _format_rate(failed_rate) if failed_rate else "",
         "state": "" if reading.diagnosis is None else reading.diagnosis.state,
     }
-    if depth.refused_name:  # outbox rows that the target broker has refused
+    if cells["state"] == "away":
+        cells["state"] = WORDS["away"]
+    if depth.refused_name:  # rows of the outbox that the target broker has refused
         cells |= {"queue": depth.refused_name, "group": "(outbox)", "state": "refused"}
     if depth.unstarted and depth.in_work:  # fetched by a process, but their handlers have not started
-        cells["in work"] += f" ({min(depth.unstarted, depth.in_work):,} wait)"
+        cells["running"] += f" ({min(depth.unstarted, depth.in_work):,} wait)"
     # Change data capture has no queue. Show the rows that it still has to copy, or the size of its unread log.
     if depth.log is not None and depth.log.rows_to_copy:
         cells["waiting"] = counted(depth.log.rows_to_copy, "row")

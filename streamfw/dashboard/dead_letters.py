@@ -120,7 +120,7 @@ async def _read_all(dead_letters: DeadLetters) -> Sequence[Message]:
     letters = await read_dead_letters(dead_letters, lambda letters_so_far: False, max_count=MAX_LETTERS_READ + 1)
     if len(letters) > MAX_LETTERS_READ:
         raise CommandError(
-            f"there are more than {MAX_LETTERS_READ:,} letters, too many to check here: requeue all, or use `streamfw "
+            f"there are more than {MAX_LETTERS_READ:,} letters, too many to check here: retry all, or use `streamfw "
             "dlq`"
         )
     return letters

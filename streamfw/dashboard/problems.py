@@ -279,7 +279,7 @@ def _queue_problems(
         if depth.dead_letters:
             if depth.waiting:
                 title = f"{counted(depth.waiting, 'dead letter')} in {key.name}"
-                yield Problem(False, title, "See their errors, and requeue them.", "letters", key, "dead letters")
+                yield Problem(False, title, "See their errors, and retry them.", "letters", key, "dead letters")
         elif not key.group:
             finding = no_group_finding(depth, read_names, not keeps_topics(broker), commands_on(broker))
         # A queue whose reader is silent gets no problem of its own, because the problem of that process names it.

@@ -84,7 +84,7 @@ async def remove_from_store(context: RemovalContext, removal: Removal, force: bo
     # A row serves all groups, so it may be removed only if no other group waits for it.
     if reason := _reason_to_keep(await context.has_other_groups(), removal, force):
         yield Portion(
-            note=f"A delayed or unique message stays while it waits in the store {queues[0].store!r}: {reason}."
+            note=f"A scheduled or unique message stays while it waits in the store {queues[0].store!r}: {reason}."
         )
         return
     for store, queue, prefix in queues:

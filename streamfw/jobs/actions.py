@@ -33,7 +33,7 @@ from .records import ROUND_HEADER, JobRecord, Report
 from .requeues import with_job_reopening
 
 MAX_SEARCHED_LETTERS: Final = 50_000  # dead letters that are searched on a broker without a lookup by id
-_NO_DEAD_LETTER: Final = "its dead letter is not there; it may have been requeued or purged"
+_NO_DEAD_LETTER: Final = "its dead letter is not there; it may have been retried or deleted"
 
 
 def can_cancel(job: Job) -> bool:
@@ -123,7 +123,7 @@ async def requeue_jobs(store: Connection, letters: DeadLetters, records: Sequenc
         refusal = str(error)
     if requeued < len(chosen):  # the broker does not report which
         unchanged |= dict.fromkeys(
-            chosen, f"the broker has requeued only {requeued} of {len(chosen)} letters: {refusal}"
+            chosen, f"the broker has retried only {requeued} of {len(chosen)} letters: {refusal}"
         )
     return unchanged
 

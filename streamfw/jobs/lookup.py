@@ -32,7 +32,9 @@ from .job import Job, JobFailed, UnknownJob
 from .ledger import Ledger
 from .records import JobRecord
 
-NO_RECORD: Final = "It was not published to a queue of Jobs(..), is not committed yet, or is older than keep=."
+NO_RECORD: Final = (
+    "It may have been deleted after its end, or not be committed yet. Or the app does not track its queue."
+)
 _MAX_LISTED_MEMBERS: Final = 100
 # Members with a lower number are listed first.
 _LISTING_ORDER: Final = {"dead": 0, "dropped": 0, "expired": 0, "retrying": 1, "waiting": 2, "cancelled": 3, "done": 4}

@@ -53,7 +53,7 @@ def inbox(
     if not needs_table(statuses, json, "The inbox is empty."):  # it prints the JSON, or the text for no rows
         return
     output = table(
-        "queue", "group", "handled", "in work", "oldest", title="Inbox", right=("handled", "in work", "oldest")
+        "queue", "group", "handled", "running", "oldest", title="Inbox", right=("handled", "running", "oldest")
     )
     for status in statuses:
         output.add_row(

@@ -147,7 +147,7 @@ def test_the_mistakes_of_a_first_hour(
         for options in ([], ["--app", f"{module}:app"]):
             _, out, error = run("dlq", *command, name, *options)
             assert f"the dead letters of {name} are at {name}.dead" in error, command
-            assert "Discard every" not in out
+            assert "Delete every" not in out
     assert "returned the coroutine of send()" in run("dlq", "list", f"{name}.dead", "--json")[1]
 
     monkeypatch.setattr("streamfw.app.missing_handlers.MARKED", ())  # the handlers of other tests in this process

@@ -73,11 +73,11 @@ def test_the_commands_see_the_letters_of_all_pages(kind, url, tmp_path, monkeypa
     found = json.loads(run("dlq", "list", f"{name}.dead", "--search", "tea", "--group", "shop", "--json")[1])
     assert sorted(letter["id"] for letter in found) == sorted(teas)
     code, out, error = run("dlq", "requeue", f"{name}.dead", "--search", "tea")
-    assert (code, out) == (1, f"{len(teas) - 1} put back.\n")
+    assert (code, out) == (1, f"{len(teas) - 1} retried.\n")
     assert "1 left" in error and "m0" in error
-    assert run("dlq", "purge", f"{name}.dead", "--id", "m1")[:2] == (0, "2 discarded.\n")
+    assert run("dlq", "purge", f"{name}.dead", "--id", "m1")[:2] == (0, "2 deleted.\n")
     left = count - len(teas) + 1
-    assert run("dlq", "purge", f"{name}.dead", "--all", "--group", "shop", "--yes")[:2] == (0, f"{left} discarded.\n")
+    assert run("dlq", "purge", f"{name}.dead", "--all", "--group", "shop", "--yes")[:2] == (0, f"{left} deleted.\n")
 
 
 @pytest.mark.parametrize("kind", ["sqlite"])
@@ -87,9 +87,9 @@ def test_no_command_holds_all_bodies(url, tmp_path, monkeypatch):
     run = commands_on(url, tmp_path, monkeypatch, columns=300)
     for command, said in [
         (["list", "--search", "tea"], "No dead letter matches"),
-        (["requeue", "--search", "m3999"], "1 put back"),
-        (["requeue", "--id", "m3998", "--group", "shop"], "1 put back"),
-        (["purge", "--all", "--yes"], "3998 discarded"),
+        (["requeue", "--search", "m3999"], "1 retried"),
+        (["requeue", "--id", "m3998", "--group", "shop"], "1 retried"),
+        (["purge", "--all", "--yes"], "3998 deleted"),
     ]:
         tracemalloc.start()
         try:

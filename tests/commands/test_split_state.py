@@ -53,7 +53,7 @@ async def test_peek_and_forget_reach_the_store(run, own_redis, tmp_path):
         assert [one["id"] for one in json.loads(await run(make, "peek", "orders", "--json"))] == ids
 
         said = await run(make, "forget", "orders", "--yes")
-        assert "2 jobs cancelled" in said and "2 messages discarded" in said
+        assert "2 jobs cancelled" in said and "2 messages deleted" in said
         assert [(await app.jobs.get(one)).state for one in ids] == ["cancelled"] * 2
         assert sum(one.delayed for one in await app.connection("db").queues()) == 1
 
@@ -100,5 +100,5 @@ async def test_a_requeue_lets_the_job_in_the_store_wait_again(run, own_redis, tm
         job = await app.publish("orders", "tea")
         await eventually(is_dead)
         await app.pause("ship")
-        assert "1 put back" in await run(make, "dlq", "requeue", "orders.dead", "--all")
+        assert "1 retried" in await run(make, "dlq", "requeue", "orders.dead", "--all")
         assert (await app.jobs.get(job)).state == "waiting"

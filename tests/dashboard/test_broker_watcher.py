@@ -43,12 +43,12 @@ async def test_an_operator_finds_requeues_purges_and_pauses(url):
 
             app.failing.clear()
             await visitor.sign_in()
-            page = await visitor.confirmation("Requeue", dead)
+            page = await visitor.confirmation("Retry", dead)
             assert app.broker().describe() in text_of(page)
-            assert "2 dead letters requeued" in text_of(await visitor.submit(page, "requeue"))
+            assert "2 dead letters retried" in text_of(await visitor.submit(page, "requeue"))
             await eventually(lambda: app.handled == ["no stock", "no stock"])
-            page = await visitor.submit(await visitor.confirmation("Purge", dead), "purge")
-            assert "1 dead letter purged" in text_of(page)
+            page = await visitor.submit(await visitor.confirmation("Delete", dead), "purge")
+            assert "1 dead letter deleted" in text_of(page)
             assert not await letters_of(app, dead)
 
             await visitor.submit(await visitor.sees("/subscribers", "idle"), "pause")
@@ -108,7 +108,7 @@ async def test_a_broker_goes_away_and_comes_back(own_redis):
 async def test_no_page_has_the_password(database):
     app = shop(f"postgres://nobody:hunter2@127.0.0.1:{database.port}/none?password=hunter2")
     async with visiting(app) as visitor:
-        await visitor.sees("/", "cannot be read", "The broker is away")
+        await visitor.sees("/", "cannot be read", "The broker is unreachable")
         for path in ("", "brokers", "service", "dead", "letters?name=orders.dead", "queue?name=orders", "history"):
             page = await visitor.get(f"/{path}")
             assert "nobody@" in page.text or path == "dead"

@@ -30,9 +30,9 @@ async def test_one_group_is_requeued(app, visitor):
     await fail(app, "no stock", "no stock", "no card")
     app.failing.clear()
     await visitor.sign_in()
-    page = await visitor.confirmation("Requeue")
-    assert "Requeue 2 dead letters? Broker memory://" in text_of(page)
-    assert "2 dead letters requeued" in text_of(await visitor.submit(page, "requeue"))
+    page = await visitor.confirmation("Retry")
+    assert "Retry 2 dead letters? Broker memory://" in text_of(page)
+    assert "2 dead letters retried" in text_of(await visitor.submit(page, "requeue"))
     await eventually(lambda: app.handled == ["no stock", "no stock"])
     assert [one.body for one in await letters_of(app)] == [b'"no card"']
     assert "No longer there: 2 letters" in text_of(await visitor.submit(page, "requeue"))
@@ -42,19 +42,19 @@ async def test_letters_that_came_after_the_confirmation_stay(app, visitor):
     for name in "ab":
         await fail(app, "no stock", message_id=name)
     await visitor.sign_in()
-    page = await visitor.confirmation("Purge")
+    page = await visitor.confirmation("Delete")
     for name in "bc":
         await fail(app, "no stock", message_id=name)
     told = text_of(await visitor.submit(page, "purge"))
-    assert "1 dead letter purged" in told and "Not changed: 1 letter" in told
+    assert "1 dead letter deleted" in told and "Not changed: 1 letter" in told
     assert await ids_of(app) == ["b", "b", "c"]
 
 
 async def test_the_confirmation_shows_letters_with_the_same_id(app, visitor):
     await fail(app, "no stock", "no card", message_id="a")
     await visitor.sign_in()
-    page = await visitor.confirmation("Purge")
-    assert all(words in text_of(page) for words in ("Purge 2", "1 other letter", "no stock", "no card"))
+    page = await visitor.confirmation("Delete")
+    assert all(words in text_of(page) for words in ("Delete 2", "1 other letter", "no stock", "no card"))
     await visitor.submit(page, "purge")
     assert await ids_of(app) == []
 
@@ -63,14 +63,14 @@ async def test_a_message_that_is_no_dead_letter_stays(app, visitor):
     await fail(app, "no stock", message_id="a")
     await app.publish("orders.dead", "alive", message_id="a")
     await visitor.sign_in()
-    assert "0 dead letters purged" in text_of(await visitor.submit(await visitor.confirmation("Purge"), "purge"))
+    assert "0 dead letters deleted" in text_of(await visitor.submit(await visitor.confirmation("Delete"), "purge"))
     assert await ids_of(app) == ["a", "a"]
 
 
 async def test_a_form_for_another_place_or_for_nothing_changes_nothing(app, visitor):
     await fail(app, "no stock", message_id="a")
     await visitor.sign_in()
-    path, values = form_of(await visitor.confirmation("Purge"), "purge")
+    path, values = form_of(await visitor.confirmation("Delete"), "purge")
     changes = ({"url": "redis://other"}, {"broker": "other"}, {"name": "orders"}, {"shown": ""})
     assert [(await visitor.post(path, data=values | one)).status_code for one in changes] == [409, 404, 404, 200]
     assert await ids_of(app) == ["a"]
@@ -100,10 +100,10 @@ async def test_letters_are_paged_searched_and_all_requeued(app, visitor):
     await visitor.sees("/letters?name=orders.dead&q=coffee", "No letter matches")
     for wanted in ("ID-1017", "k1017", "tea+1017"):
         found = await visitor.sees(f"/letters?name=orders.dead&q={wanted}", "1 of 1,020 letters", "id-1017")
-    purged = await visitor.submit(await visitor.get(links_of(found, "Purge 1")[0]), "purge")
-    assert "1 dead letter purged" in text_of(purged)
-    requeued = await visitor.submit(await visitor.confirmation("Requeue"), "requeue")
-    assert "1,019 dead letters requeued" in text_of(requeued)
+    purged = await visitor.submit(await visitor.get(links_of(found, "Delete 1")[0]), "purge")
+    assert "1 dead letter deleted" in text_of(purged)
+    requeued = await visitor.submit(await visitor.confirmation("Retry"), "requeue")
+    assert "1,019 dead letters retried" in text_of(requeued)
     await eventually(lambda: len(app.handled) == 1019)
     assert "tea 1017" not in app.handled
 
@@ -113,9 +113,9 @@ async def test_more_letters_than_a_page_reads_can_be_requeued_but_not_purged(app
     await bury(app, 3)
     await visitor.sign_in()
     page = await visitor.sees("/letters?name=orders.dead", "the oldest 2 letters", "There are more")
-    confirmation = await visitor.get(links_of(page, "Requeue all")[0])
+    confirmation = await visitor.get(links_of(page, "Retry all")[0])
     assert (await visitor.post("/purge", data=form_of(confirmation, "requeue")[1])).status_code == 503
-    assert "3 dead letters requeued" in text_of(await visitor.submit(confirmation, "requeue"))
+    assert "3 dead letters retried" in text_of(await visitor.submit(confirmation, "requeue"))
 
 
 async def test_letters_of_another_app_are_named_and_a_partial_requeue_is_told(tmp_path, caplog):
@@ -132,8 +132,8 @@ async def test_letters_of_another_app_are_named_and_a_partial_requeue_is_told(tm
         await Administration.of(app.connection()).withdraw("orders", "billing")
         app.failing.clear()
         await visitor.sign_in()
-        page = await visitor.confirmation("Requeue")
+        page = await visitor.confirmation("Retry")
         assert "1 letter of groups that this app does not have: billing." in text_of(page)
         told = text_of(await visitor.submit(page, "requeue"))
-        assert "1 dead letter requeued" in told and "group 'billing' of 'orders' does not exist" in told
+        assert "1 dead letter retried" in told and "group 'billing' of 'orders' does not exist" in told
         assert "1 dead letters of 'orders.dead'" in caplog.text

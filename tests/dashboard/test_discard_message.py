@@ -1,4 +1,4 @@
-"""The buttons that discard one message, or make it a dead letter."""
+"""The buttons that delete one message, or make it a dead letter."""
 
 import logging
 
@@ -27,8 +27,8 @@ async def test_the_message_that_holds_a_key_is_removed(tmp_path, caplog, action,
         await app.publish("orders", "coffee", key="anna", message_id=HOSTILE_TEXT)
         await app.publish("orders", "tea", key="anna")
         await visitor.sign_in()
-        queue = await visitor.sees("/queue?name=orders&group=shop", "is held by a key", "Discard…")
-        page = await visitor.get(links_of(queue, "Discard…")[0])
+        queue = await visitor.sees("/queue?name=orders&group=shop", "is held by a key", "Delete…")
+        page = await visitor.get(links_of(queue, "Delete…")[0])
         assert all(words in text_of(page) for words in ("shop.db", "KeyError: 'coffee'", "go on without it"))
         assert "<script>" not in page.text
         path, values = form_of(page, action)
@@ -51,7 +51,7 @@ async def test_a_waiting_message_is_discarded():
         await app.pause("ship")
         await app.publish_many("orders", ["tea", "coffee"])
         page = await visitor.sees("/waiting?name=orders&group=shop", "coffee")
-        await visitor.submit(await visitor.get(links_of(page, "Discard…")[0]), "discard")
+        await visitor.submit(await visitor.get(links_of(page, "Delete…")[0]), "discard")
         await app.resume("ship")
         await eventually(lambda: app.handled == ["coffee"])
 
@@ -64,7 +64,7 @@ async def test_the_messages_of_an_outbox_stay(tmp_path):
         id = await app.publish("orders", "tea")
         await visitor.sees("/", "wait for a relay")
         queue = {"broker": "db", "name": "outbox.default", "group": ""}
-        assert not links_of(await visitor.get("/waiting", params=queue), "Discard…")
+        assert not links_of(await visitor.get("/waiting", params=queue), "Delete…")
         form = queue | {"id": id, "url": app.broker("db").describe(), "force": "1"}
         answer = await visitor.post("/discard", data=form, headers={"authorization": f"Bearer {TOKEN}"})
         assert answer.status_code == 409 and "outbox" in text_of(answer)
@@ -82,6 +82,6 @@ async def test_the_operator_is_told_of_on_dead_letter():
         await app.pause("ship")
         await app.publish("orders", "tea")
         waiting = await visitor.sees("/waiting?name=orders&group=shop", "tea")
-        page = await visitor.get(links_of(waiting, "Discard…")[0])
+        page = await visitor.get(links_of(waiting, "Delete…")[0])
         assert "stays in orders.dead" in text_of(page) and "on_dead_letter" in text_of(page)
         assert "name=orders.dead" in (await visitor.submit(page, "deadletter")).text

@@ -76,6 +76,7 @@ async def test_a_cancellation_needs_the_token(app, visitor):
         assert (await stranger.post("/cancel", data={"id": id})).status_code == 403
     assert (await visitor.post("/cancel", data={"id": id})).status_code == 403  # without the key of a form
     page = await visitor.sees(str(visitor.base_url.copy_with(path="/jobs", params={"id": id})), "running", "half")
+    page = await visitor.get(links_of(page, "Cancel the job")[0])
     assert "cancelled" in text_of(await visitor.submit(page, "cancel"))
     await app.interrupted.wait()
     assert (await visitor.submit(page, "cancel")).status_code == 409
@@ -99,8 +100,8 @@ async def test_a_dead_job_is_retried_alone(app, with_app):
         listed = links_of(await visitor.get("/jobs?state=dead"), "parts <small>")[-1]
         for page in (await visitor.get("/jobs", params={"id": ids["dead"]}), await visitor.get(listed)):
             confirmation = await visitor.get(links_of(page, "Retry")[0])
-            assert "Requeue 1 dead letter?" in text_of(confirmation)
-        assert "1 dead letter requeued" in text_of(await visitor.submit(confirmation, "requeue"))
+            assert "Retry 1 dead letter?" in text_of(confirmation)
+        assert "1 dead letter retried" in text_of(await visitor.submit(confirmation, "requeue"))
     await eventually(failed_again)
 
 

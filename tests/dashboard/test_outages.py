@@ -37,7 +37,7 @@ async def test_the_outbox_counts_while_a_server_with_two_names_is_away(own_redis
         page = await visitor.sees("/", "Waiting 318 not all brokers can be read", "cannot be read")
         assert text_of(page).count("The dashboard keeps trying") == 1
         async with visiting(shop(own_redis.url, tmp_path)) as without_process:
-            await without_process.sees("/", "Waiting 318 ", "outbox.default relay · on db broker away")
+            await without_process.sees("/", "Waiting 318 ", "outbox.default relay · on db unreachable")
 
         async def outbox_in_status():
             code, out, error = await asyncio.to_thread(runner(), "status", "--app", "away_shop:app", "--json")

@@ -70,5 +70,5 @@ async def test_an_outage_is_one_problem(own_redis):
         await visitor.sees("/", "Nothing is wrong")
         await asyncio.to_thread(own_redis.kill)
         await visitor.sees("/", "1 problem", "cannot be read", "5 subscribers will go on when it is back")
-        page = await visitor.sees("/subscribers", "broker away")
+        page = await visitor.sees("/subscribers", "unreachable")
         assert "tag good" not in page.text

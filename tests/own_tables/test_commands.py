@@ -57,8 +57,8 @@ async def test_commands_with_an_app(db, run):
     assert [(one["id"], json.loads(one["body"])["n"]) for one in waiting] == [("job:4", 4), ("job:5", 5), ("job:1", 1)]
     (letter,) = json.loads((await run("dlq", "show", "failed", "--id", "job:7", *app, "--json"))[1])
     assert [letter[key] for key in ("error", "origin", "group", "attempt")] == ["no", "job", "shop", "3"]
-    assert "1 put back" in (await run("dlq", "requeue", "failed", "--id", "job:7", *app))[1]
-    assert "1 discarded" in (await run("dlq", "purge", "failed", "--all", "--yes", *app))[1]
+    assert "1 retried" in (await run("dlq", "requeue", "failed", "--id", "job:7", *app))[1]
+    assert "1 deleted" in (await run("dlq", "purge", "failed", "--all", "--yes", *app))[1]
     assert await db.sql("select n, tries, dead_at, why from job where n > 5") == [(7, 0, None, None)]
     shown = (await run("check", "own_service:app"))[1]
     assert all(text in shown for text in ("table job", "lease: a claim", "marked in dead_at"))
@@ -79,7 +79,7 @@ async def test_commands_with_configured_routes(db, run, tmp_path):
         "mail.eu": 1, "mail.eu.dead": 1, "mail.us": 0, "mail.us.dead": 1,
     }  # fmt: skip
     assert "job:1" in (await run("peek", "mail.eu"))[1]
-    assert "1 put back" in (await run("dlq", "requeue", "mail.us.dead", "--all"))[1]
+    assert "1 retried" in (await run("dlq", "requeue", "mail.us.dead", "--all"))[1]
     assert await db.column("select n from job where dead_at is null order by n") == [1, 3]
 
 

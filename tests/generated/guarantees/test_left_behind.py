@@ -134,7 +134,7 @@ async def test_delayed_messages_of_a_renamed_group_are_named_when_its_reader_is_
     caplog.clear()  # the old app may have named the new group, which had no reader yet
     async with shop.app(shop.title, group="sending").running():
         (warning,) = await eventually(shop.warnings)
-    assert "1 delayed message." in warning and "group='shipping'" in warning
+    assert "1 message scheduled or retrying." in warning and "group='shipping'" in warning
 
 
 @cells("sqlite_lease-none", among=["sqlite_lease-none", "postgres_lease-none"])
@@ -147,7 +147,7 @@ async def test_a_paused_service_is_not_said_to_be_gone(shop):
         await mail.pause("ship")
         await mail.publish(shop.name, 1)
         text = await eventually(report)
-    assert "No message is in work" in text and "No process reads" not in text
+    assert "No message is running" in text and "No process reads" not in text
     assert text.index("leave them to it") < text.index("forget")
 
 

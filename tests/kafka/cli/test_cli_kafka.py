@@ -287,11 +287,11 @@ async def test_dead_letters_by_the_command_line(kafka: Kafka, run: Run) -> None:
         assert len(ids) == 3 and f"{name} (group {group})" in " ".join(listed[0])
         shown = await dlq("show", dead, "--id", ids[1])
         assert '"item": "b"' in shown and "header streamfw-origin-offset" in shown
-        assert await dlq("requeue", dead, "--id", ids[1]) == "1 put back.\n"
+        assert await dlq("requeue", dead, "--id", ids[1]) == "1 retried.\n"
         await eventually(lambda: done == ["b"])
-        assert await dlq("purge", dead, "--id", ids[0]) == "1 discarded.\n"
+        assert await dlq("purge", dead, "--id", ids[0]) == "1 deleted.\n"
         assert ids[2] in await dlq("list", dead) and ids[0] not in await dlq("list", dead)
-        assert await dlq("purge", dead, "--all", "--yes") == "1 discarded.\n"
+        assert await dlq("purge", dead, "--all", "--yes") == "1 deleted.\n"
         assert await dlq("list", dead) == f"{dead} is empty.\n"
     code, _, error = await asyncio.to_thread(run, "dlq", "list", name + ".dea")
     assert code == 1 and f"topic '{name}.dea' does not exist; near it: '{dead}'" in error
@@ -320,10 +320,10 @@ async def test_dead_letters_of_groups_that_share_a_topic(kafka: Kafka, run: Run)
     assert (code, out) == (1, "")
     assert f"1 of 2 letters of '{dead}' were put back. What stays: 1 of group '{two}': " in error
     assert f"streamfw kafka forget --group {one} --topic {name}" in error
-    assert (await dlq("requeue", dead, "--group", one, "--id", "b")) == (0, "1 put back.\n", "")
+    assert (await dlq("requeue", dead, "--group", one, "--id", "b")) == (0, "1 retried.\n", "")
     code, out, _ = await dlq("list", dead, "--group", two)
     assert code == 0 and out.count(f"(group {two})") == 2
     assert (await dlq("list", dead, "--group", one))[1] == f"{dead} has no dead letters of group {one}.\n"
     code, _, _ = await asyncio.to_thread(run, "kafka", "forget", "--group", one, "--topic", name, "--yes")
     assert code == 0
-    assert await dlq("requeue", dead, "--all") == (0, "2 put back.\n", "")
+    assert await dlq("requeue", dead, "--all") == (0, "2 retried.\n", "")

@@ -89,7 +89,7 @@ def test_groups_that_nobody_reads(run: Run, database: Postgres) -> None:
     assert "`streamfw forget orders --group old --broker " in out and "(shop)" not in out
     assert "every group was read" in run("forget", "--unread", "60")[1]
     code, out, _ = run("forget", "--unread", "30", "--yes")
-    assert code == 0 and "Forgotten: group old of orders" in out and "1 message discarded" in out
+    assert code == 0 and "Forgotten: group old of orders" in out and "1 message deleted" in out
     assert execute(database, "select grp from streamfw.consumer") == [("shop",)]
     assert run("forget")[2] == "error: a NAME or --unread DAYS is needed\n"
 
@@ -210,9 +210,9 @@ def test_a_service_of_two_processes(run: Run, tmp_path: Path) -> None:
         assert "orders (group shop)" in out
         assert "ValueError: no item" in out
         assert json.loads(out[out.index("{") :]) == {"no": "thing"}
-        assert run("dlq", "requeue", "orders.dead", "--id", bad) == (0, "1 put back.\n", "")
+        assert run("dlq", "requeue", "orders.dead", "--id", bad) == (0, "1 retried.\n", "")
         eventually_blocking(lambda: bad in run("dlq", "list", "orders.dead")[1])
-        assert run("dlq", "purge", "orders.dead", "--all", "--yes") == (0, "1 discarded.\n", "")
+        assert run("dlq", "purge", "orders.dead", "--all", "--yes") == (0, "1 deleted.\n", "")
         assert run("dlq", "list", "orders.dead") == (0, "orders.dead is empty.\n", "")
         os.kill(service.pid, signal.SIGTERM)
         assert service.wait(timeout=PATIENCE) == 0, log.read_text()

@@ -231,8 +231,8 @@ def test_check_shows_the_subscribers(run: Run, module: str) -> None:
     cells = rows(text)
     assert text.splitlines()[0].endswith(":app on the default broker (no URL)")
     assert ["ship", "orders", "shop", "4", "by key", "no", "5", "orders.dead"] in cells
-    assert ["bill", "bills", "accounts", "1", "none", "no", "no limit", "none: discarded"] in cells
-    assert "bill: dead_letter=None, so what fails for good is discarded." in text
+    assert ["bill", "bills", "accounts", "1", "none", "no", "no limit", "none: deleted"] in cells
+    assert "bill: dead_letter=None, so what fails for good is deleted." in text
 
 
 def test_check_says_what_is_guaranteed(run: Run, module: str) -> None:

@@ -112,9 +112,9 @@ def test_the_purge_of_a_final_message_releases_its_set(url, requeued):
     assert sql("jobs.db", held) == [(2,)]
     if requeued:
         assert runner()("dlq", "requeue", "merge.dead", "--all", "--broker", url)[0] == 0
-        assert runner()("purge", "merge", "--yes", "--broker", url)[:2] == (0, "1 message discarded.\n")
+        assert runner()("purge", "merge", "--yes", "--broker", url)[:2] == (0, "1 message deleted, 1 job cancelled.\n")
     else:
-        assert runner()("dlq", "purge", "merge.dead", "--all", "--yes", "--broker", url)[:2] == (0, "1 discarded.\n")
+        assert runner()("dlq", "purge", "merge.dead", "--all", "--yes", "--broker", url)[:2] == (0, "1 deleted.\n")
     assert sql("jobs.db", held) == [(0,)]
 
 

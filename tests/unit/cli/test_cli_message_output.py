@@ -166,7 +166,7 @@ def test_an_empty_name(run: Run, url: str) -> None:
     put(url, Outgoing(name="orders", body=b"", message_id="1"))  # the name is known, and has no dead letters yet
     assert run("dlq", "list", "orders.dead", "--broker", url) == (0, "orders.dead is empty.\n", "")
     assert run("dlq", "show", "orders.dead", "--broker", url) == (0, "orders.dead is empty.\n", "")
-    assert run("dlq", "requeue", "orders.dead", "--broker", url, "--all") == (0, "0 put back.\n", "")
+    assert run("dlq", "requeue", "orders.dead", "--broker", url, "--all") == (0, "0 retried.\n", "")
 
 
 @pytest.mark.parametrize("verb", [["list"], ["show"], ["requeue", "--all"], ["purge", "--all", "--yes"]])
@@ -260,28 +260,28 @@ def test_show_what_is_not_there(run: Run, url: str) -> None:
 
 def test_requeue(run: Run, url: str) -> None:
     put(url, *(letter(number, tenant="a") for number in range(4)))
-    assert run("dlq", "requeue", "orders.dead", "--broker", url, "--id", "1", "--id", "1") == (0, "1 put back.\n", "")
+    assert run("dlq", "requeue", "orders.dead", "--broker", url, "--id", "1", "--id", "1") == (0, "1 retried.\n", "")
     assert [m.message_id for m in kept(url, "orders.dead")] == ["0", "2", "3"]
     (back,) = kept(url, "orders")
     assert (back.message_id, back.headers.pairs) == ("1", (("tenant", b"a"),))
     code, out, error = run("dlq", "requeue", "orders.dead", "--broker", url, "--id", "1", "--id", "2")
-    assert (code, out) == (1, "1 put back.\n")
-    assert "1 of 2 ids could not be put back: not in orders.dead (any more)" in error
-    assert run("dlq", "requeue", "orders.dead", "--broker", url, "--all")[1] == "2 put back.\n"
+    assert (code, out) == (1, "1 retried.\n")
+    assert "1 of 2 ids could not be retried: not in orders.dead (any more)" in error
+    assert run("dlq", "requeue", "orders.dead", "--broker", url, "--all")[1] == "2 retried.\n"
     assert len(kept(url, "orders")) == 4
 
 
 def test_purge(run: Run, url: str) -> None:
     put(url, *(letter(number) for number in range(4)))
-    assert run("dlq", "purge", "orders.dead", "--broker", url, "--id", "1") == (0, "1 discarded.\n", "")
+    assert run("dlq", "purge", "orders.dead", "--broker", url, "--id", "1") == (0, "1 deleted.\n", "")
     code, out, _ = run("dlq", "purge", "orders.dead", "--broker", url, "--all", stdin="n\n")
     assert code == 1
-    assert "Discard every dead letter in orders.dead?" in out
+    assert "Delete every dead letter in orders.dead?" in out
     assert len(kept(url, "orders.dead")) == 3
     code, out, _ = run("dlq", "purge", "orders.dead", "--broker", url, "--all", stdin="y\n")
-    assert (code, out.endswith("3 discarded.\n")) == (0, True)
+    assert (code, out.endswith("3 deleted.\n")) == (0, True)
     put(url, letter(9))
-    assert run("dlq", "purge", "orders.dead", "--broker", url, "--all", "--yes") == (0, "1 discarded.\n", "")
+    assert run("dlq", "purge", "orders.dead", "--broker", url, "--all", "--yes") == (0, "1 deleted.\n", "")
     assert not kept(url, "orders.dead")
 
 
@@ -299,7 +299,7 @@ def test_a_queue_that_is_alive_is_not_purged(run: Run, url: str) -> None:
     put(url, Outgoing(name="orders", body=b"", message_id="1"))
     code, _, error = run("dlq", "purge", "orders", "--broker", url, "--all", "--yes")
     assert code == 1
-    assert "1 of the first 1 messages in orders are no dead letters; nothing was discarded" in error
+    assert "1 of the first 1 messages in orders are no dead letters; nothing was deleted" in error
     assert f"`streamfw dlq --broker {redact(url)}` shows where dead letters are" in error
     assert len(kept(url, "orders")) == 1
 
@@ -309,14 +309,14 @@ def test_a_queue_that_is_alive_is_not_requeued(run: Run, url: str) -> None:
     for options in (["--all"], ["--id", "1"]):
         code, out, error = run("dlq", "requeue", "orders", "--broker", url, *options)
         assert (code, out) == (1, "")
-        assert "1 of the first 1 messages in orders are no dead letters; nothing was put back" in error
+        assert "1 of the first 1 messages in orders are no dead letters; nothing was retried" in error
         assert f"`streamfw dlq --broker {redact(url)}` shows where dead letters are" in error
     code, out, _ = run("dlq", "list", "orders", "--broker", url)
     assert code == 0
     assert "1 of these 1 are no dead letters. `streamfw dlq --broker" in out
     put(url, Outgoing(name="orders.dead", body=b"", message_id="2"))
     code, out, error = run("dlq", "requeue", "orders.dead", "--broker", url, "--id", "2")
-    assert (code, out) == (1, "0 put back.\n")
+    assert (code, out) == (1, "0 retried.\n")
     assert "not in orders.dead (any more), or without an origin to go back to" in error
 
 
@@ -342,11 +342,11 @@ def test_the_letters_of_one_group(run: Run, url: str) -> None:
     options = ["orders.dead", "--broker", url, "--group"]
     assert run("dlq", "requeue", *options, "bank", "--id", "2", "--id", "0") == (
         1,
-        "1 put back.\n",
-        "error: 1 of 2 ids could not be put back: not in orders.dead (any more)\n",
+        "1 retried.\n",
+        "error: 1 of 2 ids could not be retried: not in orders.dead (any more)\n",
     )
-    assert run("dlq", "purge", *options, "shop", "--id", "0") == (0, "1 discarded.\n", "")
-    assert run("dlq", "purge", *options, "nobody", "--all", "--yes") == (0, "0 discarded.\n", "")
+    assert run("dlq", "purge", *options, "shop", "--id", "0") == (0, "1 deleted.\n", "")
+    assert run("dlq", "purge", *options, "nobody", "--all", "--yes") == (0, "0 deleted.\n", "")
     assert len(kept(url, "orders.dead")) == 2
 
 
@@ -367,19 +367,19 @@ def test_requeue_by_cause_leaves_all_other_letters(run: Run, url: str) -> None:
     put(url, letter(0), letter(1, **timeout), letter(2, **timeout))
     requeue = ["dlq", "requeue", "orders.dead", "--broker", url, "--search"]
     assert run(*requeue, "", "--all")[:2] == run(*requeue, "timeout", "--id", "0")[:2] == (1, "")
-    assert run(*requeue, "no such cause") == (0, "0 put back.\n", "")
-    assert run(*requeue, "timeout") == (0, "2 put back.\n", "")
+    assert run(*requeue, "no such cause") == (0, "0 retried.\n", "")
+    assert run(*requeue, "timeout") == (0, "2 retried.\n", "")
 
     put(url, letter(0, **timeout), letter(3, **timeout))
     code, out, error = run(*requeue, "timeout")
-    assert (code, out) == (1, "1 put back.\n")
+    assert (code, out) == (1, "1 retried.\n")
     assert "1 left in orders.dead" in error and error.endswith("The ids: 0\n")
     assert [one.message_id for one in kept(url, "orders.dead")] == ["0", "0"]
 
 
 def test_letters_of_several_groups_are_told(run: Run, url: str) -> None:
     of_groups(url)
-    said = "2 discarded, of 2 groups: bank, shop.\n"
+    said = "2 deleted, of 2 groups: bank, shop.\n"
     assert run("dlq", "purge", "orders.dead", "--broker", url, "--id", "1") == (0, said, "")
 
 
@@ -389,9 +389,9 @@ def test_purge_leaves_what_is_no_dead_letter(run, url):
     for name in ("orders", "orders.dead"):
         assert run("dlq", "purge", name, "--broker", url, "--id", "alive")[0] == 1
     code, out, _ = run("dlq", "purge", "orders.dead", "--broker", url, "--all", "--yes")
-    assert code == 0 and "150 discarded" in out and "--force" in out
+    assert code == 0 and "150 deleted" in out and "--force" in out
     assert [one.message_id for name in ("orders", "orders.dead") for one in kept(url, name)] == ["alive", "alive"]
-    assert run("dlq", "purge", "orders.dead", "--broker", url, "--all", "--yes", "--force") == (0, "1 discarded.\n", "")
+    assert run("dlq", "purge", "orders.dead", "--broker", url, "--all", "--yes", "--force") == (0, "1 deleted.\n", "")
 
 
 def test_letters_are_grouped_searched_and_shown_with_their_traceback(run: Run, url: str) -> None:

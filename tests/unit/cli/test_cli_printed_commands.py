@@ -92,7 +92,7 @@ def test_the_advice_after_a_move_keeps_the_live_messages(source, monkeypatch):
 
     (command,) = re.findall("`(streamfw forget .*?)`", in_new_process("status", "--app", "moved:app", *options)[1])
     code, out, _ = paste(command, stdin="y\n")
-    assert (code, f"On {OLD}: Discard the 3 messages at orders" in out) == (0, True)
+    assert (code, f"On {OLD}: Delete the 3 messages at orders" in out) == (0, True)
     assert count_at(NEW) == 50
     assert "forget" not in in_new_process("status", "--app", "moved:app", *options)[1]
 
@@ -102,7 +102,7 @@ def test_it_works_on_a_broker_where_the_subscribers_cannot_run(secret_url):
     put(secret_url, Outgoing(name="orders", body=b"1", message_id="a"))
     write_app(f"broker={NEW!r}, brokers={{'events': {secret_url!r}}}", "transactional=True")
     url = command_url(make_broker("broker", secret_url))
-    assert paste(f"streamfw purge orders --broker {url} --app moved:app --yes")[:2] == (0, "1 message discarded.\n")
+    assert paste(f"streamfw purge orders --broker {url} --app moved:app --yes")[:2] == (0, "1 message deleted.\n")
     assert count_at(NEW) == 2
 
 
@@ -132,7 +132,7 @@ def test_a_command_keeps_its_broker_in_a_shell_that_configures_another(monkeypat
     monkeypatch.setenv("STREAMFW_BROKERS__DEFAULT__URL", OLD)
     (command,) = re.findall("`(streamfw purge .*?)`", run("status")[1])
     monkeypatch.setenv("STREAMFW_BROKERS__DEFAULT__URL", NEW)
-    assert f"On {OLD}: Discard the 1 message" in paste(command, stdin="y\n")[1]
+    assert f"On {OLD}: Delete the 1 message" in paste(command, stdin="y\n")[1]
     assert ["ordres" in run("status", "--broker", url)[1] for url in (OLD, NEW)] == [False, True]
 
 
@@ -165,7 +165,7 @@ def test_the_advice_in_the_log_of_a_run_names_broker_app_and_file(caplog, monkey
     monkeypatch.setenv(*variable.split("="))
     monkeypatch.setenv("STREAMFW_BROKERS__DEFAULT__URL", NEW)
     assert variable == f"STREAMFW_CONFIG={config}"
-    assert "3 messages discarded" in paste(shlex.join([*words, "--yes"]))[1]
+    assert "3 messages deleted" in paste(shlex.join([*words, "--yes"]))[1]
     assert count_at(NEW, group="former") == 50
 
 

@@ -79,13 +79,13 @@ def test_purge_asks_and_takes_one_group_in_portions(shop, monkeypatch):
     audit = ("purge", "orders", "--group", "audit", *shop.app)
     assert "--json needs --yes" in shop.run(*audit, "--json")[2]
     code, out, _ = shop.run(*audit, stdin="n\n")
-    assert code == 1 and "Discard the 5 messages at orders for group 'audit'?" in out
+    assert code == 1 and "Delete the 5 messages at orders for group 'audit'?" in out
 
     assert json.loads(shop.run(*audit, "--yes", "--json")[1]) == {"count": 5, "claimed": 0, "jobs": 0, "notes": []}
 
     assert (shop.waiting("audit"), shop.waiting("shop"), shop.state(ids[0])) == ([], ids, "waiting")
     code, out, _ = shop.run("purge", "orders", "--group", "shop", *shop.app, stdin="y\n")
-    assert code == 0 and out.endswith("5 messages discarded, 5 jobs cancelled.\n")
+    assert code == 0 and out.endswith("5 messages deleted, 5 jobs cancelled.\n")
     assert {shop.state(id) for id in ids} == {"cancelled"}
     new = shop.publish()
     assert shop.waiting("audit") == shop.waiting("shop") == [new]
@@ -110,7 +110,7 @@ def test_a_dead_letter_returns_to_its_group_alone(shop):
     assert "discarded by an operator" in shop.run("dlq", "show", "orders.dead", *shop.app)[1]
     code, _, error = shop.run("discard", "orders", id, "--yes", *where)
     assert code == 1 and f"no message {id!r} waits at 'orders' for group 'shop'" in error
-    assert shop.run(*out.partition("To put it back: streamfw ")[2].split())[1] == "1 put back.\n"
+    assert shop.run(*out.partition("To retry it: streamfw ")[2].split())[1] == "1 retried.\n"
     assert shop.waiting("shop") == shop.waiting("audit") == [id]
 
 
@@ -124,7 +124,7 @@ def test_discard_frees_a_unique_key_and_needs_force_for_a_claimed_message(shop):
         command = ("discard", "orders", placed.message_id, "--broker", shop.url, "--yes")
         refused, forced = [await asyncio.to_thread(shop.run, *command, *more) for more in ((), ("--force",))]
         assert refused[0] == 1 and "a process has message" in refused[2]
-        assert forced[:2] == (0, "1 message discarded, 1 job cancelled.\n")
+        assert forced[:2] == (0, "1 message deleted, 1 job cancelled.\n")
         return await app.publish_unique("orders", 2, unique_key="one", window=600)
 
     assert shop.do(claim).how == "new"
@@ -134,8 +134,8 @@ def test_messages_in_the_store_go_with_their_only_group(shop):
     shop = shop("shop", store="db")
     first, second = shop.publish(delay=600), shop.publish(delay=600)
     other = shop.do(lambda app: app.publish("mails", 1, delay=600))
-    assert shop.run("discard", "orders", first, "--yes", *shop.app)[1] == "1 message discarded, 1 job cancelled.\n"
-    assert shop.run("purge", "orders", "--yes", *shop.app)[1] == "1 message discarded, 1 job cancelled.\n"
+    assert shop.run("discard", "orders", first, "--yes", *shop.app)[1] == "1 message deleted, 1 job cancelled.\n"
+    assert shop.run("purge", "orders", "--yes", *shop.app)[1] == "1 message deleted, 1 job cancelled.\n"
     assert shop.state(first) == shop.state(second) == "cancelled"
     assert shop.do(lambda app: app.cancel("mails", message_id=other))
 
@@ -156,19 +156,19 @@ def test_an_outbox_needs_force(shop):
     shop = shop("shop", "audit", store="db")
     id = shop.publish(delay=600)
     out = shop.run("purge", "orders", "--group", "shop", "--yes", *shop.app)[1]
-    assert out.startswith("0 messages discarded.") and "once for all groups" in out
+    assert out.startswith("0 messages deleted.") and "once for all groups" in out
     code, _, error = shop.run("purge", "outbox.default", "--yes", *shop.app)
     assert (code, shop.state(id)) == (1, "waiting") and "no group would ever get them" in error
     assert "no group would ever get them" in shop.run("forget", "outbox.default", *shop.app, stdin="n\n")[1]
     out = shop.run("purge", "outbox.default", "--yes", "--force", *shop.app)[1]
-    assert (out, shop.state(id)) == ("1 message discarded, 1 job cancelled.\n", "cancelled")
+    assert (out, shop.state(id)) == ("1 message deleted, 1 job cancelled.\n", "cancelled")
 
 
 def test_discard_asks_and_answers_in_json(shop):
     shop = shop("shop")
     id = shop.publish()
     code, said, _ = shop.run("discard", "orders", id, *shop.app, stdin="n\n")
-    assert code == 1 and f"Discard message {id} at orders for group 'shop'?" in said and shop.waiting("shop") == [id]
+    assert code == 1 and f"Delete message {id} at orders for group 'shop'?" in said and shop.waiting("shop") == [id]
     code, said, _ = shop.run("discard", "orders", id, *shop.app, "--yes", "--json")
     assert (code, json.loads(said)) == (0, {"count": 1, "claimed": 0, "jobs": 1, "notes": []})
     assert shop.run("peek", "orders", *shop.app)[:2] == (0, "Nothing waits at orders.\n")
@@ -187,15 +187,15 @@ def test_messages_of_a_worker_stay_and_are_counted(shop):
         return discarded[1], purged[1]
 
     discarded, purged = shop.do(claim)
-    assert discarded.startswith("2 messages discarded") and "Workers keep 1 message with the same id." in discarded
-    assert purged.startswith("0 messages discarded") and "Workers keep 1 message. To discard those too" in purged
+    assert discarded.startswith("2 messages deleted") and "Workers keep 1 message with the same id." in discarded
+    assert purged.startswith("0 messages deleted") and "Workers keep 1 message. To delete those too" in purged
 
 
 def test_a_dead_letter_needs_a_group(shop):
     shop = shop()
     id = shop.publish()
     code, _, said = shop.run("discard", "orders", id, "--broker", shop.url, "--dead-letter")
-    assert code == 1 and "no group reads 'orders', so a dead letter could not be requeued" in " ".join(said.split())
+    assert code == 1 and "no group reads 'orders', so a dead letter could not be retried" in " ".join(said.split())
 
 
 def test_what_remains_is_listed_until_it_is_purged(shop):
@@ -205,7 +205,9 @@ def test_what_remains_is_listed_until_it_is_purged(shop):
     assert "add --app MODULE:APP" in shop.run("status", "--remaining", "--broker", shop.url)[2]
     code, said, _ = shop.run("status", "--remaining", *shop.app)
     assert (
-        code == 1 and re.search(r"orders\W+shop\W+1 delayed", said) and re.search(r"orders\.dead.*1 dead letter", said)
+        code == 1
+        and re.search(r"orders\W+shop\W+1 scheduled or retrying", said)
+        and re.search(r"orders\.dead.*1 dead letter", said)
     )
     shop.run("purge", "orders", *shop.app, "--yes")
     shop.run("dlq", "purge", "orders.dead", *shop.app, "--all", "--yes")

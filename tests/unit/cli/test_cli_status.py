@@ -69,7 +69,7 @@ def test_status_shows_what_waits_and_for_whom(run: Run, shop: str) -> None:
     assert ["orders", "shop", "2", "0"] in rows
     assert ["orders.dead", "(none", "yet)", "1"] in rows
     assert "No group reads ordres. 1 message waiting" in out
-    assert f"Is orders meant? `streamfw purge ordres --broker {redact(shop)}` discards" in out
+    assert f"Is orders meant? `streamfw purge ordres --broker {redact(shop)}` deletes" in out
     assert run("purge", "ordres", "--broker", shop, "--yes")[0] == 0
     assert "ordres" not in run("status", "--broker", shop)[1]
 
@@ -136,7 +136,7 @@ def test_a_message_that_kills_its_process_is_named() -> None:
     depth = Depth(name="orders", group="shop", broker="", dead_letters=False, **facts)
     finding = finding_of(depth, diagnose_group(depth), COMMAND)
     assert finding is not None and finding.title == "orders (shop) has a message that may kill its process"
-    assert finding.reason.startswith("Message poison was in work during 4 crashes")
+    assert finding.reason.startswith("Message poison was running during 4 crashes")
 
 
 def test_a_process_names_its_suspect() -> None:
@@ -248,16 +248,16 @@ def test_peek_at_a_name_or_group_that_does_not_exist(run: Run, shop: str) -> Non
 def test_forget_what_waits_at_a_misspelt_name(run: Run, shop: str) -> None:
     code, out, _ = run("forget", "ordres", "--broker", shop, stdin="n\n")
     assert code == 1
-    assert "Discard the 1 message at ordres that wait for no group?" in out
-    assert run("forget", "ordres", "--broker", shop, "--yes") == (0, "Forgotten; 1 message discarded.\n", "")
+    assert "Delete the 1 message at ordres that wait for no group?" in out
+    assert run("forget", "ordres", "--broker", shop, "--yes") == (0, "Forgotten; 1 message deleted.\n", "")
     assert "ordres" not in run("status", "--broker", shop)[1]
 
 
 def test_forget_a_group(run: Run, shop: str) -> None:
-    assert run("forget", "orders", "--broker", shop, "--yes") == (0, "Forgotten; 2 messages discarded.\n", "")
+    assert run("forget", "orders", "--broker", shop, "--yes") == (0, "Forgotten; 2 messages deleted.\n", "")
     code, _, error = run("forget", "orders.dead", "--broker", shop, "--yes")
     command = f"streamfw dlq purge orders.dead --all --broker {redact(shop)}"
-    assert (code, error) == (1, f"error: dead letters wait at 'orders.dead': discard them with {command}\n")
+    assert (code, error) == (1, f"error: dead letters wait at 'orders.dead': delete them with {command}\n")
 
 
 def test_no_type_stands_beside_a_flag(run: Run) -> None:

@@ -109,7 +109,7 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django has no types
         if request.method == "POST":
             return self._run_action(request)
         if (found := _find_task(unquote(object_id))) is None:
-            raise Http404("There is no such task. It may not be committed yet, or be older than the option `keep`.")
+            raise Http404("There is no such task. It may have been deleted after its end, or not be committed yet.")
         title = one_line(found.task or found.job.name)
         return self._render(request, "admin/streamfw/task/task.html", {"title": title, **task_context(found)})
 
