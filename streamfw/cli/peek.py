@@ -126,7 +126,7 @@ async def _peek_store(connection: Connection, subscription: Subscription, built:
         try:
             return await peek_stored(context)
         except BrokerError as error:
-            warn(f"delayed messages in the store are not shown: {error}")
+            warn(f"scheduled messages in the store are not shown: {error}")
             return []
 
 

@@ -239,7 +239,7 @@ class Removal(msgspec.Struct, frozen=True, kw_only=True):
         """What the operator does, as in "Kafka cannot ..."."""
         if self.message_id is None:
             return "purge a queue"
-        return "discard one message" if self.letter is None else "make one message a dead letter"
+        return "delete one message" if self.letter is None else "make one message a dead letter"
 
     def takes(self, message_id: str) -> bool:
         """Return whether the message with this id is to be removed."""

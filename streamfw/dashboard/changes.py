@@ -49,7 +49,7 @@ async def _change_letters(site: Site, request: Request, form: QueryParams, *, pu
                 changed = await requeue_or_purge(letters, form.get("shown", "").split(), purge)
     finally:
         broker.hurry()
-    verb = "purged" if purge else "requeued"
+    verb = "deleted" if purge else "retried"
     logger.info("dashboard: %d dead letters of %r on %s were %s", changed.done, key.name, broker.url, verb)
     # The records of a set of jobs are kept while its final message is a dead letter. After its purge, let them expire.
     if site.service.jobs is not None and any(letter.message_id.endswith(FINAL_SUFFIX) for letter in changed.purged):

@@ -92,7 +92,7 @@ class Site:
     def job_store(self) -> BrokerWatcher:
         """Return the broker with the records of jobs. Raises `HTTPException`."""
         if self.service.jobs is None:
-            raise HTTPException(404, "No records of jobs are kept here. Open the dashboard of an app with Jobs(..).")
+            raise HTTPException(404, "This app does not track jobs. To see them here, add the component Jobs to it.")
         return self.broker({"broker": self.service.jobs})
 
     def key(self, values: Mapping[str, str]) -> QueueKey:

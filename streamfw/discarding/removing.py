@@ -136,11 +136,11 @@ def _removal_refusal(connection: Connection, subscription: Subscription, removal
             "server's own tools, or let the handler raise Drop"
         )
     if not group and name.endswith(".dead"):
-        return f"dead letters wait at {name!r}: discard them with `streamfw dlq purge {shlex.quote(name)} --all`"
+        return f"dead letters wait at {name!r}: delete them with `streamfw dlq purge {shlex.quote(name)} --all`"
     if removal.letter is not None and not group:
-        return f"no group reads {name!r}, so a dead letter could not be requeued: discard the message instead"
+        return f"no group reads {name!r}, so a dead letter could not be retried: delete the message instead"
     if removal.letter is not None and subscription.dead_letter is None:
-        return f"group {group!r} of {name!r} keeps no dead letters: discard the message instead"
+        return f"group {group!r} of {name!r} keeps no dead letters: delete the message instead"
     return connection.removal_refusal(subscription, removal)
 
 

@@ -142,7 +142,7 @@ def _diagnose_unknown(queue: QueueStatus) -> Diagnosis:
 
     A database does not see a consumer that has no message, and learns only after minutes that a consumer is gone.
     """
-    none_in_work = "none is in work, and " if queue.waiting and queue.in_work == 0 else ""
+    none_in_work = "none is running, and " if queue.waiting and queue.in_work == 0 else ""
     last_seen = "" if queue.unread is None else f"; a consumer was last seen {age(queue.unread)} ago"
     return Diagnosis("unknown", f"{none_in_work}the broker does not show whether a process reads it{last_seen}")
 
@@ -185,7 +185,7 @@ def diagnose_queue(queue: QueueStatus, retries: Sequence[RetryingMessage] = (), 
     if queue.consumers is None and not queue.in_work:
         return _diagnose_unknown(queue)
     if queue.in_work or queue.waiting:
-        in_work = "" if queue.in_work is None else f", {queue.in_work:,} in work"
+        in_work = "" if queue.in_work is None else f", {queue.in_work:,} running"
         return Diagnosis("working", f"{counted(queue.waiting or 0, 'message')} waiting{in_work}")
     if queue.waiting is None:
         return Diagnosis("idle", "the broker does not count what waits")
@@ -226,7 +226,7 @@ def diagnose_group(
     # Step 3: name a message that was being handled during several crashes.
     if not queue.crashes or diagnosis.suspect:
         return diagnosis
-    crashes = f"message {one_line(queue.crashed)} was in work during {queue.crashes} crashes"
+    crashes = f"message {one_line(queue.crashed)} was running during {queue.crashes} crashes"
     return msgspec.structs.replace(diagnosis, reason=f"{crashes}; {diagnosis.reason}", suspect=True)
 
 

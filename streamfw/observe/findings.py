@@ -33,7 +33,7 @@ WORDS: Final[Mapping[State, str]] = {
     "busy": "all workers busy",
     "held": "held by a key",
     "limited": "waiting for a limit",
-    "away": "broker away",
+    "away": "unreachable",
 }
 """Longer wordings for the states whose names say too little alone."""
 _ABANDONED_SECONDS: Final = 7 * 86400.0  # without a consumer, after which a group seems to be no longer used
@@ -125,7 +125,7 @@ def no_group_finding(queue: Depth, read_names: Sequence[str], can_discard: bool,
     if similar_names := difflib.get_close_matches(queue.name, read_names, n=1):
         reason += f" Is {similar_names[0]} meant?"
     if can_discard:
-        reason += f" `{command('purge', one_line(queue.name))}` discards what waits there."
+        reason += f" `{command('purge', one_line(queue.name))}` deletes what waits there."
     return Finding("no group", f"No group reads {queue.name}", reason)
 
 
@@ -156,7 +156,7 @@ def _is_far_behind_log(queue: Depth) -> bool:
 
 
 def _why_left_behind(queue: Depth, command: CommandFormatter) -> str:
-    evidence = "No process reads them" if has_no_reader(queue) else "No message is in work"
+    evidence = "No process reads them" if has_no_reader(queue) else "No message is running"
     lacking = f"subscriber of {queue.name!r}" if queue.group in queue.left_behind_by else f"group {queue.group!r}"
     advice = takeover_advice(queue, queue.left_behind_by, command)
     return f"{_describe_backlog(queue)} {evidence}, and this app has no {lacking}. {advice}"
@@ -182,9 +182,9 @@ def _describe_backlog(queue: Depth) -> str:
     if queue.log is not None:
         return as_sentence(describe_log_backlog(queue.log))
     oldest = f", the oldest for {age(queue.oldest)}" if queue.oldest else ""
-    delayed = f", and {queue.delayed:,} delayed" if queue.delayed else ""
+    delayed = f", and {queue.delayed:,} scheduled or retrying" if queue.delayed else ""
     if delayed and not queue.backlog:
-        return f"{counted(queue.delayed or 0, 'delayed message')}."
+        return f"{counted(queue.delayed or 0, 'message')} scheduled or retrying."
     return f"{counted(queue.backlog or 0, 'message')} waiting{oldest}{delayed}."
 
 

@@ -70,7 +70,7 @@ async def test_signing_in_leads_to_no_other_site(visitor, then):
 
 async def test_a_change_needs_the_token_and_a_form_of_this_site(app, visitor):
     await fail(app, "no stock")
-    path, values = form_of(await visitor.confirmation("Purge"), "purge")
+    path, values = form_of(await visitor.confirmation("Delete"), "purge")
     for data, headers in (
         (values, {"cookie": ""}),
         ({**values, "form_key": ""}, ""),
@@ -109,8 +109,8 @@ async def test_mounted_in_fastapi(app, visitor):
         page = await mounted.sees("/ops/queues", "1 dead letter in orders.dead")
         assert all(one.startswith(("/ops/queues/", "#")) for one in links_of(page, ""))
         assert (await mounted.get("/ops/queues/static/dashboard.css")).status_code == 200
-        page = await mounted.get(links_of(await mounted.get(links_of(page, "1 dead")[0]), "Purge 1")[0])
-        assert "1 dead letter purged" in text_of(await mounted.submit(page, "purge"))
+        page = await mounted.get(links_of(await mounted.get(links_of(page, "1 dead")[0]), "Delete 1")[0])
+        assert "1 dead letter deleted" in text_of(await mounted.submit(page, "purge"))
 
 
 async def test_signing_out_ends_the_session_for_a_copy_of_its_cookie(app, monkeypatch):
@@ -162,8 +162,8 @@ async def test_below_the_path_of_a_proxy(app, path, stripped, outer_root):
         action, values = form_of(await far.get("/ops/queues/letters?name=orders.dead"), "login")
         page = await far.post(action, data=values | {"token": TOKEN})
         assert (await far.get(resolved(page, re.search(r'href="([^"]*css)"', page.text)[1]))).status_code == 200
-        page = await far.get(links_of(page, "Purge 1")[0])
-        assert "1 dead letter purged" in text_of(await far.submit(page, "purge"))
+        page = await far.get(links_of(page, "Delete 1")[0])
+        assert "1 dead letter deleted" in text_of(await far.submit(page, "purge"))
         assert set(links_of(await far.get("/ops/queues/a/b"), "Overview")) == {"/ops/queues/"}
         assert (await far.submit(page, "logout")).status_code == 401
         assert not far.cookies

@@ -65,7 +65,8 @@ async def a_job_is_found_and_cancelled(page):
             await page.keyboard.press("Enter")
             await expect(page.locator("h2").first).to_contain_text(id)
             assert await page.evaluate("document.documentElement.scrollWidth") == 360
-        await page.get_by_role("button", name="Cancel the job").click()
+        await page.get_by_role("link", name="Cancel the job").click()
+        await page.get_by_role("button", name="Cancel the job").click()  # the question
         await expect(page.locator("h2 .tag")).to_have_text("cancelled")
         await page.goto(f"{url}/jobs?state=running")
         id = await app.publish("parts", "hold")
@@ -139,10 +140,10 @@ async def press(page, label):
 
 async def a_letter_is_requeued_by_keyboard(page, app):
     app.failing.clear()
-    await press(page, "Requeue…")
+    await press(page, "Retry…")
     await expect(page.locator("dl")).to_contain_text("memory://")
-    await press(page, "Requeue")
-    await expect(page.locator("h1")).to_have_text("1 dead letter requeued")
+    await press(page, "Retry")
+    await expect(page.locator("h1")).to_have_text("1 dead letter retried")
     await eventually(lambda: app.handled == [HOSTILE])
 
 

@@ -64,9 +64,9 @@ class Reader(Walk):
 
             letters = choose(choose(browser.get(link), "Dead letters"), f"{self.words['orders']}.dead")
             assert "PRICES[order.item]" in text_of(letters)
-            confirm = choose(letters, "Requeue 1…")
+            confirm = choose(letters, "Retry 1…")
             path, fields = form_of(confirm, "requeue")
-            assert "1 dead letter requeued" in text_of(browser.post(confirm.url.join(path), data=fields))
+            assert "1 dead letter retried" in text_of(browser.post(confirm.url.join(path), data=fields))
 
 
 @pytest.mark.kafka
