@@ -25,10 +25,11 @@ from streamfw.brokerkit.own_tables import QueueTable
 from streamfw.brokerkit.own_tables.publishing import column_values, rejection, without_years
 from streamfw.brokerkit.own_tables.role_values import new_values
 from streamfw.errors import PublishError, TooLarge
+from streamfw.inbox.publish_marks import mark_of_insert
 from streamfw.message import Outgoing
 from streamfw_postgres.publish.notifications import wake_address
 from streamfw_postgres.publish.transaction_store import Fetch
-from streamfw_postgres.schema.identifiers import quoted
+from streamfw_postgres.schema.identifiers import quoted, with_schema
 
 from .catalog import ColumnInfo, TableInfo, read_table_info
 from .checks import check_columns
@@ -47,6 +48,15 @@ _UTC_OFFSET: Final = re.compile(r"T[\d:.]+[+-]\d\d:\d\d$")
 _TRANSACTION_TIME: Final = re.compile(
     r"(?<![\w.])(?:now\(\)|transaction_timestamp\(\)|(CURRENT_|LOCAL)TIMESTAMP\b(?:\(\d\))?)"
 )
+# Marks the publishes of the rows in ``$1``, and returns those that are no copies; see `mark_of_insert`. Two sends of
+# one publish make the statement fail, and the publisher then sends them separately.
+_MARK_PUBLISHES: Final = """streamfw_marked as (
+insert into {schema}.inbox as mark (consumer, message_id, tags, keep)
+select consumer, publish, tags, make_interval(secs => keep)
+from json_to_recordset($1::text::json) streamfw_m (consumer text, publish text, tags bigint[], keep float8)
+order by consumer, publish
+on conflict (consumer, message_id) do update set tags = mark.tags where mark.tags @> excluded.tags
+returning consumer, message_id), """
 _encode_json: Final = msgspec.json.Encoder(decimal_format="number").encode
 
 
@@ -56,11 +66,13 @@ class NewRow(NamedTuple):
     - `place`: the index of its message in the call.
     - `columns`: the names of the columns that it has values for.
     - `json`: these values as a JSON object.
+    - `has_mark`: the object also has the mark of a relayed publish, whose copies must insert nothing.
     """
 
     place: int
     columns: frozenset[str]
     json: bytes
+    has_mark: bool
 
 
 def _default_with_statement_time(column: ColumnInfo) -> str | None:
@@ -118,10 +130,12 @@ class InsertBuilder:
                 raise rejection(table, message, f"column {name!r} ({column.type}): {error}") from None
         if message.delay:
             values[_DELAY_FIELD] = message.delay
+        fields = {self._fields[name]: value for name, value in values.items()}
+        if (consumer_and_mark := mark_of_insert(table, message)) is not None:
+            consumer, mark = consumer_and_mark
+            fields.update(consumer=consumer, publish=mark.message_id, tags=mark.added_tags(), keep=mark.keep)
         try:
-            return NewRow(
-                position, frozenset(values), _encode_json({self._fields[name]: value for name, value in values.items()})
-            )
+            return NewRow(position, frozenset(values), _encode_json(fields), consumer_and_mark is not None)
         except UnicodeEncodeError:
             raise rejection(table, message, "it has lone surrogates, which are no text") from None
 
@@ -159,7 +173,7 @@ class InsertBuilder:
         """Divide rows into the batches of one statement each, in their order.
 
         A batch ends at `_MAX_ROWS` or `_MAX_BYTES`. It also ends before a row that overrides other defaults than the
-        previous row does.
+        previous row does, or that differs from it in having a mark.
         """
         batch: list[NewRow] = []
         size = 0
@@ -170,7 +184,8 @@ class InsertBuilder:
                 row.columns.union([self._table.due or ""] if _DELAY_FIELD in row.columns else ())
                 & self._columns_with_default
             )
-            if batch and (overrides != batch_overrides or len(batch) >= _MAX_ROWS or size + len(row.json) > _MAX_BYTES):
+            is_full = len(batch) >= _MAX_ROWS or size + len(row.json) > _MAX_BYTES
+            if batch and (is_full or overrides != batch_overrides or row.has_mark != batch[0].has_mark):
                 yield batch
                 batch = []
                 size = 0
@@ -180,10 +195,13 @@ class InsertBuilder:
         if batch:
             yield batch
 
-    def build_statement(self, batch: Sequence[NewRow], names: Sequence[str] = ()) -> tuple[str, list[object]]:
+    def build_statement(
+        self, batch: Sequence[NewRow], names: Sequence[str] = (), marks_schema: str | None = None
+    ) -> tuple[str, list[object]]:
         """Return the statement for one of the `batches`, and its values.
 
-        The commit wakes the subscribers of `names`.
+        The commit wakes the subscribers of `names`. With `marks_schema`, the statement also writes the rows' marks into
+        the inbox of that schema, and leaves out the copies.
         """
         given_columns = frozenset[str]().union(*(row.columns for row in batch))
         # `declared` lists the JSON fields with their types, for `json_to_recordset`. `values` maps each inserted column
@@ -201,9 +219,16 @@ class InsertBuilder:
             due_at = self._sql.seconds_from_now("due", "c0")
             values[due] = f"coalesce({due_at}, {values[due]})" if due in values else due_at
         columns = f" ({', '.join(map(quoted, values))})" if values else ""
+        marking = ""
+        condition = ""
+        if marks_schema is not None:
+            marking = with_schema(_MARK_PUBLISHES, marks_schema)
+            declared += ["consumer text", "publish text"]
+            # "is true" keeps the planner from making a join, which could change the order of the rows.
+            condition = " where ((consumer, publish) in (select * from streamfw_marked)) is true"
         sql = (
-            f"with streamfw_new as (insert into {self._name}{columns} select {', '.join(values.values())} "
-            f"from json_to_recordset($1::text::json) streamfw_r ({', '.join(declared)})) select "
+            f"with {marking}streamfw_new as (insert into {self._name}{columns} select {', '.join(values.values())} "
+            f"from json_to_recordset($1::text::json) streamfw_r ({', '.join(declared)}){condition}) select "
         )
         rows = (b"[" + b",".join([row.json for row in batch]) + b"]").decode()
         if self._wake_schema is None or not names:

@@ -18,8 +18,13 @@ from streamfw.brokerkit.own_tables.publishing import rejection
 from streamfw.brokerkit.own_tables.routes import Answers
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, PublishError, Unavailable
 from streamfw.errors.publishes import with_cause
+from streamfw.inbox.publish_marks import PublishMarks
+from streamfw.inbox.waiting import describe_refusal
 from streamfw.message import Outgoing
+from streamfw_postgres.access import DatabaseAccess
 from streamfw_postgres.errors import is_data_error
+from streamfw_postgres.inbox.marks import PostgresMarkStore
+from streamfw_postgres.inbox.tables import INBOX
 from streamfw_postgres.publish.notifications import wake_address
 from streamfw_postgres.publish.publisher import to_publish_error
 from streamfw_postgres.sessions.shared import SessionPool, SharedConnection
@@ -31,12 +36,19 @@ class TablePublisher:
     """Inserts messages into own tables, on shared sessions.
 
     `on_published` is called after the inserts, to wake the subscribers. It gets the address of each queue (see
-    `wake_address`), and whether some of that queue's new rows are delayed.
+    `wake_address`), and whether some of that queue's new rows are delayed. `access` leads to the inbox's table,
+    which has the marks of relayed messages.
     """
 
     def __init__(
-        self, inserts: TableInserts, sessions: SessionPool, on_published: Callable[[dict[str, bool]], None]
+        self,
+        inserts: TableInserts,
+        sessions: SessionPool,
+        on_published: Callable[[dict[str, bool]], None],
+        access: DatabaseAccess,
     ) -> None:
+        self._access = access
+        self._marks = PublishMarks(PostgresMarkStore(access).marks)
         self._inserts = inserts
         self._sessions = sessions
         self._on_published = on_published
@@ -93,14 +105,19 @@ class TablePublisher:
             address = wake_address(table, message.name)
             has_delayed_by_address[address] = has_delayed_by_address.get(address, False) or message.delay > 0
         self._on_published(has_delayed_by_address)
+        if any(row.has_mark and errors[row.place] is None for row in rows):
+            await self._marks.prune()
         return errors
 
     async def _insert_batch(
         self, connection: SharedConnection, builder: InsertBuilder, batch: list[NewRow]
     ) -> dict[int, BrokerError]:
         """Insert rows, and bisect them if one is refused. Return the errors by the positions of the failed messages."""
-        sql, values = builder.build_statement(batch)
+        has_marks = batch[0].has_mark
+        sql, values = builder.build_statement(batch, marks_schema=self._access.settings.schema if has_marks else None)
         try:
+            if has_marks:
+                await self._access.require_tables(INBOX)
             await connection.value(sql, *values)
         except BrokerClosed:
             raise
@@ -109,7 +126,10 @@ class TablePublisher:
                 return await self._insert_batch(connection, builder, batch[:half]) | await self._insert_batch(
                     connection, builder, batch[half:]
                 )
-            return dict.fromkeys([row.place for row in batch], error)
+            places = [row.place for row in batch]
+            if has_marks and not error.transient and not _is_row_refusal(error):
+                return dict.fromkeys(places, BrokerRefused(describe_refusal(error)))
+            return dict.fromkeys(places, error)
         return {}
 
 
