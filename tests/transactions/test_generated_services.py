@@ -40,9 +40,7 @@ async def results(site, service, kind, components, **options):
 async def check(site, kind, way, delays, count, own_sessions=False):
     programs = [generated(f"{SEED} {site.name} {kind} {way} {delays}", n) for n in range(count)]
     isolation = {"isolation_level": "READ COMMITTED"} if site.name == "mysql" else {}  # all sessions share one snapshot
-    shares_sessions = kind == "async" or not delays  # a delayed listener must not meet the thread's next message
-    if own_sessions:
-        shares_sessions = False
+    shares_sessions = not own_sessions
     pool = AsyncAdaptedQueuePool if kind == "async" else QueuePool
     async with maker_of(site, kind != "async", poolclass=pool, max_overflow=-1, **isolation) as maker:
         apart = Service(programs, maker.kw["bind"], False, shares_sessions)
@@ -61,8 +59,8 @@ async def check(site, kind, way, delays, count, own_sessions=False):
             result["told"].sort()
             oracle["told"].sort()
         assert result == oracle, f"TEST_SEED={SEED}: {program}"
-    if delays:  # only a session that survives can still have the events of a failed call in its `info`
-        assert [n for n, _ in joined.told if "scoped" not in dict(programs[n].parts)] == []
+    if delays:  # no event of a failed call is told
+        assert joined.told == {}
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ from sqlalchemy.orm import (
     composite,
     mapped_column,
     relationship,
+    scoped_session,
     sessionmaker,
 )
 
@@ -223,3 +224,23 @@ async def test_a_new_dict_with_the_same_keys_replaces_no_events(site, blocking_m
     told = []
     event.listen(blocking_maker, "after_commit", lambda session: told.extend(session.info.pop("changes")["added"]))
     assert await delayed_sales(site, blocking_maker, handler) == told == [0, 1, 2]
+
+
+@pytest.mark.parametrize(("site", "workers"), [("sqlite", 1), ("postgres", 6)], indirect=["site"])
+@pytest.mark.parametrize("collection", [list, set, dict])
+async def test_a_session_that_is_never_removed_tells_each_event_once(site, blocking_maker, collection, workers):
+    @event.listens_for(blocking_maker, "transient_to_pending")
+    def collect(session, sale):
+        events = session.info.setdefault("sold", collection())
+        sold = (sale.id, object())
+        events.append(sold) if collection is list else events.update({sold: None})
+
+    def handler(n: int):
+        scoped.add(Sale(id=n))
+        scoped.commit()
+
+    told = []
+    scoped = scoped_session(blocking_maker)
+    event.listen(blocking_maker, "after_commit", lambda session: told.extend(session.info.pop("sold")))
+    await delayed_sales(site, blocking_maker, handler, range(20), workers=workers)
+    assert sorted(n for n, _ in told) == list(range(20))
