@@ -98,7 +98,7 @@ class Component:
         """Return what is wrong, one sentence per mistake. Called at build, without I/O. `App.build` raises them."""
         return ()
 
-    def _refusals(self, use: ComponentUse) -> Iterable[str]:
+    def _build_refusals(self, use: ComponentUse) -> Iterable[str]:
         """Like `check`, for what keeps the app from running, but not commands from opening its data."""
         return ()
 

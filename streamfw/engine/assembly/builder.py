@@ -192,7 +192,7 @@ def _checked_components(
     for component, use in component_uses(components, users, app.publish_middleware, services.brokers):
         for mistake in component.check(use):
             findings.add_mistake(component.describe(), mistake)
-        for refusal in component._refusals(use):
+        for refusal in component._build_refusals(use):
             findings.refuse(component.describe(), refusal)
     for subscriber in subscribers:
         findings.warn(*inbox_warnings(subscriber.using))
