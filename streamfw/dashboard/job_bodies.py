@@ -6,7 +6,7 @@ attempt, and the result is kept.
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from typing import Final
 
 from starlette.exceptions import HTTPException
@@ -14,6 +14,8 @@ from starlette.exceptions import HTTPException
 from streamfw.broker import Connection, Subscription
 from streamfw.contracts.administration import Administration
 from streamfw.discarding.cancelled_jobs import find_job_queue
+from streamfw.discarding.delayed_messages import peek_stored
+from streamfw.discarding.removal_context import RemovalContext
 from streamfw.jobs import Ledger
 from streamfw.jobs.actions import is_dead_letter_of, read_jobs
 from streamfw.jobs.lookup import JobView
@@ -73,8 +75,12 @@ async def _find_body(site: Site, id: str, letters: QueueKey | None) -> bytes | N
     if queue is None:
         return None
     broker = site.job_store() if queue.broker is None else site.broker({"broker": queue.broker})
-    async with request_connection(broker, _SEARCH_SECONDS) as connection:
-        return await _body_in_queue(connection, queue.subscription, id)
+    async with request_connection(broker, _SEARCH_SECONDS) as connection, AsyncExitStack() as stack:
+        if (body := await _body_in_queue(connection, queue.subscription, id)) is not None:
+            return body
+        # A broker that cannot delay a message leaves it in the app's store until it is due.
+        stored = await peek_stored(RemovalContext(connection, queue.subscription, built, stack))
+    return next((message.body for message in stored if message.message_id == id), None)
 
 
 async def _body_of_letter(site: Site, record: JobRecord, letters: QueueKey) -> bytes | None:

@@ -72,11 +72,13 @@ async def find_job_queue(store: Connection, name: str, owner: str, built: Built 
 
     broker = None
     if built is not None and jobs is not None:
+        queues_of_app = [(subscriber.broker, subscriber.subscription) for subscriber in built.subscribers]
+        queues_of_app += [(subscriber.broker, subscriber.subscription) for subscriber in built.left_out]
         declared = [
-            JobQueue(None if subscriber.broker == jobs.store else subscriber.broker, subscriber.subscription)
-            for subscriber in (*built.subscribers, *built.left_out)
-            if job_name(subscriber.subscription.name, subscriber.subscription.source, jobs.names) == name
-            and group in ("", subscriber.subscription.group)
+            JobQueue(None if broker_name == jobs.store else broker_name, subscription)
+            for broker_name, subscription in queues_of_app
+            if job_name(subscription.name, subscription.source, jobs.names) == name
+            and group in ("", subscription.group)
         ]
         if len(declared) > 1:
             return None

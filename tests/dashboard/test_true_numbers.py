@@ -2,6 +2,8 @@
 
 import asyncio
 import re
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -10,6 +12,9 @@ from streamfw.app import AppHealth
 from streamfw.contracts.administration import Administration
 from streamfw.dashboard.rates import Rates
 from streamfw.jobs import Jobs
+from streamfw.jobs.records import ROUND_HEADER
+from streamfw.jobs.requeues import with_job_reopening
+from streamfw.message import Message
 from streamfw.observe.http.activity import Activity, SubscriberActivity
 from streamfw.observe.http.reports import Report
 from tests.helpers import eventually
@@ -159,3 +164,28 @@ async def test_a_cancelled_set_leaves_its_queue(url):
         assert "Cancel this set?" in text_of(question) and await backlogs(app) == {"workshop": 3}
         await visitor.submit(question, "cancel")
         assert await backlogs(app) == {"workshop": 0}
+
+
+async def test_a_job_whose_letter_has_no_round_is_reopened(url):
+    """The dead row of an own table has no header with a round."""
+    async with workshop(url).running() as app:
+        await fail(app, "!cog", name="parts", message_id="job1")
+        await app.pause(app.snapshot().subscribers[0].handler)
+        letters = await Administration.of(app.connection()).dead_letters("parts.dead")
+        (letter,) = await letters.list()
+        headers = {name: value for name, value in letter.headers.items() if name != ROUND_HEADER}
+        without_round = SimpleNamespace(
+            list=AsyncMock(return_value=[Message(name=letter.name, body=b"", message_id="job1", raw_headers=headers)]),
+            requeue=letters.requeue,
+        )
+        assert await with_job_reopening(without_round, app.connection()).requeue() == 1
+        assert (await app.jobs.get("job1")).state == "waiting"
+
+
+async def test_the_body_of_a_running_or_scheduled_job_is_shown(url):
+    async with workshop(url).running() as app, visiting(app) as visitor:
+        running = await app.publish("parts", "hold")
+        await visitor.sees(f"/jobs?id={running}", f"{running} running", 'Input "hold"')
+        scheduled = await app.publish("parts", "later", delay=600)
+        await visitor.sees(f"/jobs?id={scheduled}", 'Input "later"')
+        await app.jobs.cancel(running)

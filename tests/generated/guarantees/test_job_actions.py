@@ -56,4 +56,8 @@ async def test_a_dead_job_is_retried_and_then_cancelled(cell_name, site, monkeyp
         assert sum(queue.waiting for queue in queues if queue.name == site.name) == is_rabbit
     async with make_app().running() as app:
         await jobs.result(await app.publish(site.name, "last"), None, timeout=None)
+        if not is_rabbit:  # it keeps delayed messages where they cannot be listed
+            scheduled = await app.publish(site.name, "a late cog", delay=600)
+            async with visiting(app) as visitor:
+                assert "a late cog" in text_of(await visitor.get(f"/jobs?id={scheduled}"))
     assert calls == ["a small cog", "last"]
