@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 from collections.abc import Iterator
 from typing import Final
 
@@ -19,7 +20,9 @@ def answer_fetched(built: Built, request: FetchedRequest) -> FetchedReply:
     """Answer a request. Call it in another thread than the app's. A list also works while a handler blocks the loop."""
     pumps = list(_live_pumps(built, request))
     if request.action == "list":
-        return FetchedReply.joined(_list_messages(pump, request) for pump in pumps)
+        reply = FetchedReply.joined(_list_messages(pump, request) for pump in pumps)
+        reply.senders = [f"{socket.gethostname()} {os.getpid()} {id(built)}"]
+        return reply
     return FetchedReply.joined(_change_in_loop(pump, request) for pump in pumps)
 
 

@@ -24,7 +24,7 @@ _ROWS_PER_SECOND: Final = 20  # that one process reads on average, because each 
 
 def _row_id(name: str, group: str, message_id: str) -> str:
     digest = hashlib.sha256(ascii((name, group, message_id)).encode()).hexdigest()
-    return f"retry-{digest[:26]}"  # the column has 32 characters
+    return digest[:32]  # like the id of a process, which is all that a store accepts
 
 
 async def request_retry(store: ProcessStore, name: str, group: str, message_id: str) -> bool:

@@ -80,6 +80,7 @@ class FetchedReply(msgspec.Struct):
     - `messages`: the first matches of a list. `unlisted`: the number of further ones.
     - `searched`: the messages that the processes have. `changed`: those that an action was applied to.
     - `errors`: why processes have not answered.
+    - `senders`: identifies the apps whose lists it has.
     """
 
     messages: list[FetchedMessage] = []
@@ -87,17 +88,21 @@ class FetchedReply(msgspec.Struct):
     searched: int = 0
     changed: int = 0
     errors: list[str] = []
+    senders: list[str] = []
 
     @classmethod
     def joined(cls, replies: Iterable[FetchedReply]) -> FetchedReply:
-        """Return the sum of several answers."""
+        """Return the sum of several answers. A process that was reached at two addresses is listed once."""
         total = cls()
         for reply in replies:
+            total.changed += reply.changed
+            total.errors += reply.errors
+            if reply.senders and set(reply.senders) <= set(total.senders):
+                continue
+            total.senders += reply.senders
             total.messages += reply.messages
             total.unlisted += reply.unlisted
             total.searched += reply.searched
-            total.changed += reply.changed
-            total.errors += reply.errors
         return total
 
 

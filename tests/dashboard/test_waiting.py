@@ -66,9 +66,10 @@ async def incident(broker, first="pay-0", with_port=True, **options):
     """Yield an app whose key "anna" is stuck, a visitor of a dashboard apart from it, and the query of its queue."""
     name = f"payments-{uuid4().hex[:8]}"
     app = bank(broker, name)
+    shown = app if isinstance(broker, MemoryBroker) else bank(broker, name)
     with serving("127.0.0.1:0", SingleProcess(app, asyncio.get_running_loop()), TOKEN) as port:
         processes = [str(port)] if with_port else []
-        async with app.running(), visiting(bank(broker, name), processes=processes, interval=0.2, **options) as visitor:
+        async with app.running(), visiting(shown, processes=processes, interval=0.2, **options) as visitor:
             for number, payment in enumerate([first, "pay-1", "pay-2", "pay-3"]):
                 await app.publish(name, payment, key="anna", message_id=f"id-{number}")
             app.port = port
