@@ -16,6 +16,7 @@ from streamfw.config.reading import read, unexpanded_values
 from streamfw.features.sqs.queues import Options
 from streamfw.features.sqs.signatures import parse_keys
 from streamfw.observe.logs import configure_logging
+from streamfw_postgres.sessions.database import EMBEDDED
 
 from . import POSTGRES
 
@@ -44,7 +45,10 @@ def serve(
         int, typer.Option(min=0, max=3600, help="Seconds between purges, and until a deleted queue's name is free.")
     ] = int(_DEFAULTS.cooldown),
 ) -> None:
-    """Answer SQS clients. Without a configured broker, use an embedded Postgres in ./sqs-data."""
+    """Answer SQS clients. Without a configured broker, use an embedded Postgres in ./sqs-data.
+
+    Any database but an embedded one needs STREAMFW_SQS_CREDENTIALS.
+    """
     for package in ("starlette", "uvicorn", "httptools"):
         if find_spec(package) is None:
             raise CommandError(f"the SQS server needs {package}; install it with: pip install 'streamfw[sqs]'")
@@ -64,6 +68,11 @@ def serve(
     warn_of_placeholders(settings.sqs_credentials, "sqs_credentials")
     keys = parse_keys(settings.sqs_credentials)
     store = POSTGRES.broker(DEFAULT_URL if broker is None and app is None and not settings.brokers else broker, app)
+    if not keys and not store._settings.dsn.startswith(f"{EMBEDDED}:"):
+        raise CommandError(
+            f"without keys, every program on this machine could read and change the logs in {store.describe()}: "
+            "set STREAMFW_SQS_CREDENTIALS=ID:SECRET, and give that key to the clients"
+        )
     configure_logging(settings.log == "json", settings.log_level.upper())
     options = Options(public_url and public_url.rstrip("/"), region, account, cooldown)
     loop_factory = import_module("uvloop").new_event_loop if settings.uvloop and find_spec("uvloop") else None

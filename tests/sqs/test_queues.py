@@ -168,6 +168,17 @@ def test_concurrent_creations_and_tags(server, other, threads):
     assert server.sqs.list_queue_tags(QueueUrl="tagged")["Tags"] == {"a": "b"}
 
 
+def test_a_policy_that_denies_is_refused(server):
+    queue, deny = server.queue(), {"Effect": "Deny", "Principal": "*", "Action": "SQS:*"}
+    for statement in (deny, [deny | {"Effect": "Allow"}, deny]):
+        attributes = {"Policy": json.dumps({"Statement": statement})}
+        with refused("InvalidAttributeValue", "cannot enforce a Deny"):
+            queue.set_queue_attributes(Attributes=attributes)
+        with refused("InvalidAttributeValue", "cannot enforce a Deny"):
+            server.sqs.create_queue(QueueName="denying", Attributes=attributes)
+    assert "Policy" not in queue.attributes()
+
+
 def test_permissions_are_stored_with_a_warning(server):
     queue, permission = server.queue(), {"Label": "l", "AWSAccountIds": ["1" * 12], "Actions": ["SendMessage"]}
     queue.add_permission(**permission)

@@ -47,6 +47,8 @@ def test_signatures(server, monkeypatch):
         (["--port", "0", "--public-url", "https://sqs.invalid:8443/a"], {}, "'sqs.invalid' is not loopback"),
         (["--broker", "memory://"], {}, "is not Postgres"),
         ([], {}, "give another --host or --port"),
+        (["--broker", "postgres://127.0.0.1:1/shop"], {}, "without keys"),
+        ([], {"STREAMFW_BROKERS__DEFAULT__URL": "postgres://127.0.0.1:1/shop"}, "without keys"),
     ],
 )
 def test_refusals_at_the_start(tmp_path, arguments, variables, text):
@@ -75,10 +77,9 @@ def test_one_command_keeps_its_queues_and_answers_long_polls_at_its_end(tmp_path
         assert f"https://127.0.0.1/sqs/111111111111/{queue.name}" in server.sqs.list_queues()["QueueUrls"]
 
 
-@pytest.mark.postgres15
-def test_malformed_and_oversized_requests_on_postgres_15(database15, tmp_path):
+def test_malformed_and_oversized_requests_without_keys(tmp_path):
     with (
-        Server(tmp_path, "--broker", database15.dsn, keys=False) as server,
+        Server(tmp_path, keys=False) as server,
         httpx.Client(trust_env=False, timeout=None) as http,
     ):
         for operation, body, status, code in (
@@ -110,6 +111,11 @@ def test_malformed_and_oversized_requests_on_postgres_15(database15, tmp_path):
             with socket.create_connection(("127.0.0.1", httpx.URL(server.url).port)) as raw:
                 raw.sendall(head + rest)
                 assert raw.recv(100).split()[1] == status
+
+
+@pytest.mark.postgres15
+def test_a_queue_on_postgres_15(database15, tmp_path):
+    with Server(tmp_path, "--broker", database15.dsn) as server:
         queue = server.queue()
         queue.set_queue_attributes(Attributes={"MessageRetentionPeriod": "600"})
         texts = ["\\", '",[{\\' * 50_000]  # these are no values of the request

@@ -135,7 +135,10 @@ def _normalize_value(name: str, value: str) -> str:
     # The other attributes are JSON. Decoding checks them, and encoding gives their normal form.
     try:
         if name == "Policy":
-            statements(value)  # only to check its shape
+            if any(str(statement.get("Effect")).lower() == "deny" for statement in statements(value)):
+                raise _invalid_value(
+                    name, "This server cannot enforce a Deny, because each key may do everything. Remove that statement"
+                )
             return msgspec.json.encode(msgspec.json.decode(value)).decode()
         if name == "RedriveAllowPolicy":
             allowed = msgspec.json.decode(value, type=_RedriveAllowPolicy)
