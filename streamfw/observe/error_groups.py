@@ -2,7 +2,8 @@
 
 For example, a thousand dead letters with errors like ``KeyError: 'order 17'`` appear as one group. Two dead letters
 from the same origin belong together if they have the same type of error at the same place in the code. If the place is
-unknown, their error texts must be equal except for values such as numbers and ids.
+unknown, their error texts must be equal except for values such as numbers and ids. Errors that name different
+HTTP statuses never belong together, because a 503 is worth a retry and a 422 is not.
 """
 
 from __future__ import annotations
@@ -10,6 +11,8 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
+from http import HTTPStatus
 from typing import Final, NamedTuple
 
 from streamfw.message import ERROR_PLACE, ERROR_TYPE, FIRST_FAILURE, LETTER_HANDLER_FAILED, Message
@@ -19,6 +22,23 @@ from .messages import error_of, origin_of, text_of
 # Quoted values, UUIDs, hashes and numbers, which would give each dead letter its own group.
 _VARYING_VALUES: Final = re.compile(
     r"""(?<!\w)'[^']*'|"[^"]*"|\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b|\b(?=[a-f]*\d)[0-9a-f]{8,}\b|\d+"""
+)
+_FAILURE_STATUSES: Final = [status for status in HTTPStatus if status >= 400]
+_STATUS: Final = r"([45]\d\d)(?!\w|[.,]\d)"
+_ANY_STATUS: Final = re.compile(r"\b" + _STATUS)
+# A number counts as a status only by the words around it, so that "order 503" starts no group.
+_HTTP_STATUS: Final = re.compile(
+    "|".join(
+        (
+            r"(?:http(?:/[\d.]+)?|status|code|\berror(?= )|respon[sd]\w*|returned|answered|replied)"
+            rf"(?: with)?[ :=_'\"(\[]*{_STATUS}",
+            rf"(?<![\w.]){_STATUS}(?:, message=|[ :(]+(?:client error|server error|unprocessable|"
+            + "|".join(re.escape(status.phrase) for status in _FAILURE_STATUSES)
+            + "))",
+            rf"^\w*(?:http|status|response|api)\w*: [(\[]?{_STATUS}",
+        )
+    ),
+    re.IGNORECASE,
 )
 
 
@@ -55,7 +75,10 @@ def group_by_error(letters: Iterable[Message]) -> list[ErrorGroup]:
         if error_of(letter).startswith(f"{LETTER_HANDLER_FAILED}: "):
             error_type = LETTER_HANDLER_FAILED
             place = ""
-        pattern = "" if place else _VARYING_VALUES.sub("…", _last_error(letter))
+        error = _last_error(letter)
+        pattern = _http_status_in(error)
+        if not place:
+            pattern += _VARYING_VALUES.sub("…", error)
         by_failure.setdefault((error_type, place, pattern, origin_of(letter)), []).append(letter)
     groups = [
         ErrorGroup(
@@ -64,6 +87,15 @@ def group_by_error(letters: Iterable[Message]) -> list[ErrorGroup]:
         for (error_type, place, pattern, origin), members in by_failure.items()
     ]
     return sorted(groups, key=lambda group: -len(group.letters))
+
+
+@lru_cache(maxsize=1024)
+def _http_status_in(error: str) -> str:
+    """Return the HTTP status of a failure that an error's text names, or an empty string."""
+    if not _ANY_STATUS.search(error):  # this test is far cheaper, and a page reads up to 50,000 errors
+        return ""
+    match = _HTTP_STATUS.search(error)
+    return "" if match is None else "".join(match.groups(""))
 
 
 def _last_error(letter: Message) -> str:
