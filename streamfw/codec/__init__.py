@@ -25,6 +25,7 @@ from typing import Any, Final, Protocol, runtime_checkable
 import msgspec
 
 from streamfw.errors import CodecUnavailable, DecodeError
+from streamfw.errors.message_errors import with_log_text
 from streamfw.message import Tombstone
 from streamfw.util.lazy_text import is_lazy_text, translate_lazy_text
 
@@ -32,6 +33,7 @@ from . import pydantic_bodies
 from .double_encoding import double_encoding_hint
 from .framing import framing_of
 from .frozen_time import decode_date, is_date_class, real_date
+from .value_free_text import describe_without_values
 
 __all__ = ["Codec", "JsonCodec", "KeyedDecoder", "MsgpackCodec", "RawCodec", "decoded", "undecoded", "without_bom"]
 
@@ -92,8 +94,15 @@ def undecoded(error: Exception, body: Any) -> DecodeError | CodecUnavailable:
     if isinstance(error, CodecUnavailable):
         return CodecUnavailable(str(error))
     if isinstance(body, Tombstone):
-        return DecodeError("there is no body: it is a tombstone, and the handler's annotation has no None")
-    text = pydantic_bodies.describe_decode_error(error)
+        return with_log_text(
+            DecodeError("there is no body: it is a tombstone, and the handler's annotation has no None")
+        )
+    text = _with_hint(pydantic_bodies.describe_decode_error(error), error, body)
+    return with_log_text(DecodeError(text), _with_hint(describe_without_values(error), error, body))
+
+
+def _with_hint(text: str, error: Exception, body: Any) -> str:
+    """Return the text of a `DecodeError` for the description `text` of a decoder's error."""
     is_not_json = (type(error) is msgspec.DecodeError and "MessagePack" not in text) or text.startswith("Invalid JSON")
     if framing := framing_of(body):  # the body begins with the header of a schema registry
         text = (
@@ -113,7 +122,7 @@ def undecoded(error: Exception, body: Any) -> DecodeError | CodecUnavailable:
         text += "; a list is published as one message: for one message per element, use publish_many"
     else:
         text += double_encoding_hint(text, body)
-    return DecodeError(f"the body cannot be decoded: {text}"[:1024])  # the decoder's text may be very long
+    return f"the body cannot be decoded: {text}"[:1024]  # the decoder's text may be very long
 
 
 class JsonCodec:

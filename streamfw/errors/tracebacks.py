@@ -18,9 +18,10 @@ from traceback import walk_tb
 from types import CodeType
 from typing import Final, Literal, NamedTuple
 
-from streamfw.errors import DecodeError, StreamError
+from streamfw.errors import DecodeError, MessageError, StreamError
 from streamfw.util.printable import error_text, printable
 
+from .message_errors import log_text_of
 from .passwords import without_passwords
 
 MAX_TRACEBACK_BYTES: Final = 4096
@@ -45,10 +46,13 @@ def _cut(text: str, length: int) -> str:
     return without_passwords(text[: length + 2000])[:length]
 
 
-def summary_of(error: BaseException, length: int = 1024) -> str:
-    """Return the type and the text of an error, in at most `length` characters."""
+def summary_of(error: BaseException, length: int = 1024, *, for_dead_letter: bool = False) -> str:
+    """Return the type and the text of an error, in at most `length` characters.
+
+    Only `for_dead_letter` may the text of a `MessageError` quote the message.
+    """
     try:
-        text = error_text(error)
+        text = log_text_of(error) if isinstance(error, MessageError) and not for_dead_letter else error_text(error)
     except Exception:  # a __str__ may fail
         text = "(its text cannot be had)"
     size_suffix = f" .. ({len(text)} characters)" if len(text) > 10 * length else ""
@@ -177,7 +181,7 @@ def _traceback_lines(heading: str, error: BaseException) -> Iterator[str]:
                 yield f"    {source}"
         elif id(frames[index - 1]) in shown_ids:
             yield "  .."  # stands for a run of omitted frames
-    yield from summary_of(error, _MAX_LINE_LENGTH).splitlines()[:5]
+    yield from summary_of(error, _MAX_LINE_LENGTH, for_dead_letter=True).splitlines()[:5]
     for note in _notes(error)[-3:]:
         lines = note.splitlines()
         # Of a long note, such as a child's traceback, keep the first line and the end.

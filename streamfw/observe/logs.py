@@ -28,6 +28,7 @@ from traceback import format_exception
 from typing import TYPE_CHECKING, Any, Final, TextIO, cast
 
 from streamfw.contracts.worker_state import CURRENT_WORKER, current_call_options
+from streamfw.errors import MessageError
 from streamfw.errors.passwords import without_passwords
 from streamfw.errors.tracebacks import error_location, summary_of, traceback_of
 from streamfw.message import Message, MessageBatch
@@ -102,14 +103,17 @@ class SubscriberLog:
             return  # `Expiry` logs those, because they come in masses
         message_id = one_line(message.message_id)
         args: tuple[object, ...]
+        reason = outcome.reason if isinstance(outcome, DeadLetter) else ""
+        if isinstance(error, MessageError):  # the dead letter's reason may quote the message
+            reason = summary_of(error, MAX_ERROR_CHARS)
         if isinstance(outcome, Reject):  # the server may decide where it goes
             level = logging.ERROR
             text = "message %s is rejected (attempt %s): %s"
-            args = (message_id, self._format_attempt(message), outcome.reason or "the handler gave no reason")
+            args = (message_id, self._format_attempt(message), reason or "the handler gave no reason")
         elif isinstance(outcome, DeadLetter):
             level = logging.ERROR
             text = "message %s goes to %s (attempt %s): %s"
-            args = (message_id, one_line(self._dead_letter or ""), self._format_attempt(message), outcome.reason)
+            args = (message_id, one_line(self._dead_letter or ""), self._format_attempt(message), reason)
         # An `Ack` is a failure only if it was raised inside an `ExceptionGroup`.
         elif isinstance(outcome, Ack) and error is None:
             level = logging.WARNING
@@ -147,7 +151,7 @@ class SubscriberLog:
             args = (*args, f"{place}, {count} times" if count > 1 else place)
         needs_traceback = count == 1 or (logger.isEnabledFor(logging.DEBUG) and _LOGGED_ATTRIBUTE not in vars(error))
         exc_info = None
-        if needs_traceback and place:
+        if needs_traceback and place and not isinstance(error, MessageError):  # its causes may quote the message
             vars(error)[_LOGGED_ATTRIBUTE] = True  # the messages of a batch share one error
             exc_info = error
         self._write(level, text, args, message, error, exc_info, error_place=place, error_count=count)

@@ -25,6 +25,9 @@ except ImportError as error:
     raise ImportError("tracing by OpenTelemetry needs its API: pip install 'streamfw[otel]'") from error
 
 from streamfw.broker import REPLY_PREFIX
+from streamfw.errors import MessageError
+from streamfw.errors.message_errors import log_text_of
+from streamfw.errors.tracebacks import summary_of
 from streamfw.message import Headers, Message, MessageBatch, Outgoing
 from streamfw.outcome import DeadLetter, Outcome
 
@@ -74,7 +77,12 @@ class _Current:
         self._token = contexts.attach(trace.set_span_in_context(span, context))
 
     def end(self, error: BaseException | None) -> None:
-        if error is not None:
+        if isinstance(error, MessageError):  # its text and its causes may quote the message
+            event = {"exception.type": type(error).__qualname__, "exception.message": log_text_of(error)}
+            self.span.add_event("exception", event)
+            self.span.set_attribute("error.type", type(error).__qualname__)
+            self.span.set_status(Status(StatusCode.ERROR, summary_of(error)))
+        elif error is not None:
             self.span.record_exception(error)
             self.span.set_attribute("error.type", type(error).__qualname__)
             self.span.set_status(Status(StatusCode.ERROR, f"{type(error).__name__}: {error}"))

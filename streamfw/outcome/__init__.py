@@ -241,7 +241,7 @@ class Backoff(msgspec.Struct, frozen=True, kw_only=True):
 
 def dead_letter(error: BaseException, cls: type[DeadLetter] = DeadLetter) -> DeadLetter:
     """Return a dead letter for `error` with its type and at most 1 kB of its message, without passwords."""
-    outcome = cls(summary_of(error))
+    outcome = cls(summary_of(error, for_dead_letter=True))
     outcome.error_type = type(error).__qualname__
     return outcome
 

@@ -18,7 +18,9 @@ from streamfw.codec.pydantic_bodies import (
     is_pydantic_constraint,
     type_adapter,
 )
+from streamfw.codec.value_free_text import describe_without_values
 from streamfw.errors import ArgumentError
+from streamfw.errors.message_errors import with_log_text
 from streamfw.message import Headers
 
 
@@ -57,15 +59,22 @@ def header_getter(
         if raw_value is None:
             if optional:
                 return default
-            raise ArgumentError(f"header {name!r} is missing")
+            raise with_log_text(ArgumentError(f"header {name!r} is missing"))
         try:
             return raw_value.decode() if convert is None else convert(headers)
         except UnicodeDecodeError:
-            raise ArgumentError(f"header {name!r} is not UTF-8: {raw_value[:40]!r}; {if_binary}") from None
+            failure = ArgumentError(f"header {name!r} is not UTF-8: {raw_value[:40]!r}; {if_binary}")
+            raise with_log_text(failure, f"header {name!r} is not UTF-8; {if_binary}") from None
         except msgspec.ValidationError as error:
-            raise ArgumentError(f"header {name!r}: {error}") from None
+            raise _invalid_header(name, error) from None
 
     return get_header
+
+
+def _invalid_header(name: str, error: Exception) -> ArgumentError:
+    """Return the error for a header that its decoder has refused with `error`."""
+    failure = ArgumentError(f"header {name!r}: {describe_decode_error(error)}")
+    return with_log_text(failure, f"header {name!r}: {describe_without_values(error)}")
 
 
 def _header_text(headers: Headers, name: str) -> str:
@@ -84,6 +93,6 @@ def _pydantic_converter(name: str, value_type: Any) -> Callable[[Headers], Any] 
         try:
             return validate(text)
         except ValueError as error:
-            raise ArgumentError(f"header {name!r}: {describe_decode_error(error)}") from None
+            raise _invalid_header(name, error) from None
 
     return convert

@@ -1,0 +1,66 @@
+"""Describes the error of a decoder without any value of its input, for the log.
+
+Only texts that are known to come from the schema are kept. A validator or a codec of the user may quote anything.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any, Final, cast
+
+import msgspec
+
+_MSGSPEC_PATH: Final = re.compile(r" - at (`key` in )?`\$[\w.\[\]-]*`$")  # it has "[...]" for the key of a dict
+_MSGSPEC_WITHOUT_VALUE: Final = re.compile(
+    r"Expected `[\w |]+`.*|Object missing required field .*|(JSON|MessagePack data) is malformed: .*"
+    r"|Input data was truncated"
+    r"|Invalid (UUID|decimal string|base64 encoded string|RFC3339 encoded \w+|ISO8601 duration)"
+)
+_MSGSPEC_BEFORE_VALUE: Final = re.compile(r"Invalid enum value|Invalid value|Object contains unknown field")
+# The parts of pydantic's messages that come from the schema, or are counts.
+_PYDANTIC_SCHEMA_CONTEXT: Final = frozenset(
+    {"gt", "ge", "lt", "le", "multiple_of", "pattern", "expected", "class_name", "discriminator"}
+    | {"min_length", "max_length", "actual_length", "field_type"}
+)
+
+
+def describe_without_values(error: Exception) -> str:
+    """Return the kind of a decoder's error and its place in the schema, as far as they are known."""
+    if type(error).__module__.startswith("pydantic") and hasattr(error, "errors"):
+        validation = cast("Any", error)  # pydantic is optional
+        details = validation.errors(include_input=False)
+        return "; ".join(_describe_pydantic(detail, validation.title) for detail in details)
+    if isinstance(error, msgspec.DecodeError):
+        return _describe_msgspec(error)
+    return f"the decoder has raised {type(error).__name__}"
+
+
+def _describe_msgspec(error: msgspec.DecodeError) -> str:
+    text = str(error)
+    match = _MSGSPEC_PATH.search(text)
+    path = match[0] if match else ""
+    if error.__cause__ is not None:  # from `__post_init__` or a hook
+        return f"a validator has raised {type(error.__cause__).__name__}{path}"
+    if _MSGSPEC_WITHOUT_VALUE.fullmatch(text.removesuffix(path)):
+        return text
+    if kind := _MSGSPEC_BEFORE_VALUE.match(text):
+        return kind[0] + path
+    return f"Invalid value{path}"
+
+
+def _describe_pydantic(detail: Mapping[str, Any], title: str) -> str:
+    """Describe one entry of ``ValidationError.errors()``. `title` names the type that was validated."""
+    kind = detail["type"]
+    is_builtin = "url" in detail
+    has_safe_text = kind == "json_invalid" or detail.get("ctx", {}).keys() <= _PYDANTIC_SCHEMA_CONTEXT
+    text = detail["msg"] if is_builtin and has_safe_text else kind
+
+    # A part of the location may be the key of a dict, or an unknown field. Those come from the input.
+    parts = ["$"]
+    for index, part in enumerate(detail["loc"]):
+        is_field_of_model = index == 0 and title.isidentifier() and str(part).isidentifier()
+        is_missing_field = kind == "missing" and index == len(detail["loc"]) - 1
+        is_known = (is_field_of_model and kind != "extra_forbidden") or is_missing_field
+        parts.append(str(part) if is_known else "*")
+    return f"{text} - at `{'.'.join(parts)}`"
