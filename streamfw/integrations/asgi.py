@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 import msgspec
 
 from streamfw.errors import NotRunning
-from streamfw.observe.health import redacted_subscribers
+from streamfw.observe.http.redaction import has_token, redacted_health
 from streamfw.vocabulary.app_argument import require_app
 
 if TYPE_CHECKING:
@@ -136,8 +136,9 @@ def health(app: App, *, details: bool = True) -> HealthEndpoint:
 
     Health is ok if every subscriber, broker and component works. A request to this route contacts no server.
 
-    The body is JSON: ``{"ok": false, "subscribers": {"ship('orders')": {"ok": false, "detail": "..."}}}``. With
-    `details` False it contains only ``ok``, for public endpoints. Mount it, or use it in a Starlette ``Route``.
+    The body is JSON: ``{"ok": false, "subscribers": {"ship('orders')": {"ok": false, "detail": "away"}}}``. It has
+    reasons only for a request with the setting ``http_token``, as ``Authorization: Bearer TOKEN``. With `details` False
+    it contains only ``ok``. Mount it, or use it in a Starlette ``Route``.
 
     This route is for monitoring. It fails in every outage, so give a probe `liveness` or `readiness` instead.
     """
@@ -181,14 +182,17 @@ class HealthEndpoint:
             return await _send_response(send, 405, b"", [(b"allow", b"GET, HEAD")])
         report = self._app.health()
         ok = self._passes(report)
+        authorization = dict(scope.get("headers", ())).get(b"authorization", b"")
+        is_authorized = has_token(authorization, self._app.settings.http_token)
+        if not is_authorized:
+            report = redacted_health(report)
         fields = msgspec.structs.asdict(report)
         fields["ok"] = ok
         del fields["takes_messages"]
-        del fields["states"]  # Their reasons name keys and errors of messages, and this endpoint may be public.
-        fields["subscribers"] = redacted_subscribers(report)
+        del fields["states"]
         for section in ("subscribers", "brokers", "components"):
             fields[section] = {name: {"ok": item.ok, "detail": item.detail} for name, item in fields[section].items()}
-        if states := report.notable_states(with_reasons=False):
+        if states := report.notable_states(with_reasons=is_authorized):
             fields["states"] = states
         body = msgspec.json.encode(fields if self._details else {"ok": ok})
         headers = [(b"content-type", b"application/json"), (b"cache-control", b"no-store")]

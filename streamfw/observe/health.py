@@ -16,7 +16,7 @@ from streamfw.deprecated.members import released_health_of
 from .diagnosis import Diagnosis
 from .snapshot import AppSnapshot
 
-__all__ = ["AppHealth", "health_of", "redacted_subscribers"]
+__all__ = ["AppHealth", "health_of"]
 
 
 class AppHealth(msgspec.Struct, frozen=True):
@@ -77,19 +77,6 @@ def health_of(app: AppSnapshot) -> AppHealth:
     parts = (*subscribers.values(), *brokers.values(), *components.values())
     ok = app.started and app.failure is None and all(health.ok for health in parts)
     return AppHealth(ok, subscribers, app.failure, brokers, components, states, _takes_messages(app))
-
-
-def redacted_subscribers(health: AppHealth) -> dict[str, Health]:
-    """Return `AppHealth.subscribers` for a reader who must not see the ids, keys or errors of messages.
-
-    The reason of each unhealthy subscriber is replaced by the name of its state, unless it is only about the broker.
-    """
-    redacted = dict(health.subscribers)
-    for name, diagnosis in health.states.items():
-        is_about_broker = diagnosis.state == "away" and not diagnosis.fails_all
-        if name in redacted and not diagnosis.ok and not is_about_broker:
-            redacted[name] = Health(False, diagnosis.state)
-    return redacted
 
 
 def _takes_messages(app: AppSnapshot) -> bool:

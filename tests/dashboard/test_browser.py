@@ -1,10 +1,12 @@
 """The dashboard in Chromium. One test, because a browser is expensive to start."""
 
+import asyncio
 import shutil
 
 import pytest
 from playwright.async_api import async_playwright, expect
 
+from streamfw import App, every
 from streamfw.dashboard import Dashboard
 from streamfw.memory import MemoryBroker
 from tests.helpers import eventually
@@ -50,8 +52,58 @@ async def test_an_operator_in_a_browser(page):
             await pages_fit_a_phone_and_follow_its_colours(page, url)
         await expect(page.get_by_role("alert")).to_contain_text("The dashboard does not answer")
     assert all(one.startswith(f"{url}/") for one in requests)
+    await a_double_click_runs_a_schedule_once(page)
+    await an_error_leads_back(page)
     await a_job_is_found_and_cancelled(page)
     assert surprises == []
+
+
+async def a_double_click_runs_a_schedule_once(page):
+    runs, posts, both_have_arrived = [], [], asyncio.Event()
+
+    @every(days=1)
+    async def remind() -> None:
+        runs.append(1)
+
+    async def slow_link(scope, receive, send):
+        async def send_late(message):
+            await both_have_arrived.wait()
+            await send(message)
+
+        if scope.get("path") != "/fire":
+            return await dashboard(scope, receive, send)
+        posts.append(scope)
+        if len(posts) == 2:
+            both_have_arrived.set()
+        return await dashboard(scope, receive, send_late)
+
+    app = App(remind, broker="memory://")
+    dashboard = Dashboard(app, token=TOKEN, interval=0.3)
+    async with app.running(), served(slow_link) as url:
+        await page.goto(f"{url}/login?token={TOKEN}&next=schedules")
+        await page.get_by_role("link", name="Run now").click()
+        box = await page.get_by_role("button", name="Run now").bounding_box()
+        await page.mouse.click(box["x"] + 5, box["y"] + 5)
+        await eventually(lambda: runs)
+        await page.mouse.click(box["x"] + 5, box["y"] + 5)
+        await expect(page.locator("h1")).to_have_text("Schedules")
+        await eventually(lambda: app.snapshot().subscribers[0].diagnosis.state == "idle")
+    assert (len(posts), runs) == (2, [1])
+
+
+async def an_error_leads_back(page):
+    async with shop(MemoryBroker()).running() as app, served(Dashboard(app, token=TOKEN)) as url:
+        await page.goto(f"{url}/login?token={TOKEN}&next=subscribers")
+        button = page.get_by_role("button", name="Pause")
+        await expect(button).to_be_visible()
+        await page.get_by_role("button", name="Freeze").click()
+        await page.context.clear_cookies()
+        await button.click()
+        await page.get_by_role("link", name="Back").click()
+        await page.get_by_label("Token").fill(TOKEN)
+        await page.keyboard.press("Enter")
+        await expect(page).to_have_url(f"{url}/subscribers")
+        await expect(button).to_be_visible()
 
 
 async def a_job_is_found_and_cancelled(page):

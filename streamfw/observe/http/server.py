@@ -7,13 +7,14 @@
     POST /fetched                           lists, retries or removes fetched messages; needs the token
     POST /subscribers/NAME/pause, /resume   with the header "Authorization: Bearer TOKEN"
 
+Without that header, the answers have only states and counts.
+
 It runs in a thread with its own event loop, so it also answers while a handler blocks the app.
 """
 
 from __future__ import annotations
 
 import asyncio
-import hmac
 import logging
 import socket
 import threading
@@ -25,10 +26,9 @@ import msgspec
 
 from streamfw.errors import ConfigError, StreamError
 from streamfw.observe.fetched import FetchedReply, FetchedRequest
-from streamfw.observe.health import redacted_subscribers
 from streamfw.util.program import program_name
 
-from .hosts import host_of, is_address, is_loopback
+from .redaction import has_token, redacted_health, redacted_report
 from .reports import Report, ServedApp, metrics_text, report_of, require_packages
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ def serving(address: str, processes: ServedProcesses, token: str | None) -> Gene
     host, port = parse_address(address)
     listener = listen_on(host, port)
     config = uvicorn.Config(
-        _make_asgi_app(processes, token, is_loopback(listener.getsockname()[0])),
+        _make_asgi_app(processes, token),
         log_config=None,
         log_level="warning",
         access_log=False,
@@ -133,8 +133,8 @@ def listen_on(host: str, port: int) -> socket.socket:
         raise ConfigError("http", f"{host}:{port} cannot be used: {error.strerror or error}") from error
 
 
-def _make_asgi_app(processes: ServedProcesses, token: str | None, is_local: bool) -> Starlette:
-    """Return the endpoints. `is_local`: the server listens on a loopback address."""
+def _make_asgi_app(processes: ServedProcesses, token: str | None) -> Starlette:
+    """Return the endpoints."""
     from starlette.applications import Starlette
     from starlette.responses import JSONResponse, Response
     from starlette.routing import Route
@@ -151,7 +151,7 @@ def _make_asgi_app(processes: ServedProcesses, token: str | None, is_local: bool
 
     def health_response(request: Request, ok: bool, reports: Mapping[str, Report]) -> Response:
         entries = [
-            {"worker": worker or None, **_health_json(report, may_see_messages(request))}
+            {"worker": worker or None, **_health_json(report, is_authorized(request))}
             for worker, report in reports.items()
         ]
         return JSONResponse({"ok": ok, "processes": entries}, 200 if ok else 503)
@@ -160,31 +160,17 @@ def _make_asgi_app(processes: ServedProcesses, token: str | None, is_local: bool
         text = await asyncio.to_thread(metrics_text, await processes.reports())
         return Response(text, media_type="text/plain; version=0.0.4; charset=utf-8")
 
-    def has_token(request: Request) -> bool:
-        sent_token = request.headers.get("authorization", "").removeprefix("Bearer ")
-        return token is not None and hmac.compare_digest(sent_token.encode(), token.encode())
-
-    def may_see_messages(request: Request) -> bool:
-        """Return whether a response may quote ids, keys and errors of messages.
-
-        A foreign web page must not get them by DNS rebinding, in which it points its own domain at this server. So the
-        request must name an IP address or ``localhost`` as its host, come from something other than a browser, or have
-        the token.
-        """
-        # A dashboard on another machine may use any name. Unlike every browser, it sends none of these headers.
-        is_no_browser = not is_local and not any(
-            name in request.headers for name in ("user-agent", "accept", "accept-language")
-        )
-        return is_address(host_of(request.headers.get("host", ""))) or is_no_browser or has_token(request)
+    def is_authorized(request: Request) -> bool:
+        return has_token(request.headers.get("authorization", "").encode("latin-1"), token)
 
     async def activity(request: Request) -> Response:
-        if not may_see_messages(request):
-            return JSONResponse({"error": "ask for localhost or an IP address, or send the token (http_token)"}, 403)
         reports = [msgspec.structs.replace(report, metrics=[]) for report in (await processes.reports()).values()]
+        if not is_authorized(request):
+            reports = [redacted_report(report) for report in reports]
         return Response(msgspec.json.encode(reports), media_type="application/json")
 
     async def fetched(request: Request) -> Response:
-        if not has_token(request):
+        if not is_authorized(request):
             return JSONResponse({"error": "the token (http_token) is missing or wrong"}, 401)
         try:
             asked = msgspec.json.decode(await request.body(), type=FetchedRequest)
@@ -193,9 +179,9 @@ def _make_asgi_app(processes: ServedProcesses, token: str | None, is_local: bool
         return Response(msgspec.json.encode(await processes.ask_fetched(asked)), media_type="application/json")
 
     async def change(request: Request) -> Response:
-        if token is None:
+        if not token:
             return JSONResponse({"error": "set http_token (STREAMFW_HTTP_TOKEN) to pause subscribers here"}, 403)
-        if not has_token(request):
+        if not is_authorized(request):
             return JSONResponse({"error": "the token is missing or wrong"}, 401)
         name = request.path_params["name"]
         verb = request.path_params["verb"]
@@ -228,12 +214,12 @@ def _make_asgi_app(processes: ServedProcesses, token: str | None, is_local: bool
 def _health_json(report: Report, with_reasons: bool) -> dict[str, Any]:
     """Return the health of a process. Details appear only for what is not healthy or paused, and states only for
     subscribers that are neither idle nor working. Their reasons name keys and errors of messages."""
-    health = report.health
+    health = report.health if with_reasons else redacted_health(report.health)
     states = health.notable_states(with_reasons)
     details = {
         section: {name: part.detail for name, part in parts.items() if part.detail}
         for section, parts in (
-            ("subscribers", health.subscribers if with_reasons else redacted_subscribers(health)),
+            ("subscribers", health.subscribers),
             ("brokers", health.brokers),
             ("components", health.components),
         )

@@ -29,7 +29,7 @@ async def lifespan(app):
     await app.publish_many("bills", [1, 2])
     yield
 
-app = App(ship, bill, broker="sqlite:///shop.db", lifespan=lifespan, drain_timeout=0)
+app = App(ship, bill, name="default", broker="sqlite:///shop.db", lifespan=lifespan, drain_timeout=0)
 """
 
 
@@ -39,7 +39,8 @@ def test_a_held_key_and_busy_workers(tmp_path: Path, monkeypatch: pytest.MonkeyP
     run, broker = runner(), ("--broker", f"sqlite:///{tmp_path}/shop.db")
     (tmp_path / "shop.py").write_text(SHOP)
     with starting(tmp_path) as start:
-        running = start("shop:app", "--http", "127.0.0.1:0")
+        monkeypatch.setenv("STREAMFW_HTTP_TOKEN", "let-me-in")
+        running = start("shop:app", "--http", "127.0.0.1:0", STREAMFW_HTTP_TOKEN="let-me-in")
         running.until_said("KeyError")
         live = ("status", *broker, "--process", port_of(running))
         # Until its handler counts as slow, `bills` is busy only while the process has the second message.

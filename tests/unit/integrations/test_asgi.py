@@ -352,7 +352,7 @@ async def test_a_subscriber_that_ends_shows_in_health_and_the_rest_goes_on(caplo
             await eventually(lambda: not stream.health().ok)
             answer = await client.get("/health")
             assert answer.status_code == 503
-            assert answer.json()["error"] == "BrokerRefused: the table is gone"
+            assert answer.json()["error"] and "the table is gone" not in answer.text  # that needs the token
             states = {where: one["ok"] for where, one in answer.json()["subscribers"].items()}
             assert {where.split(".")[-1]: ok for where, ok in states.items()} == {
                 "ship('orders')": True,
@@ -417,7 +417,7 @@ SERVICE = """
     async def ship(item: str) -> None:
         print("shipped", item, flush=True)
 
-    stream = App(ship, name="shop")
+    stream = App(ship, name="shop", broker="memory://")
 
     async def order(request):
         return PlainTextResponse(await stream.publish("orders", "tea"))
