@@ -144,7 +144,7 @@ class Session(asyncpg.Connection):
             self.last_status = "ROLLBACK"
         return self.last_status
 
-    async def _do_execute(self, query: str, *args: object, **options: object) -> object:
+    async def _do_execute(self, *args: object, **options: object) -> object:
         """Execute a statement with arguments under `watch`. asyncpg sends every such statement through this method.
 
         If the connection is terminated between preparing and executing the statement, asyncpg uses the protocol that it
@@ -153,10 +153,10 @@ class Session(asyncpg.Connection):
         if LEAKS_CANCELLATIONS:
             await wait_for_cancellation(self)
         if self.watch is not None:
-            self._refuse_connection_lock(query)
+            self._refuse_connection_lock(str(args[0]))
         try:
             with nullcontext() if self.watch is None else self.watch.statement():
-                return await super()._do_execute(query, *args, **options)  # type: ignore[misc]
+                return await super()._do_execute(*args, **options)  # type: ignore[misc]
         except AttributeError as error:
             if not self.is_closed():
                 raise

@@ -26,14 +26,16 @@ LOCKS = pytest.mark.parametrize(
 
 @LOCKS
 @pytest.mark.parametrize("kind", KINDS)
-async def test_the_connection_of_a_handler_refuses_the_lock(site, lock, remedy, kind, caplog):
+async def test_the_connection_of_a_handler_refuses_the_lock(site, lock, remedy, kind, caplog, monkeypatch):
+    monkeypatch.setenv("STREAMFW_TRANSACTION_WARNINGS", "false")
+
     async def work(n, access):
         with suppress(BrokerRefused):
             await access.execute(lock)
         await access.write(n)
 
     async with site.subscriber(kind, work, attempts=1) as (handler, components):
-        app = App(handler, name="shop", broker=site.with_options(), components=components, transaction_warnings=False)
+        app = App(handler, name="shop", broker=site.with_options(), components=components)
         await site.handled(app, [1])
     assert (site.sales(), site.waiting("orders.dead")) == ([], [1])
     assert remedy in caplog.text
