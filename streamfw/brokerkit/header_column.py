@@ -20,6 +20,7 @@ import math
 import msgspec
 
 from streamfw.errors import ArgumentError
+from streamfw.errors.message_errors import with_log_text
 from streamfw.message import LAST_ERROR, NO_HEADERS, REPLY_TO, Headers, with_due
 
 REPLY_TO_MARKER = f'"{REPLY_TO}"'.encode()
@@ -75,7 +76,9 @@ def _decode_all(raw: bytes) -> Headers:
             return Headers.of(tuple([(name, _decode_value(value)) for name, value in parsed.items()]))
         return Headers.of(tuple([(str(name), _decode_value(value)) for name, value in parsed]))
     except (msgspec.DecodeError, UnicodeDecodeError, ValueError, TypeError, KeyError, binascii.Error) as error:
-        raise ArgumentError(f"the column headers is not as streamfw writes it: {raw[:60]!r} ({error})") from None
+        # The text may be logged, so it quotes nothing. The dead letter keeps the column's value.
+        reason = f"the column headers is not as streamfw writes it ({type(error).__name__})"
+        raise with_log_text(ArgumentError(reason)) from None
 
 
 def decode_or_empty(raw: bytes | None) -> Headers:

@@ -24,6 +24,7 @@ from streamfw.brokerkit.combining import Combined
 from streamfw.codec import JsonCodec
 from streamfw.contracts.store.jobs import OPEN, JobState, JobStore, Record, Records
 from streamfw.errors import BrokerError, DecodeError
+from streamfw.errors.message_errors import with_log_text
 from streamfw.util.remedies import not_seconds_error
 
 from .history import Details, runs_of
@@ -204,7 +205,8 @@ class Ledger:
         try:
             value: object = decode(b"null" if record.value is None else record.value)
         except Exception as error:
-            raise DecodeError(f"the result of job {id!r} cannot be decoded: {error}"[:1024]) from error
+            prefix = f"the result of job {id!r} cannot be decoded"
+            raise with_log_text(DecodeError(f"{prefix}: {error}"[:1024]), prefix) from error
         return value
 
     async def _failed_job(self, id: str, deciding: JobRecord | SetRecord) -> Job:

@@ -16,6 +16,7 @@ from streamfw.codec.pydantic_bodies import describe_decode_error
 from streamfw.contracts.worker_state import CURRENT_WORKER
 from streamfw.engine.runtime.reachability import Reachability
 from streamfw.errors import CodecUnavailable, DecodeError, ReplyTimeout
+from streamfw.errors.message_errors import with_log_text
 from streamfw.message import Headers
 from streamfw.util.conversions import name_text
 from streamfw.util.remedies import not_seconds_error
@@ -81,7 +82,8 @@ class Requester:
         except Exception as error:
             reason = f"{error}{double_encoding_hint(describe_decode_error(error), response.body)}"
             # The decoder's text may be very long.
-            raise DecodeError(f"the reply to the request to {name!r} cannot be decoded: {reason}"[:1024]) from error
+            prefix = f"the reply to the request to {name!r} cannot be decoded"
+            raise with_log_text(DecodeError(f"{prefix}: {reason}"[:1024]), prefix) from error
         return value
 
     async def reply(self, address: str, value: object, headers: Headers) -> None:

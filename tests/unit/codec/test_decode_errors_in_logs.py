@@ -77,6 +77,9 @@ def handler_of(hint):
 def pay_in_a_thread(card: Card) -> None: ...
 
 
+def pay_in_a_process(card: Card) -> None: ...
+
+
 async def pay_all(cards: list[Card]) -> None: ...
 
 
@@ -124,7 +127,7 @@ async def test_each_kind_of_error(hint, body, logged, caplog):
         (handler_of(Card), {}),
         (handler_of(Card), {"codec": QuotingCodec()}),
         (pay_in_a_thread, {}),
-        pytest.param(pay_in_a_thread, {"run_in": "process"}, marks=pytest.mark.slow),
+        pytest.param(pay_in_a_process, {"run_in": "process"}, marks=pytest.mark.slow),
         (pay_all, {"batch": Batch(2, wait=0)}),
     ],
 )

@@ -18,6 +18,7 @@ from streamfw.codec import Codec, decoded, undecoded
 from streamfw.contracts.worker_state import CURRENT_WORKER
 from streamfw.engine.assembly.parameters.header_values import header_getter
 from streamfw.errors import ArgumentError, StreamError
+from streamfw.errors.message_errors import with_log_text
 from streamfw.errors.tracebacks import summary_of
 from streamfw.message import Message, Tombstone
 from streamfw.observe.logs import SubscriberLog
@@ -110,11 +111,13 @@ def _function_reader(function: TypeReader) -> TypeReader:
         except (Outcome, StreamError):
             raise
         except Exception as error:  # A retry would fail in the same way, and hold up the message's key.
-            raise ArgumentError(f"the function of by= has raised {summary_of(error)}") from error
+            failure = ArgumentError(f"the function of by= has raised {summary_of(error)}")
+            raise with_log_text(failure, f"the function of by= has raised {type(error).__name__}") from error
         if isinstance(value, Enum):
             value = value.value
         if value is None or isinstance(value, (str, int)):
             return value
-        raise ArgumentError(f"the function of by= has returned {type(value).__name__}, not text, a number or None")
+        reason = f"the function of by= has returned {type(value).__name__}, not text, a number or None"
+        raise with_log_text(ArgumentError(reason))
 
     return call_function

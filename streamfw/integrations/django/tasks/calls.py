@@ -13,6 +13,7 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from streamfw.errors import DecodeError
+from streamfw.errors.message_errors import with_log_text
 
 _encode: Final = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
 
@@ -45,7 +46,8 @@ class Call(msgspec.Struct, kw_only=True):
         try:
             return msgspec.convert(json.loads(body), Call)
         except (ValueError, RecursionError, msgspec.ValidationError) as error:
-            raise DecodeError(f"the body is no call of a task, as its enqueue() makes one: {error}") from None
+            reason = "the body is no call of a task, as its enqueue() makes one"
+            raise with_log_text(DecodeError(f"{reason}: {error}"), reason) from None
 
 
 _decode: Final = msgspec.json.Decoder(Call).decode
