@@ -40,6 +40,7 @@ KNOWN = {
     "streamfw/integrations/sync.py": ("atexit.register", "`atexit`"),
     "streamfw/observe/logs.py": ("addFilter addHandler setLevel", "configure logging"),
     "streamfw/integrations/django/tasks/worker_start.py": ("addFilter", "shortens huge errors"),
+    "streamfw/app/suggested_commands.py": ("addFilter", "suggested commands"),
     "streamfw/util/forks.py": ("os.register_at_fork signal.set_wakeup_fd signal.signal", "forked children"),
     "streamfw/app/restart.py": ("os.chdir", "in its first working directory"),
     "streamfw/integrations/django/child_under_tests.py": (
