@@ -70,8 +70,6 @@ async def a_double_click_runs_a_schedule_once(page):
             await both_have_arrived.wait()
             await send(message)
 
-        if scope.get("path") == "/after-first-run":
-            await eventually(lambda: runs)
         if scope.get("path") != "/fire":
             return await dashboard(scope, receive, send)
         posts.append(scope)
@@ -84,9 +82,10 @@ async def a_double_click_runs_a_schedule_once(page):
     async with app.running(), served(slow_link) as url:
         await page.goto(f"{url}/login?token={TOKEN}&next=schedules")
         await page.get_by_role("link", name="Run now").click()
-        # Playwright cannot click while a navigation is pending, so the page does, once the first click has had effect.
-        twice = "button => { button.click(); fetch('/after-first-run').then(() => button.click()); }"
-        await page.get_by_role("button", name="Run now").evaluate(twice)
+        box = await page.get_by_role("button", name="Run now").bounding_box()
+        await page.mouse.click(box["x"] + 5, box["y"] + 5)
+        await eventually(lambda: runs)
+        await page.mouse.click(box["x"] + 5, box["y"] + 5)
         await expect(page.locator("h1")).to_have_text("Schedules")
         await eventually(lambda: app.snapshot().subscribers[0].diagnosis.state == "idle")
     assert (len(posts), runs) == (2, [1])
