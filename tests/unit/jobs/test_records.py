@@ -348,7 +348,7 @@ async def test_the_end_is_stored_before_the_acknowledgement_and_an_outage_uses_n
 
 
 async def test_the_result_is_stored_after_all_middleware_and_before_the_mark_of_an_inbox(monkeypatch):
-    states, add = [], MemoryMarks.add
+    states, finish = [], MemoryMarks.finish
 
     async def note_state():
         states.append((await Ledger.of(app.connection()).get("a")).state)
@@ -360,9 +360,9 @@ async def test_the_result_is_stored_after_all_middleware_and_before_the_mark_of_
 
     async def mark(*arguments):
         await note_state()
-        return await add(*arguments)
+        return await finish(*arguments)
 
-    monkeypatch.setattr(MemoryMarks, "add", mark)
+    monkeypatch.setattr(MemoryMarks, "finish", mark)
 
     @subscriber("q", middleware=[outside, Inbox()])
     async def work(number: int) -> int:
