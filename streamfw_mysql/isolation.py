@@ -6,16 +6,22 @@ the level of the broker's option `isolation`, and without it the level that its 
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 OWN_LEVEL: Final = "read_committed"
-# MariaDB before 11.1 has only the second name, and MySQL only the first.
-SHOW_LEVEL: Final = "show session variables where variable_name in ('transaction_isolation', 'tx_isolation')"
 _WEAKEST_FIRST: Final = ("read_uncommitted", "read_committed", "repeatable_read", "serializable")
 
 
+def select_level_sql(version: str) -> str:
+    """Return the query of a session's level. MariaDB before 11.1 has another name for the variable."""
+    if "MariaDB" in version and tuple(map(int, re.findall(r"\d+", version)[:2])) < (11, 1):
+        return "select @@tx_isolation"
+    return "select @@transaction_isolation"
+
+
 def parse_level(value: str | bytes) -> str:
-    """Return a value of `SHOW_LEVEL`, such as ``REPEATABLE-READ``, in the spelling of the option `isolation`."""
+    """Return the result of `select_level_sql`, such as ``REPEATABLE-READ``, in the spelling of the option `isolation`."""
     if isinstance(value, bytes):
         value = value.decode()
     return value.lower().replace("-", "_")

@@ -27,7 +27,7 @@ from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 
 from .asyncmy_compat import connection_type
 from .errors import DRIVER_ERRORS, Lost, translate_error
-from .isolation import OWN_LEVEL, SHOW_LEVEL, is_stricter, parse_level, set_session_level_sql
+from .isolation import OWN_LEVEL, is_stricter, parse_level, select_level_sql, set_session_level_sql
 from .link import DecodingMode, Link
 from .private import ASYNCMY
 from .session import REQUIRED_VARIABLES, has_snapshot_isolation
@@ -45,10 +45,8 @@ _READ_UPTIME: Final = "select unix_timestamp(); show global status like 'Uptime'
 # The first script of each connection. `Login._open` appends the pool's own variables to the unfinished ``set session``
 # at its end. Only MariaDB executes ``/*M! .. */``: without that setting, it would turn a long list of ids into a join,
 # which may scan the table.
-_SETUP_SCRIPT: Final = f"""{SHOW_LEVEL};
-{set_session_level_sql(OWN_LEVEL)};
-set session {_CHARSET_VARIABLES}, {REQUIRED_VARIABLES}, autocommit = 1, completion_type = 0,
-  unique_checks = 1, sql_big_selects = 1
+_SETUP_SCRIPT: Final = f"""set session {_CHARSET_VARIABLES}, {REQUIRED_VARIABLES}, autocommit = 1,
+  completion_type = 0, unique_checks = 1, sql_big_selects = 1
   /*M! , in_predicate_conversion_threshold = 0 */;
 select version(), @@max_allowed_packet, if(@@time_zone = 'SYSTEM', @@system_time_zone, @@time_zone), @@server_id;
 set session """
@@ -130,12 +128,7 @@ class Login:
             version, link.max_packet, zone, server_id = results[-2].rows[0]  # the script's ``select``
             self.in_utc = zone in ("UTC", "Etc/UTC", "+00:00")
             self._check_version(version)
-            self.handler_level = settings.isolation or parse_level(results[0].rows[0][1])
-            if for_handlers and self.handlers_have_snapshots:
-                await link.run(set_session_level_sql(self.handler_level), doing, settings.connect_timeout)
-            # Turn it off: even in read committed, it can roll back a statement that both reads and locks.
-            elif has_snapshot_isolation(version):
-                await link.run("set innodb_snapshot_isolation = off", doing, settings.connect_timeout)
+            await self._set_isolation(link, doing, for_handlers)
             await self._take_token(link, doing)
             await self._read_start_time(link, doing)
         except BaseException:
@@ -143,6 +136,20 @@ class Login:
             raise
         self.watch.record_connection(link, f"{server_id} {self._started_by}")
         return link
+
+    async def _set_isolation(self, link: Link, doing: str, for_handlers: bool) -> None:
+        """Record the level of handlers, and give the session that level or our own."""
+        timeout = self._settings.connect_timeout
+        (default_level,) = await link.run(select_level_sql(self.version), doing, timeout)
+        self.handler_level = self._settings.isolation or parse_level(default_level.rows[0][0])
+        if for_handlers and self.handlers_have_snapshots:
+            await link.run(set_session_level_sql(self.handler_level), doing, timeout)
+            return
+        script = set_session_level_sql(OWN_LEVEL)
+        # Turn it off: even in read committed, it can roll back a statement that both reads and locks.
+        if has_snapshot_isolation(self.version):
+            script += "; set innodb_snapshot_isolation = off"
+        await link.run(script, doing, timeout)
 
     async def _read_start_time(self, link: Link, doing: str) -> None:
         """Record the server's start time, if it is certainly later than the recorded one.

@@ -40,7 +40,7 @@ from .connection_proxy import ConnectionProxy
 from .errors import DRIVER_ERRORS, KILLED, READ_ONLY_ERRORS, Lost, error_number, is_read_only_error
 from .foreign_connections import LentLink
 from .handler_sessions import HandlerSessions
-from .isolation import OWN_LEVEL, SHOW_LEVEL, is_stricter, parse_level, set_next_level_sql
+from .isolation import OWN_LEVEL, is_stricter, parse_level, select_level_sql, set_next_level_sql
 from .link import Link, new_token
 from .pool import LinkPool
 from .session import REQUIRED_VARIABLES, MySqlSession, has_snapshot_isolation
@@ -253,7 +253,8 @@ class HandlerTransaction(LongTransaction):
             broker_rows = await self._handlers.rows(f"select {DATABASE_IDENTITY}")
             if (await link.send([f"select {DATABASE_IDENTITY}"])).rows[0][0] != broker_rows[0][0]:
                 raise BrokerRefused("MySQL: the ORM's connection does not lead to the broker's database")
-            self._handlers.lender_levels[lender] = parse_level((await link.send([SHOW_LEVEL])).rows[0][1])
+            level = await link.send([select_level_sql(self._handlers.login.version)])
+            self._handlers.lender_levels[lender] = parse_level(level.rows[0][0])
         stated = self._handlers.stated_level
         if stated is not None and is_stricter(stated, self._handlers.lender_levels[lender]):
             setup, *start = self._opening
