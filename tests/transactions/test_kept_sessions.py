@@ -18,7 +18,7 @@ from sqlalchemy.orm import (
     sessionmaker,
 )
 
-from streamfw import Ack, App, Message
+from streamfw import Ack, App, Message, SharedCommit
 from streamfw.brokerkit.store.callers import maybe_await
 from streamfw.errors import BrokerRefused
 from streamfw.unit_of_work import after_commit
@@ -403,3 +403,23 @@ async def test_a_thread_without_the_context_can_use_a_session_that_has_joined(si
 
     await sales(site, blocking_maker, handler)
     assert charges(site) == [1]
+
+
+@on("sqlite")
+@pytest.mark.parametrize("second", [2, 3], ids=["loads its own", "reads the kept one"])
+async def test_in_a_shared_commit_only_its_own_step_reads_a_left_object(site, maker, second, caplog):
+    async def handler(n: int):
+        if n == 3:
+            session.add(Charge(amount=kept[0].balance))
+        else:
+            wallet = await session.get(Wallet, n, options=[selectinload(Wallet.charges)])
+            kept.append(wallet)
+            await after_commit(lambda: told.append((wallet.id, wallet.balance, list(wallet.charges))))
+        await session.commit()
+
+    kept = []
+    told = []
+    async with maker(expire_on_commit=False) as session:
+        dead = await dead_letters(site, maker, handler, [1, second], commit=SharedCommit(2, 600))
+    assert (dead, told) == (([], [(1, 100, []), (2, 100, [])]) if second == 2 else ([3], [(1, 100, [])]))
+    assert (KEPT in caplog.text) == (second == 3)
