@@ -44,7 +44,8 @@ def test_a_token_of_the_user_is_never_printed(tmp_path, monkeypatch):
     monkeypatch.setenv("STREAMFW_HTTP_TOKEN", "hunter2")
     monkeypatch.setattr("uvicorn.Server.run", lambda server, sockets: None)
     monkeypatch.setattr("streamfw.cli.dashboard.configure_logging", lambda *options: None)
-    code, out, error = commands_on("sqlite:///shop.db", tmp_path, monkeypatch)("dashboard", "--listen", "0")
+    run = commands_on("sqlite:///shop.db", tmp_path, monkeypatch, columns=300)
+    code, out, error = run("dashboard", "--listen", "0")
     assert code == 0 and "The dashboard is at" in out
     assert "hunter2" not in out + error and "token=" not in out
 

@@ -25,8 +25,8 @@ async def test_a_schedule_runs_once_for_each_confirmation():
 
 async def test_the_second_answer_says_what_the_first_request_did(app, visitor):
     await fail(app, "no stock")
-    path, values = form_of(await visitor.confirmation("Purge"), "purge", with_page_id=True)
+    path, values = form_of(await visitor.confirmation("Delete"), "purge", with_page_id=True)
     for _ in range(2):
-        assert "1 dead letter purged" in text_of(await visitor.post(path, data=values))
+        assert "1 dead letter deleted" in text_of(await visitor.post(path, data=values))
     assert await letters_of(app) == []
     assert (await visitor.post(path, data=values, headers={"cookie": ""})).status_code == 403
