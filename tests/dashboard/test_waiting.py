@@ -211,3 +211,9 @@ async def test_a_search_says_how_far_it_has_read(app, visitor, monkeypatch, boun
     waiting = "/waiting?name=orders&group=shop"
     await visitor.sees(f"{waiting}&q=item-299", "No message matches", "Searched the first 150", "More messages wait")
     await visitor.sees(f"{waiting}&page=6", "About 300 messages", "Page 3 of 6", "reads only its first 150")
+
+
+async def test_a_hanging_handler_is_the_cause_of_a_backlog(monkeypatch):
+    monkeypatch.setattr(pump_diagnosis, "SLOW_HANDLER_SECONDS", 0)
+    async with incident(MemoryBroker(), "hang", late=0.1) as (_, visitor, _):
+        await visitor.sees("/", "is behind", "key 'anna' waits for it")
