@@ -22,68 +22,32 @@ mark, so that a copy inserts nothing; see `mark_of_insert`.
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from functools import partial
-from hashlib import blake2b
-from typing import Final, NamedTuple
+from typing import Final
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit.own_tables.options import QueueTable
+from streamfw.brokerkit.publish_sends import KEEP_SECONDS, PublishMarks, PublishSend, describe_refusal, send_from
 from streamfw.component import Component, UsingSubscriber
-from streamfw.contracts.store.marks import MarkId, Marks
+from streamfw.contracts.store.marks import Marks
 from streamfw.contracts.worker_state import untimed
 from streamfw.errors import ArgumentError, BrokerError
-from streamfw.message import NO_HEADERS, SEND_HEADER, STAMP_HEADER, Message, MessageBatch, Outgoing
+from streamfw.message import NO_HEADERS, SEND_HEADER, STAMP_HEADER, Message, MessageBatch
 from streamfw.message.delivery import Delivery
 from streamfw.outcome import ACK, Alone, Retry
 from streamfw.unit_of_work import CURRENT_UNIT, add_step
 from streamfw.vocabulary.middleware import Call
 
-from .waiting import describe_refusal, wait_for_remedy
+from .waiting import wait_for_remedy
 
-_KEEP_SECONDS: Final = 7 * 24 * 3600.0  # as in an inbox; a relay that was killed may be down for days
 _RETRY_SECONDS: Final = 1.0  # until a message is tried again whose mark met an outage or a lock
-_PRUNE_SECONDS: Final = 5.0  # between two removals of old marks
-_PRUNE_BATCH_SIZE: Final = 2_000  # marks that one removal takes at most
-_COMMON_TAG: Final = 1  # the tag that every mark has
 _STAMP_BYTES: Final = STAMP_HEADER.encode()  # the header's name, as it occurs in undecoded headers
 
 
 def new_stamp() -> str:
     """Return the stamp for one publish, or the label for one send."""
     return os.urandom(8).hex()
-
-
-class PublishSend(NamedTuple):
-    """One send of a publish.
-
-    The store has one mark for the publish, with a set of integer *tags*: `_COMMON_TAG`, and a hash of the label of each
-    send that was seen. A `MarkId` searches for its `tag`, and adding it stores both its `tag` and its `content`.
-    """
-
-    publish: str
-    label: bytes
-
-    def any_mark(self, keep: float | None = None) -> MarkId:
-        """Return an id that counts as marked if any send of the publish is. Adding that id marks this send."""
-        return self._mark(_COMMON_TAG, self._tag(), keep)
-
-    def own_mark(self, keep: float | None = None) -> MarkId:
-        """Return an id that counts as marked only if this send is. Adding that id marks this send."""
-        return self._mark(self._tag(), _COMMON_TAG, keep)
-
-    def _tag(self) -> int:
-        return int.from_bytes(blake2b(self.label, digest_size=8).digest(), signed=True)
-
-    def _mark(self, searched_tag: int, extra_tag: int, keep: float | None) -> MarkId:
-        mark = MarkId(f"{self.publish}#{searched_tag}")
-        mark.message_id = self.publish
-        mark.tag = searched_tag
-        mark.content = extra_tag
-        mark.keep = keep
-        return mark
 
 
 def send_of(message: Message) -> PublishSend | None:
@@ -101,48 +65,7 @@ def send_of(message: Message) -> PublishSend | None:
     identity = b""
     if not (isinstance(message, Delivery) and message.local_id):
         identity = message.message_id.encode("utf-8", "surrogatepass")
-    return _send(stamp, identity, message.headers.raw(SEND_HEADER))
-
-
-def _send(stamp: bytes, identity: bytes, label: bytes | None) -> PublishSend:
-    publish = blake2b(stamp + b" " + identity, digest_size=12).hexdigest()
-    return PublishSend(f"publish {publish}", label or b"")
-
-
-def mark_of_insert(table: QueueTable, message: Outgoing) -> tuple[str, MarkId] | None:
-    """Return the consumer and the mark to write with the row of a message, or None if the row needs no mark.
-
-    The message is a copy if that mark exists without its `MarkId.tag`.
-    """
-    if table.headers is not None or not (stamp := message.headers.raw(STAMP_HEADER)):
-        return None
-    send = _send(stamp, message.message_id.encode("utf-8", "surrogatepass"), message.headers.raw(SEND_HEADER))
-    return f"/{message.name}", send.own_mark(_KEEP_SECONDS)
-
-
-class PublishMarks:
-    """The marks of publishes in one database."""
-
-    def __init__(self, marks: Callable[[], Marks]) -> None:
-        self.marks = marks
-        self._prune_at = 0.0
-
-    @property
-    def should_prune(self) -> bool:
-        """Whether `prune` is due.
-
-        Callers check this after they have marked, so an idle subscriber sends no statement.
-        """
-        return time.monotonic() >= self._prune_at
-
-    async def prune(self) -> None:
-        """Remove some old marks. A failure only leaves them for the next time."""
-        if not self.should_prune:
-            return
-        self._prune_at = time.monotonic() + _PRUNE_SECONDS
-        with suppress(BrokerError):
-            if await self.marks().expire((), _KEEP_SECONDS, _PRUNE_BATCH_SIZE) >= _PRUNE_BATCH_SIZE:
-                self._prune_at = 0.0  # more may be left
+    return send_from(stamp, identity, message.headers.raw(SEND_HEADER))
 
 
 def once_per_publish(call: Call, subscriber: UsingSubscriber, marks: Callable[[], Marks]) -> Call:
@@ -221,7 +144,7 @@ class _StampedCall:
         marks = self._store.marks()
         unit = CURRENT_UNIT.get()
         assert unit is not None
-        added = await marks.add(self._consumer, [send.any_mark(_KEEP_SECONDS) for send in first_sends.values()], unit)
+        added = await marks.add(self._consumer, [send.any_mark(KEEP_SECONDS) for send in first_sends.values()], unit)
         new_sends = {send for send in first_sends.values() if send.any_mark() in added}
         if self._store.should_prune:
             await add_step(self._store.prune)
@@ -231,7 +154,7 @@ class _StampedCall:
         # Step 2: a send of a marked publish is a copy if its label is new. `add` is used for this test, because unlike
         # `known` it also sees the marks of this transaction.
         other_labels = await marks.add(
-            self._consumer, [send.own_mark(_KEEP_SECONDS) for send in later_sends.values()], unit
+            self._consumer, [send.own_mark(KEEP_SECONDS) for send in later_sends.values()], unit
         )
         return [index for index, send in later_sends.items() if send.own_mark() in other_labels]
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from streamfw.broker import Subscription
-from streamfw.errors import BrokerError, BrokerRefused
+from streamfw.errors import BrokerRefused
 from streamfw.outcome import Retry
 
 _RETRY_SECONDS: Final = 2.0
@@ -19,15 +19,6 @@ NO_ID: Final = (
     "a message has no id, so its writes could be stored twice, and it waits: add Inbox(key=) with a function that "
     "identifies such messages, or that returns None if their writes may repeat"
 )
-
-
-def describe_refusal(error: BrokerError) -> str:
-    """Return why a database refuses marks, with the remedy."""
-    return (
-        f"{error}; without the inbox's table, a message that an outbox or Tracked sends twice would have its effect "
-        "twice: migrate the database if that table is missing, and grant select, insert, update, delete on it "
-        "(`inbox` in streamfw's schema on Postgres, `streamfw_mark` on MySQL)"
-    )
 
 
 def wait_for_remedy(subscription: Subscription, reason: str) -> Retry:

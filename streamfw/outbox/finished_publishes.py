@@ -19,10 +19,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
+from streamfw.brokerkit.publish_sends import PublishMarks, PublishSend, describe_refusal
 from streamfw.contracts.store.marks import Marks
 from streamfw.errors import BrokerError, BrokerUnavailable
-from streamfw.inbox.publish_marks import PublishMarks, PublishSend
-from streamfw.inbox.waiting import describe_refusal
 
 _MARK_RETENTION_SECONDS: Final = 24 * 3600.0  # a copy is never far behind the message that has finished
 

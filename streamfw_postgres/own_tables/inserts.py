@@ -22,10 +22,9 @@ from typing import Final, NamedTuple
 import msgspec
 
 from streamfw.brokerkit.own_tables import QueueTable
-from streamfw.brokerkit.own_tables.publishing import column_values, rejection, without_years
+from streamfw.brokerkit.own_tables.publishing import column_values, mark_of_insert, rejection, without_years
 from streamfw.brokerkit.own_tables.role_values import new_values
 from streamfw.errors import PublishError, TooLarge
-from streamfw.inbox.publish_marks import mark_of_insert
 from streamfw.message import Outgoing
 from streamfw_postgres.publish.notifications import wake_address
 from streamfw_postgres.publish.transaction_store import Fetch

@@ -16,10 +16,9 @@ from streamfw.brokerkit.combining import Combined
 from streamfw.brokerkit.own_tables import QueueTable
 from streamfw.brokerkit.own_tables.publishing import rejection
 from streamfw.brokerkit.own_tables.routes import Answers
+from streamfw.brokerkit.publish_sends import PublishMarks, describe_refusal
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, PublishError, Unavailable
 from streamfw.errors.publishes import with_cause
-from streamfw.inbox.publish_marks import PublishMarks
-from streamfw.inbox.waiting import describe_refusal
 from streamfw.message import Outgoing
 from streamfw_postgres.access import DatabaseAccess
 from streamfw_postgres.errors import is_data_error

@@ -18,9 +18,11 @@ import msgspec
 
 from streamfw.brokerkit import header_column
 from streamfw.brokerkit.option_errors import near
+from streamfw.brokerkit.publish_sends import KEEP_SECONDS, send_from
 from streamfw.codec import JsonCodec, pydantic_bodies
 from streamfw.codec.frozen_time import decode_date
 from streamfw.codec.row_types import json_value
+from streamfw.contracts.store.marks import MarkId
 from streamfw.errors import Rejected
 from streamfw.message import CONTENT_TYPE, DUE, EXPIRES, SEND_HEADER, STAMP_HEADER, TOMBSTONE, Outgoing
 from streamfw.util.lazy_text import translate_lazy_text
@@ -108,6 +110,17 @@ def check_message(table: QueueTable, message: Outgoing) -> None:
                 )
     if reason is not None:
         raise rejection(table, message, reason)
+
+
+def mark_of_insert(table: QueueTable, message: Outgoing) -> tuple[str, MarkId] | None:
+    """Return the consumer and the mark to write with the row of a message, or None if the row needs no mark.
+
+    The message is a copy if that mark exists without its `MarkId.tag`.
+    """
+    if table.headers is not None or not (stamp := message.headers.raw(STAMP_HEADER)):
+        return None
+    send = send_from(stamp, message.message_id.encode("utf-8", "surrogatepass"), message.headers.raw(SEND_HEADER))
+    return f"/{message.name}", send.own_mark(KEEP_SECONDS)
 
 
 def fields_of(table: QueueTable, message: Outgoing) -> dict[str, object]:

@@ -11,11 +11,10 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final, TypeAlias
 
 from streamfw.brokerkit.own_tables.options import QueueTable
-from streamfw.brokerkit.own_tables.publishing import rejection
+from streamfw.brokerkit.own_tables.publishing import mark_of_insert, rejection
 from streamfw.brokerkit.own_tables.routes import TableRoutes
 from streamfw.errors import BrokerRefused, PublishError, Rejected
 from streamfw.errors.publishes import with_cause
-from streamfw.inbox.publish_marks import mark_of_insert
 from streamfw.message import Outgoing
 
 from .database import Session, qmarks

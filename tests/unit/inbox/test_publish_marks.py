@@ -9,9 +9,10 @@ import pytest
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit.own_tables.options import QueueTable
+from streamfw.brokerkit.publish_sends import PublishMarks
 from streamfw.component import Component
 from streamfw.errors import BrokerRefused, BrokerUnavailable
-from streamfw.inbox.publish_marks import PublishMarks, once_per_publish, send_of
+from streamfw.inbox.publish_marks import once_per_publish, send_of
 from streamfw.message import STAMP_HEADER, Message
 from streamfw.outcome import Alone
 from streamfw.outcome.call_result import messages_of
