@@ -49,7 +49,7 @@ async def lifespan(app):
     yield None
     note("ended")
 
-app = App(work, broker="memory://", lifespan=lifespan, drain_timeout=float(os.environ.get("DRAIN", "30")))
+app = App(work, name="default", lifespan=lifespan, drain_timeout=float(os.environ.get("DRAIN", "30")))
 streamfw.cli.supervisor.lifeline.CLOSE_GRACE_SECONDS = 1.0
 
 async def only_first(app):
@@ -59,7 +59,7 @@ async def only_first(app):
     yield None
     note("ended")
 
-narrow = App(work, broker="memory://", lifespan=only_first)
+narrow = App(work, lifespan=only_first)
 
 wrong = App(work)
 @wrong.subscriber("a", workers=0)
@@ -177,6 +177,7 @@ def starting(directory: Path) -> Iterator[Start]:
     started: list[Running] = []
 
     def begin(*arguments: str, **environ: str) -> Running:
+        environ.setdefault("STREAMFW_BROKERS__DEFAULT__URL", "memory://")
         started.append(Running(directory, arguments, **environ))
         return started[-1]
 

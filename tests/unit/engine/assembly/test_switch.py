@@ -283,7 +283,7 @@ async def test_cases_reply_also_from_a_process():
     orders = switch()
     orders.case("placed")(reserve)
     orders.case("heavy", run_in="process")(process_id)
-    async with App(orders).running() as app:
+    async with App(orders, broker="memory://").running() as app:
         assert await app.request("orders", Paid(2), int, headers=PAID, timeout=60) == 30
         assert await app.request("orders", Placed("hat"), int | None, headers={"type": "placed"}, timeout=60) is None
         assert await app.request("orders", Placed("hat"), int, headers={"type": "heavy"}, timeout=60) != os.getpid()
