@@ -403,7 +403,7 @@ async def test_an_ordered_message_waits_while_the_marks_are_refused():
     process.finished.known.side_effect = REFUSED
     async with process.running():
         assert await deferral(process.deliver("a1")) == 1
-        assert "grant select, insert" in process.component.health().reason
+        assert "grant select, insert" in str(process.component.health())
         process.finished.known.side_effect = None
         for text in "a1", "a2":
             await process.deliver(text)
