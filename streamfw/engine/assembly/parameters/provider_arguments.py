@@ -29,6 +29,7 @@ from streamfw.brokerkit.private.other_libraries import FAST_DEPENDS
 from streamfw.codec.pydantic_bodies import has_fields
 from streamfw.codec.type_hints import split_markers, without_none
 from streamfw.errors import ArgumentError
+from streamfw.errors.message_errors import with_log_text
 from streamfw.vocabulary.parameters import Header
 
 from .faststream_markers import context_name_of, faststream_mistake
@@ -294,5 +295,5 @@ def _read_field(body: object, parameter: Parameter) -> object:
     default = parameter.default
     value = body.get(name, default) if isinstance(body, Mapping) else getattr(body, name, default)
     if value is Parameter.empty:
-        raise ArgumentError(f"the body has no field {name!r}, which a provider takes")
+        raise with_log_text(ArgumentError(f"the body has no field {name!r}, which a provider takes"))
     return value
