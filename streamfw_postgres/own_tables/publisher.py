@@ -17,13 +17,11 @@ from streamfw.brokerkit.own_tables import QueueTable
 from streamfw.brokerkit.own_tables.publishing import rejection
 from streamfw.brokerkit.own_tables.routes import Answers
 from streamfw.brokerkit.publish_sends import PublishMarks, describe_refusal
+from streamfw.contracts.store.marks import Marks
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, PublishError, Unavailable
 from streamfw.errors.publishes import with_cause
 from streamfw.message import Outgoing
-from streamfw_postgres.access import DatabaseAccess
 from streamfw_postgres.errors import is_data_error
-from streamfw_postgres.inbox.marks import PostgresMarkStore
-from streamfw_postgres.inbox.tables import INBOX
 from streamfw_postgres.publish.notifications import wake_address
 from streamfw_postgres.publish.publisher import to_publish_error
 from streamfw_postgres.sessions.shared import SessionPool, SharedConnection
@@ -35,8 +33,8 @@ class TablePublisher:
     """Inserts messages into own tables, on shared sessions.
 
     `on_published` is called after the inserts, to wake the subscribers. It gets the address of each queue (see
-    `wake_address`), and whether some of that queue's new rows are delayed. `access` leads to the inbox's table,
-    which has the marks of relayed messages.
+    `wake_address`), and whether some of that queue's new rows are delayed. Relayed messages are marked in the
+    inbox's table in `schema`. `marks` serves to check that table and to remove old marks.
     """
 
     def __init__(
@@ -44,10 +42,13 @@ class TablePublisher:
         inserts: TableInserts,
         sessions: SessionPool,
         on_published: Callable[[dict[str, bool]], None],
-        access: DatabaseAccess,
+        *,
+        schema: str,
+        marks: Callable[[], Marks],
     ) -> None:
-        self._access = access
-        self._marks = PublishMarks(PostgresMarkStore(access).marks)
+        self._schema = schema
+        self._has_checked_inbox = False
+        self._marks = PublishMarks(marks)
         self._inserts = inserts
         self._sessions = sessions
         self._on_published = on_published
@@ -113,10 +114,11 @@ class TablePublisher:
     ) -> dict[int, BrokerError]:
         """Insert rows, and bisect them if one is refused. Return the errors by the positions of the failed messages."""
         has_marks = batch[0].has_mark
-        sql, values = builder.build_statement(batch, marks_schema=self._access.settings.schema if has_marks else None)
+        sql, values = builder.build_statement(batch, marks_schema=self._schema if has_marks else None)
         try:
-            if has_marks:
-                await self._access.require_tables(INBOX)
+            if has_marks and not self._has_checked_inbox:
+                await self._marks.marks().known("", [""])  # A test query, which also migrates if that is allowed.
+                self._has_checked_inbox = True
             await connection.value(sql, *values)
         except BrokerClosed:
             raise
