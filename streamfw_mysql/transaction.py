@@ -28,8 +28,8 @@ from typing import Any, Final, TypeVar
 
 import asyncmy
 
+from streamfw.brokerkit.connection_locks import refuse_connection_lock
 from streamfw.brokerkit.sql.database import Work
-from streamfw.brokerkit.store.connection_locks import refuse_connection_lock
 from streamfw.brokerkit.store.orm_watch import OrmWatch
 from streamfw.brokerkit.store.time_limits import limit_reached
 from streamfw.contracts.store.sql import Lender, Loan

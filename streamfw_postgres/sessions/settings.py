@@ -19,8 +19,8 @@ from typing import Any, Final, Literal, TypeAlias
 import asyncpg
 from asyncpg.transaction import Transaction
 
+from streamfw.brokerkit.connection_locks import refuse_connection_lock
 from streamfw.brokerkit.failover import ConnectionState
-from streamfw.brokerkit.store.connection_locks import refuse_connection_lock
 from streamfw.contracts.store.watch import StatementWatch
 from streamfw.deprecated.imports import keep_names
 from streamfw.errors import BrokerUnavailable

@@ -6,7 +6,7 @@ import pytest
 from sqlalchemy import text
 
 from streamfw import App, current_connection, outside_transaction
-from streamfw.brokerkit.store.connection_locks import refuse_connection_lock
+from streamfw.brokerkit.connection_locks import refuse_connection_lock
 from streamfw.errors import BrokerRefused
 
 from .sites import KINDS

@@ -324,7 +324,9 @@ async def test_in_a_test_app(site, known_by):
         await asyncio.to_thread(service, n)
 
     if known_by == "url":
-        app = App(subscriber("orders", **ONCE)(without_session), broker="memory://", brokers={"db": site.url}, store="db")
+        app = App(
+            subscriber("orders", **ONCE)(without_session), broker="memory://", brokers={"db": site.url}, store="db"
+        )
     else:
         app = App(subscriber("orders", **ONCE)(with_session), broker=site.url, components=[Sessions(maker)])
     async with TestApp(app) as test:
