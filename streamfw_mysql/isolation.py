@@ -21,7 +21,7 @@ def select_level_sql(version: str) -> str:
 
 
 def parse_level(value: str | bytes) -> str:
-    """Return the result of `select_level_sql`, such as ``REPEATABLE-READ``, in the spelling of the option `isolation`."""
+    """Return the result of `select_level_sql`, such as ``REPEATABLE-READ``, as the option `isolation` spells it."""
     if isinstance(value, bytes):
         value = value.decode()
     return value.lower().replace("-", "_")
