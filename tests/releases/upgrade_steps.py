@@ -34,6 +34,8 @@ UPGRADE_STEPS = {
 # As `surface.breaks` words them.
 CHANGED_SIGNATURES = {
     "372bb896": [
+        # Every store honours tags now.
+        "streamfw.contracts.store.marks:Marks.tagged is gone",
         # Hooks for committing a failed call, which no longer commits. No page names them, and an override does no harm.
         "streamfw.contracts.store.sql:Loan.flush_call is gone",
         "streamfw.contracts.store.sql:Loan.keep_call is gone",

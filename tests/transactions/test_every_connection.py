@@ -44,7 +44,7 @@ OPENERS = {
     "streamfw_mysql.login": "each statement of ours has a time limit, and `OF_HANDLERS` has the rest",
     "streamfw.orm.sqlalchemy": "the ways `own ..` of `OF_HANDLERS`",
     "streamfw.orm.django": "the ways `django` of `OF_HANDLERS`",
-    "streamfw.orm.django_atomic": "`outside_transaction()`, whose statements are the handler's own, with Django's limits",
+    "streamfw.orm.django_atomic": "the statements of `outside_transaction()`, with Django's own limits",
     "streamfw.integrations.django.stuck_tasks": "one statement that ends another session, with Django's own limits",
 }
 """The modules that open a connection to Postgres or MySQL, and what keeps it from waiting for ever."""
