@@ -9,6 +9,6 @@ from streamfw.errors.private_parts import PrivateParts
 PYDANTIC_VALIDATORS: Final = PrivateParts(
     "pydantic",
     "2.14.4",
-    "a field that is published under another name than its model reads would lose its value",
+    "a field that is published under another name than its model reads makes its message a dead letter",
     {"pydantic_core:SchemaValidator": "_use_prebuilt"},  # since pydantic 2.13
 )

@@ -45,6 +45,7 @@ __all__ = [
     "json_decoder",
     "json_encoder",
     "lenient_validator",
+    "metadata_in_models",
     "pydantic_dec_hook",
     "refuse_secrets",
     "takes_any_input",
@@ -104,6 +105,15 @@ def _models_in(annotation: object) -> list[Any]:
                 models.append(part)
                 pending += [field.annotation for field in fields.values()]
     return models
+
+
+def metadata_in_models(annotation: object) -> Iterator[tuple[type, str, object]]:
+    """Yield the default and each metadata of the fields of pydantic's classes, with the class and the field's name."""
+    for model in _models_in(annotation):
+        for name, field in model.__pydantic_fields__.items():
+            parts = [field.default, *field.metadata, *_walk_annotation(field.annotation)]
+            if not any(map(_is_struct, parts)):  # The user's own validator may have msgspec convert a Struct.
+                yield from ((model, name, part) for part in parts)
 
 
 def config_of(model: type) -> Mapping[str, object]:
@@ -220,7 +230,7 @@ def lenient_validator(annotation: Any) -> Callable[[Any], Any]:
 
 
 def _lenient_validator_of(adapter: TypeAdapter[Any]) -> _Validate:
-    validator = validator_of_written_names(adapter.core_schema) or adapter
+    validator = validator_of_written_names(adapter) or adapter
     return partial(validator.validate_python, strict=False)
 
 
@@ -238,7 +248,7 @@ def _json_decoder_of(annotation: Any, adapter: TypeAdapter[Any]) -> _Validate:
     """
     from pydantic_core import SchemaValidator
 
-    if (validator := validator_of_written_names(adapter.core_schema)) is not None:
+    if (validator := validator_of_written_names(adapter)) is not None:
         return validator.validate_json
     is_plain = type(adapter.validator) is SchemaValidator  # no plugin watches it
     if not is_plain or any("cache_strings" in config_of(model) for model in _models_in(annotation)):

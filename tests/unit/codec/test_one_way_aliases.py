@@ -17,6 +17,7 @@ from streamfw.codec.row_types import RowType
 from streamfw.testing import TestApp
 
 CODECS = pytest.mark.parametrize("codec", [JsonCodec(), MsgpackCodec()], ids=["json", "msgpack"])
+READS_WRITTEN_NAMES = pytest.mark.skipif(PYDANTIC_VALIDATORS.problem is not None, reason="needs pydantic 2.13")
 
 
 @CODECS
@@ -33,6 +34,7 @@ CODECS = pytest.mark.parametrize("codec", [JsonCodec(), MsgpackCodec()], ids=["j
     ids=lambda config: next(iter(config), "plain"),
 )
 @pytest.mark.parametrize("default", [{}, {"default": 0}], ids=["required", "default"])
+@READS_WRITTEN_NAMES
 def test_the_value_arrives(default, config, codec):
     for aliases in [
         {},
@@ -104,6 +106,7 @@ DRY = Cleanup(dry_run=True)
         ),
     ],
 )
+@READS_WRITTEN_NAMES
 def test_the_value_arrives_at_any_depth(annotation, value, codec):
     assert codec.decoder(annotation)(codec.encode(value)) == value
 
@@ -119,6 +122,7 @@ class Renamed(BaseModel):
     event_id: int = Field(validation_alias="id")
 
 
+@READS_WRITTEN_NAMES
 def test_a_foreign_body_is_read_as_the_model_says():
     assert JsonCodec().decoder(Cleanup)(b'{"dryRun": false, "dry_run": true}').dry_run is True
     foreign = JsonCodec().decoder(Renamed)(b'{"user_id": 1, "id": 2}')
@@ -126,6 +130,7 @@ def test_a_foreign_body_is_read_as_the_model_says():
     assert JsonCodec().decoder(Renamed)(JsonCodec().encode(foreign)) == foreign
 
 
+@READS_WRITTEN_NAMES
 def test_each_validator_runs_once():
     class Doubling(Cleanup):
         cents: int
@@ -148,6 +153,7 @@ class WithInit(BaseModel):
 
 
 @pytest.mark.parametrize("body", [b'{"Force": true}', b'{"cleanup": {"dryRun": true}}'])
+@READS_WRITTEN_NAMES
 def test_a_value_that_an_own_init_would_ignore_fails_the_body(body):
     decode = JsonCodec().decoder(WithInit)
     with pytest.raises(ValidationError, match="which the __init__ of WithInit does not read"):
@@ -155,22 +161,75 @@ def test_a_value_that_an_own_init_would_ignore_fails_the_body(body):
     assert decode(b'{"force": true, "cleanup": {"dry_run": true}}') == WithInit(force=True, cleanup=DRY)
 
 
+@READS_WRITTEN_NAMES
 def test_a_row_reads_the_column_that_a_publish_writes():
     row_type = RowType(Cleanup)
     assert row_type.accepted_types("dryRun") is not None
     assert row_type.build({"dryRun": True}) == DRY
 
 
-def test_only_such_models_need_the_private_argument(monkeypatch):
-    class Plain(BaseModel):
-        cents: int = Field(alias="price")
+@pytest.mark.parametrize("extra", ["ignore", "forbid", "allow"])
+@pytest.mark.parametrize("mode", ["before", "wrap"])
+@CODECS
+@READS_WRITTEN_NAMES
+def test_the_defaults_of_a_validator_do_not_replace_the_value(codec, mode, extra):
+    validators = {
+        "before": lambda cls, body: {"dry_run": False, **body},
+        "wrap": lambda cls, body, validate: validate({"dry_run": False, **body}),
+    }
 
+    class Filled(Cleanup, extra=extra):
+        parent: "Filled | None" = None
+        fill = model_validator(mode=mode)(classmethod(validators[mode]))
+
+    value = Filled(dry_run=True, parent={"dry_run": True})
+    assert codec.decoder(Filled)(codec.encode(value)) == value
+
+
+@READS_WRITTEN_NAMES
+def test_a_validator_may_convert_the_written_name_itself():
+    class Converting(Cleanup):
+        @model_validator(mode="before")
+        @classmethod
+        def convert(cls, body):
+            return {**body, "dry_run": body["dryRun"] == "sure"}
+
+    assert JsonCodec().decoder(Converting)(b'{"dryRun": "sure"}').dry_run is True
+
+
+@CODECS
+@pytest.mark.parametrize(
+    ("annotation", "body"),
+    [
+        (Cleanup, lambda cleanup: cleanup),
+        (Cleanup | int | None, lambda cleanup: cleanup),
+        (dict[str, list[Cleanup]], lambda cleanup: {"a": [cleanup]}),
+        (tuple[int, Cleanup], lambda cleanup: [1, cleanup]),
+        (Wrapper, lambda cleanup: {"cleanup": cleanup}),
+        (Cart, lambda cleanup: {"type": {}, "price": 1, "parent": {"type": cleanup}}),
+    ],
+)
+def test_an_older_pydantic_fails_a_body_with_only_the_written_name(monkeypatch, codec, annotation, body):
     monkeypatch.setattr(PYDANTIC_VALIDATORS, "problem", "pip install")
-    assert JsonCodec().decoder(Plain)(b'{"price": 5}').cents == 5
-    with pytest.raises(TypeError, match="pip install"):
-        JsonCodec().decoder(Cleanup)
+    decode = codec.decoder(annotation)
+    assert "dry_run=True" in repr(decode(codec.encode(body({"dry_run": True}))))
+    with pytest.raises((ValueError, msgspec.ValidationError), match=r"published as 'dryRun'.*upgrade pydantic"):
+        decode(codec.encode(body({"dryRun": True})))
 
 
+async def test_with_an_older_pydantic_such_a_body_is_a_dead_letter(monkeypatch):
+    monkeypatch.setattr(PYDANTIC_VALIDATORS, "problem", "pip install")
+
+    @subscriber("cleanups")
+    async def clean(cleanup: Cleanup) -> None: ...
+
+    async with TestApp(App(clean), raise_errors=False) as tb:
+        await tb.publish("cleanups", DRY)
+        await tb.settle()
+    tb.assert_dead_lettered(clean, times=1, reason="published as 'dryRun'")
+
+
+@READS_WRITTEN_NAMES
 async def test_handlers_batches_and_replies_get_the_value():
     seen = []
 
