@@ -16,7 +16,6 @@ import msgspec
 from streamfw.broker import Broker, Capabilities, Connection, Exemption, Subscription
 from streamfw.brokerkit.secrets import Password
 from streamfw.features.shared.options import Shared
-from streamfw.util.addresses import address_of_url
 
 from .connection import KafkaConnection, subscription_mistakes
 from .exemptions import differences, exemptions
@@ -178,7 +177,7 @@ class KafkaBroker(Broker):
 
     def address(self) -> str:
         """Return the address of the cluster, made of its bootstrap servers."""
-        return address_of_url(f"kafka://{','.join(self._settings.bootstrap)}")
+        return self._settings.address
 
     def new_connection(self) -> Connection:
         """Return a connection that has not contacted the cluster yet."""

@@ -19,6 +19,7 @@ from streamfw.broker import REPLY_PREFIX
 from streamfw.brokerkit.option_errors import refuse
 from streamfw.brokerkit.secrets import Password, Secret
 from streamfw.brokerkit.urls import BrokerOptions, UrlReader, range_mistakes, tls_context, tls_mistakes
+from streamfw.util.addresses import address_of_url
 
 Sasl: TypeAlias = Literal["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER"]
 Partitioner: TypeAlias = Literal["murmur2", "crc32"]
@@ -91,6 +92,11 @@ class Settings(BrokerOptions, frozen=True, kw_only=True, dict=True):
     def secret(self) -> Secret:
         """The password or token."""
         return Secret(self.password, self.password_file)
+
+    @property
+    def address(self) -> str:
+        """The address of the cluster, made of its bootstrap servers."""
+        return address_of_url(f"kafka://{','.join(self.bootstrap)}")
 
     @property
     def extensions(self) -> list[str]:

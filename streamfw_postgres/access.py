@@ -122,7 +122,12 @@ class DatabaseAccess:
         async with self._check_lock:
             if series.name not in self._checked_series:
                 await require_tables(
-                    self.admin_connection, self.database.connect, self.settings.schema, series, self.settings.migrates
+                    self.admin_connection,
+                    self.database.connect,
+                    self.settings.schema,
+                    series,
+                    self.settings.migrates,
+                    self.settings.address,
                 )
                 self._checked_series.add(series.name)
 

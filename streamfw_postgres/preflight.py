@@ -82,7 +82,9 @@ class PostgresPreflight:
         if not version:
             self._missing_series.add(name)
         if not (settings.migrates and version < series.newest_version):
-            check_version(version, compatible_from, settings.schema, series.newest_version, name)
+            check_version(
+                version, compatible_from, settings.schema, series.newest_version, name, address=settings.address
+            )
 
     async def check_server(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
         """See `Preflight.check_server`. `PostgresConnection.expect` calls it too."""

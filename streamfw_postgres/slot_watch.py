@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from streamfw.broker import Health
 from streamfw.brokerkit.option_errors import describe_unknown_broker
 from streamfw.component import Component, ComponentUse, RunningApp
+from streamfw.config.command_urls import with_broker_url
 from streamfw.errors import BrokerError
 
 from .broker import PostgresBroker
@@ -102,24 +103,24 @@ class SlotWatch(Component):
 
     def health(self) -> Health:
         """See `Component.health`. Names the worst slot."""
+        trouble = self._trouble()
+        if trouble is None:
+            return Health(True)
+        return Health(False, with_broker_url(trouble, self._connection.settings.address))
+
+    def _trouble(self) -> str | None:
         from .admin.slots import gap_sentences
         from .wal.abandoned_slots import describe_abandoned_slot
 
         for slot in sorted(self._slots, key=lambda slot: -slot.retained):
             reader = "" if slot.active else ", which nobody reads"
             if slot.reason:  # why the slot is lost
-                return Health(
-                    False, f"slot {slot.name!r} is lost{reader}: {slot.reason}; see `streamfw postgres slots`"
-                )
+                return f"slot {slot.name!r} is lost{reader}: {slot.reason}; see `streamfw postgres slots`"
             if slot.left:
-                return Health(False, describe_abandoned_slot(slot.name))
+                return describe_abandoned_slot(slot.name)
             if slot.retained > self._max_retained:
-                return Health(
-                    False, f"the server keeps {slot.retained:,} bytes of its log for slot {slot.name!r}{reader}"
-                )
-        for text in gap_sentences(self._gaps).values():
-            return Health(False, text)
-        return Health(True)
+                return f"the server keeps {slot.retained:,} bytes of its log for slot {slot.name!r}{reader}"
+        return next(iter(gap_sentences(self._gaps).values()), None)
 
     def gauges(self) -> Mapping[str, float]:
         """See `Component.gauges`."""

@@ -45,7 +45,7 @@ async def open_schema(access: DatabaseAccess, has_routes: bool) -> tuple[object,
     async def check_and_identify(connection: asyncpg.Connection) -> tuple[object, ...]:
         await check_not_read_only(connection)
         version, compatible = await current_version(connection, schema, QUEUES)
-        check_version(version, compatible, schema, QUEUES.newest_version)
+        check_version(version, compatible, schema, QUEUES.newest_version, address=access.settings.address)
         return await _read_schema_identity(schema, connection)
 
     return await access.publishing.run(check_and_identify)
@@ -58,7 +58,7 @@ async def schema_health(access: DatabaseAccess) -> Health:
         version, compatible = await access.publishing.run(
             lambda connection: current_version(connection, schema, QUEUES)
         )
-        check_version(version, compatible, schema, QUEUES.newest_version)
+        check_version(version, compatible, schema, QUEUES.newest_version, address=access.settings.address)
     except BrokerClosed:
         raise
     except BrokerError as error:

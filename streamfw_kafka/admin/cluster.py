@@ -106,6 +106,7 @@ class Cluster:
         self.nodes = Nodes(settings, connector, self.tasks)
         self.access = AccessProbe(self.nodes)
         self._settings = settings
+        self.address = settings.address
         self._leaders_cache: dict[str, tuple[float, Leaders | None]] = {}  # topic -> expiry (loop time), leaders
         self._names_cache: tuple[float, list[str]] = (0.0, [])  # expiry (loop time), names
 

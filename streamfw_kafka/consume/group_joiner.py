@@ -19,6 +19,7 @@ import asyncio
 import logging
 import os
 import re
+import shlex
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
@@ -29,6 +30,7 @@ from aiokafka.errors import KafkaError, RebalanceInProgressError, UnknownMemberI
 
 from streamfw.broker import Position, Subscription
 from streamfw.brokerkit.suspects import has_crash_limit
+from streamfw.config.command_urls import with_broker_url
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError, BrokerRefused, PublishError
 from streamfw.features.shared.handover import merge_progress
@@ -438,10 +440,12 @@ class GroupJoiner:
             for name, skipped in by_topic(
                 (tp, starts[tp] - offset) for tp, offset in earliest.items() if starts[tp] > offset
             ):
+                options = shlex.join(["--group", self.subscription.group, "--topic", name, "--to", "earliest"])
+                command = with_broker_url(f"`streamfw kafka seek {options}`", self.settings.address)
                 log.warning(
                     "%r: the group has no position in topic %r, so start='latest' skips up to %d stored messages: %s. "
-                    "To read them, stop the group, and use `streamfw kafka seek`",
-                    self.subscription, name, sum(skipped), self._skip_reasons.get(name, _NO_POSITION_REASON),
+                    "To read them, stop the group, and run %s",
+                    self.subscription, name, sum(skipped), self._skip_reasons.get(name, _NO_POSITION_REASON), command,
                 )  # fmt: skip
         return starts
 

@@ -30,6 +30,7 @@ from aiokafka.errors import GroupAuthorizationFailedError, InvalidCommitOffsetSi
 
 from streamfw.broker import Position
 from streamfw.brokerkit.leases.rows import Claim
+from streamfw.config.command_urls import with_broker_url
 from streamfw.contracts.logs import (
     OFFSET_BITS,
     OFFSET_MASK,
@@ -186,6 +187,7 @@ class TopicLog(ReadableLog):
                     "would never get: let the former subscriber finish them, or skip them with `streamfw kafka seek "
                     f"--group {group} --topic {retry_topic} --to latest`"
                 )
+                text = with_broker_url(text, cluster.address)
                 if is_new:
                     raise BrokerRefused(text)
                 log.warning("%s", text)

@@ -70,7 +70,7 @@ class SlotCommands(Details):
     async def gaps(self, slot: str | None = None) -> Sequence[Gap]:
         """Return the gaps that were not accepted yet: those of this database, or those of all shards of one `slot`."""
         self._access.check_open()
-        records = SlotRecords(self._connection, self._schema)
+        records = SlotRecords(self._connection, self._schema, self._access.settings.address)
         gaps = await read_gaps(records)
         if slot is None:
             return gaps

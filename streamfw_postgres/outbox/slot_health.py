@@ -19,7 +19,6 @@ from streamfw.broker import Health
 from streamfw.brokerkit.signal import Signal
 from streamfw.component import Component, RunningApp
 from streamfw.errors import BrokerError
-from streamfw_postgres.addresses import address_of_dsn
 from streamfw_postgres.publish.emit_slots import MISSING, READY, STATE_SQL, USABLE_SQL, EmitSlots
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
@@ -72,8 +71,7 @@ class OutboxSlotHealth(Component):
     async def _warn_of_former_slots(self) -> None:
         for slot in self._former_slots:
             if await (self._standby or self._primary).value(STATE_SQL, slot) == READY:
-                settings = self._slots.settings
-                address = shlex.quote(f"{address_of_dsn(settings.dsn)}?schema={settings.schema}")
+                address = shlex.quote(self._slots.settings.address)
                 log.warning(
                     "the outbox has slot=%r, and its former slot %s still exists. Messages that wait there are only "
                     "sent by a relay without slot=. Afterwards, run `streamfw postgres slots --drop %s --broker %s`",

@@ -24,6 +24,7 @@ import msgspec
 from streamfw.brokerkit.own_tables import QueueTable
 from streamfw.brokerkit.own_tables.publishing import column_values, mark_of_insert, rejection, without_years
 from streamfw.brokerkit.own_tables.role_values import new_values
+from streamfw.config.command_urls import with_broker_url
 from streamfw.errors import PublishError, TooLarge
 from streamfw.message import Outgoing
 from streamfw_postgres.publish.notifications import wake_address
@@ -240,10 +241,11 @@ class TableInserts:
     """Inserts messages into a service's own tables, and caches the definitions of those tables.
 
     `wake_schema`: the broker's schema, if the statements must make their commit wake the subscribers. That is needed in
-    a caller's transaction, whose commit streamfw does not see.
+    a caller's transaction, whose commit streamfw does not see. `address` names that broker in a warning.
     """
 
-    def __init__(self, max_body: int, wake_schema: str | None = None) -> None:
+    def __init__(self, max_body: int, wake_schema: str | None = None, address: str = "") -> None:
+        self._address = address
         self._max_body = max_body
         self._wake_schema = wake_schema
         self._has_warned = False
@@ -265,9 +267,8 @@ class TableInserts:
         if wake_schema != self._wake_schema and not self._has_warned:
             self._has_warned = True
             log.warning(
-                "using=: rows of table %r are found only by the poll: run `streamfw postgres migrate`, and grant usage "
-                "on schema %s",
-                *(table.table, self._wake_schema),
+                "using=: rows of table %r are found only by the poll: run %s, and grant usage on schema %s",
+                *(table.table, with_broker_url("`streamfw postgres migrate`", self._address), self._wake_schema),
             )
         builder = InsertBuilder(table, info, wake_schema)
         self._builders[table] = builder

@@ -146,7 +146,7 @@ class EmitSlots:
         # of slot records is read too.
         if await primary.run(partial(has_had_slot, slot)):
             return True
-        return bool(await SlotRecords(primary, self.settings.schema).read(slot))
+        return bool(await SlotRecords(primary, self.settings.schema, self.settings.address).read(slot))
 
     async def check_standby_once(self, slot: str) -> None:
         """Check the standby on temporary connections, from any thread, even without an event loop.

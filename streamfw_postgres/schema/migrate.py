@@ -48,18 +48,23 @@ async def check_sequences(connect: Connector, schema: str) -> list[str]:
 
 
 async def require_tables(
-    checking: DedicatedConnection, connect: Connector, schema: str, series: MigrationSeries, auto_migrate: bool
+    checking: DedicatedConnection,
+    connect: Connector,
+    schema: str,
+    series: MigrationSeries,
+    auto_migrate: bool,
+    address: str,
 ) -> None:
     """Check that the tables of a feature exist, when it is first used.
 
-    With `auto_migrate`, create or update them. Raises `BrokerError`.
+    With `auto_migrate`, create or update them. `address` names the broker in a warning. Raises `BrokerError`.
     """
     # `compatible_from` is the lowest version that a release must know to work with these tables.
     version, compatible_from = await checking.run(lambda connection: current_version(connection, schema, series))
     if auto_migrate and version < series.newest_version:
         await apply_migrations(connect, schema, series, tries=1)
     else:
-        check_version(version, compatible_from, schema, series.newest_version, series.name)
+        check_version(version, compatible_from, schema, series.newest_version, series.name, address=address)
 
 
 @asynccontextmanager

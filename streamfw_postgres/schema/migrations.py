@@ -22,6 +22,7 @@ import asyncpg
 import msgspec
 
 from streamfw.brokerkit.migration_files import Migration, read_migrations
+from streamfw.config.command_urls import with_broker_url
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 
 from .identifiers import quoted, with_schema
@@ -163,17 +164,18 @@ async def check_not_read_only(connection: asyncpg.Connection) -> None:
 
 
 def check_version(
-    version: int, compatible_from: int, schema: str, known_version: int, series_name: str = "queues"
+    version: int, compatible_from: int, schema: str, known_version: int, series_name: str = "queues", *, address: str
 ) -> None:
     """Raise `BrokerRefused` unless this release can work with a series of tables in the database.
 
     `version` and `compatible_from` are the database's values, from `current_version`. `known_version` is the newest
-    version that this release knows. If only optional migrations are missing, log a warning instead.
+    version that this release knows. If only optional migrations are missing, log a warning instead, whose command
+    names the broker at `address`.
     """
     subject = f"schema {schema!r}" if series_name == "queues" else f"the part {series_name!r} of schema {schema!r}"
     missing = [(series_name, number) for number in range(version + 1, known_version + 1)]
     if missing and all(step in _OPTIONAL_VERSIONS for step in missing):
-        _warn_once(subject, version, "; ".join(_OPTIONAL_VERSIONS[step] for step in missing))
+        _warn_once(address, subject, version, "; ".join(_OPTIONAL_VERSIONS[step] for step in missing))
     elif missing:
         state = f"is at version {version}" if version else "does not exist"
         raise BrokerRefused(
@@ -188,9 +190,10 @@ def check_version(
 
 
 @cache
-def _warn_once(subject: str, version: int, faults: str) -> None:
-    text = "%s is at version %d: run `streamfw postgres migrate`, and restart. Until then, %s"
-    logging.getLogger("streamfw.postgres").warning(text, subject, version, faults)
+def _warn_once(address: str, subject: str, version: int, faults: str) -> None:
+    text = "%s is at version %d: run %s, and restart. Until then, %s"
+    command = with_broker_url("`streamfw postgres migrate`", address)
+    logging.getLogger("streamfw.postgres").warning(text, subject, version, command, faults)
 
 
 async def pending_migrations(connection: asyncpg.Connection, schema: str, series: MigrationSeries) -> list[Migration]:

@@ -50,7 +50,7 @@ class Bookmarks:
         self._share = share
         self._distribution = distribution
         # This session has the slot's lock, so a slow write cannot arrive after the next reader has begun.
-        self._records = SlotRecords(share.connection, server.schema)
+        self._records = SlotRecords(share.connection, server.schema, server.address)
         self._scope: str | None = None  # see `_scope_digest`; None while no bookmark may be stored
 
     async def restore(self) -> None:

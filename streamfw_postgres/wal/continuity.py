@@ -177,7 +177,7 @@ class SlotContinuity:
     def __init__(self, server: LogServer, plan: SlotPlan) -> None:
         self._server = server
         self._plan = plan
-        self._records = SlotRecords(server.primary, server.schema)
+        self._records = SlotRecords(server.primary, server.schema, server.address)
         self.gaps = SlotGaps(self._records, plan.slot, bool(plan.tables))
         self.read_until = 0
         """The position that this process has confirmed. A slot that is not beyond it has missed nothing."""

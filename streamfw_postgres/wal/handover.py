@@ -248,7 +248,7 @@ class ShardHandover:
     async def _move_gaps_to_first_shard(self) -> None:
         server = self._server
         slot = self._plan.slot
-        records = SlotRecords(server.primary, server.schema)
+        records = SlotRecords(server.primary, server.schema, server.address)
         first_gaps = SlotGaps(records, self._first_slot, has_tables=True)
         for gap in await read_gaps(records, slot):
             await first_gaps.report(f"its former shard {slot} had a gap: {gap.reason}")

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import time
 
+from streamfw.config.command_urls import with_broker_url
+
 from .abandoned_slots import abandoned_on_primary, describe_abandoned_slot
 from .handover import ShardHandover
 from .plans import LogServer
@@ -45,7 +47,7 @@ class SlotMonitor:
         if self._server.is_standby:
             (self.old_slot,) = await abandoned_on_primary(self._server, self._slot) or (None,)
             if self.old_slot is not None:
-                self._routes.warn(describe_abandoned_slot(self._slot))
+                self._routes.warn(with_broker_url(describe_abandoned_slot(self._slot), self._server.address))
         await self._routes.check_while_reading()
 
     def trouble(self, max_retained: int, max_stall: float) -> str | None:

@@ -20,6 +20,7 @@ class LogServer(msgspec.Struct, frozen=True):
     reader: DedicatedConnection
     schema: str = "streamfw"
     log_host: str = ""  # the setting that names the standby, or empty
+    address: str = ""  # of the broker, for printed commands
 
     @property
     def is_standby(self) -> bool:

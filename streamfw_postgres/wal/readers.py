@@ -119,12 +119,13 @@ class LogReaders:
     def log_server(self, primary: DedicatedConnection) -> LogServer:
         """Return the server whose log is read, with this connection to its primary."""
         if self._host.settings.log_host is None:
-            return LogServer(primary, primary, self._host.settings.schema)
+            return LogServer(primary, primary, self._host.settings.schema, address=self._host.settings.address)
         if self._standby_connection is None:
             self._standby_connection = self._host.new_dedicated(
                 "looking after a standby's log", _STANDBY_TIMEOUT, database=self._database
             )
-        return LogServer(primary, self._standby_connection, self._host.settings.schema, self._host.settings.log_host)
+        settings = self._host.settings
+        return LogServer(primary, self._standby_connection, settings.schema, settings.log_host, settings.address)
 
     def expect(self, subscriptions: Sequence[Subscription]) -> None:
         """Record all subscriptions of the app. A slot is read only once all its subscriptions are open."""

@@ -184,7 +184,7 @@ class _Resharding:
                 await delete_slot_record(server, needs.plan.slot)
             await create_missing(server, needs)
             self._steps += needs.statements
-            if gaps := await read_gaps(SlotRecords(server.primary, server.schema), needs.plan.slot):
+            if gaps := await read_gaps(SlotRecords(server.primary, server.schema, server.address), needs.plan.slot):
                 raise self._refusal(describe_gaps(gaps))
 
     async def _copied_tables(self, old_count: int, session: asyncpg.Connection) -> list[Wal]:

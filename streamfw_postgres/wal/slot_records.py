@@ -13,6 +13,7 @@ from typing import Final
 import asyncpg
 import msgspec
 
+from streamfw.config.command_urls import with_broker_url
 from streamfw.errors import BrokerError
 from streamfw_postgres.errors import may_have_broken_connection
 from streamfw_postgres.optional_facts import fetch_facts
@@ -64,7 +65,8 @@ class SlotRecord(msgspec.Struct, frozen=True):
 class SlotRecords:
     """Reads and writes the table. `connection`: a connection to the primary."""
 
-    def __init__(self, connection: DedicatedConnection, schema: str) -> None:
+    def __init__(self, connection: DedicatedConnection, schema: str, address: str) -> None:
+        self._address = address  # of the broker, for a warning
         self._connection = connection
         self._schema = schema
         self._was_readable = False
@@ -100,10 +102,11 @@ class SlotRecords:
         if not self._has_warned:
             self._has_warned = True
             log.warning(
-                "slot %s: a gap is only noticed while it is read, and a restart forgets it: %s. Run `streamfw postgres "
-                "migrate`, and let the user select, insert and update that table",
+                "slot %s: a gap is only noticed while it is read, and a restart forgets it: %s. Run %s, and let the "
+                "user select, insert and update that table",
                 slot,
-                reason,
+                with_broker_url(reason, self._address),
+                with_broker_url("`streamfw postgres migrate`", self._address),
             )
         return False
 

@@ -267,3 +267,4 @@ async def test_a_group_without_a_position_tells_what_it_skips(kafka: Kafka, capl
             await one.flush()
     (told,) = [line for line in caplog.messages if "offsets.retention.minutes" in line]
     assert "skips up to 10 stored messages" in told
+    assert f"kafka seek --group {group} --topic {name} --to earliest --broker kafka://" in told

@@ -147,4 +147,4 @@ async def test_using_works_without_our_schema_and_says_that_nobody_is_woken(data
     async with db.transaction():
         await App(broker=broker_of(database, routes={"job": JOBS})).publish("job", NewJob(1), using=db)
     assert await numbers(db) == [1]
-    assert "found only by the poll" in caplog.text
+    assert "found only by the poll: run `streamfw postgres migrate --broker " in caplog.text

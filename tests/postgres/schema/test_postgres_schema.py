@@ -136,11 +136,11 @@ async def test_a_part_has_versions_of_its_own(database: Postgres) -> None:
 
 
 def test_what_a_release_accepts() -> None:
-    check_version(3, 1, "s", known_version=3)
-    check_version(5, 3, "s", known_version=3)
+    check_version(3, 1, "s", known_version=3, address="postgres://db/shop")
+    check_version(5, 3, "s", known_version=3, address="postgres://db/shop")
     for version, compatible, said in ((2, 1, "migrate"), (0, 0, "does not exist"), (5, 4, "upgrade")):
         with pytest.raises(BrokerRefused, match=said):
-            check_version(version, compatible, "s", known_version=3)
+            check_version(version, compatible, "s", known_version=3, address="postgres://db/shop")
 
 
 @pytest.mark.slow

@@ -136,6 +136,7 @@ async def test_the_records_of_an_earlier_release(server, sql, caplog):
         assert (app.health().ok, metric(app, "gap")) == (True, 1)
     assert "was out of it" in caplog.text
     assert "a restart forgets it" in caplog.text
+    assert "Run `streamfw postgres migrate --broker " in caplog.text
     await follower.run(sql)
     await sql.execute("""insert into streamfw.slot_record select slot, published, noted_at from streamfw.slot_record
         on conflict (slot) do update set published = excluded.published, noted_at = excluded.noted_at""")
@@ -300,6 +301,8 @@ async def test_the_slot_that_log_host_leaves_behind_is_named(command, caplog):
             await command(shop.app(**place), "postgres", "slots", "--accept", SLOT, "--yes")
             await eventually(lambda: metric(app, "gap") == 0 and "primary still has the slot" in str(app.health()), 60)
             await eventually(lambda: "primary still has the slot" in caplog.text)
+            for text in (caplog.text, str(app.health())):
+                assert text.count("--on-primary --broker ") == text.count("--on-primary")
             assert f"--drop {SLOT} --on-primary" in await command(shop.app(**place), "postgres", "slots")
             await command(shop.app(**place), "postgres", "slots", "--drop", SLOT, "--on-primary", "--yes")
             await eventually(lambda: is_well(app), 60)
