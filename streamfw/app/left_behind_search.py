@@ -19,7 +19,7 @@ from streamfw.contracts.administration import Administration
 from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw.engine.assembly.built_app import Built
 from streamfw.errors import StreamError
-from streamfw.observe.depths import Place, read_left_behind
+from streamfw.observe.depths import Depth, Place, read_left_behind
 from streamfw.observe.diagnosis import CONSUMER_GONE_SECONDS, diagnose_group
 from streamfw.observe.findings import finding_of
 from streamfw.observe.left_behind import TAKEN_WITHIN_SECONDS, names_at_risk
@@ -34,6 +34,13 @@ One scan is not enough, because in a deploy the processes with the old name stop
 as gone.
 """
 _SCAN_TIMEOUT_SECONDS: Final = 60.0
+
+
+def describe_left_behind(queue: Depth, place: Place) -> str:
+    """Return the warning about a queue that is left behind, with the ways out."""
+    finding = finding_of(queue, diagnose_group(queue, is_left_behind=True), commands_on(place.broker))
+    assert finding is not None
+    return f"broker {place.broker_name!r}: {one_line(f'{finding.title}. {finding.reason}')}"
 
 
 class LeftBehindSearch:
@@ -79,9 +86,7 @@ class LeftBehindSearch:
             for queue in other_groups:
                 if queue.left_behind_by and (queue.name, queue.group) not in reported:
                     reported.add((queue.name, queue.group))
-                    finding = finding_of(queue, diagnose_group(queue, is_left_behind=True), commands_on(place.broker))
-                    assert finding is not None
-                    logger.warning("broker %r: %s", place.broker_name, one_line(f"{finding.title}. {finding.reason}"))
+                    logger.warning("%s", describe_left_behind(queue, place))
             if reported.issuperset((queue.name, queue.group) for queue in other_groups):
                 break
         return DONE

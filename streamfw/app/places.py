@@ -10,7 +10,27 @@ from collections.abc import Sequence
 from streamfw.contracts.limits import limits_of
 from streamfw.engine.assembly.built_app import Built
 from streamfw.observe.depths import Place
+from streamfw.outbox.outbox import queue_of
 from streamfw.util.addresses import same_broker
+
+from .templates import subscription_finder_at
+
+
+def places_in(built: Built) -> list[Place]:
+    """Return a place for each broker of an app, with its subscriptions."""
+    # The outbox queues in the store: one for each broker whose messages can wait there.
+    outboxes = [queue_of(name) for name, path in built.publish_paths.items() if path.waiting is not None]
+    return [
+        Place(
+            broker,
+            [subscriber.subscription for subscriber in built.subscribers if subscriber.broker == name],
+            name,
+            outboxes=outboxes if name == built.store else (),
+            left_out=[subscriber.subscription for subscriber in built.left_out if subscriber.broker == name],
+            of_templates=subscription_finder_at(built, name),
+        )
+        for name, broker in built.brokers.items()
+    ]
 
 
 def set_store(places: Sequence[Place], built: Built) -> None:

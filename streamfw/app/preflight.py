@@ -13,6 +13,7 @@ from typing import Final
 
 from streamfw.broker import Connection
 from streamfw.config.command_urls import naming_broker_in_errors
+from streamfw.contracts.administration import Administration
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.contracts.optional import Contract
 from streamfw.contracts.preflight import Preflight, connect_read_only
@@ -20,7 +21,10 @@ from streamfw.contracts.store.journals import JournalStore
 from streamfw.contracts.store_backed import StoreBackedSource
 from streamfw.engine.assembly.built_app import Built, BuiltSubscriber, subscriptions_at
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, NotRunning, StreamError
+from streamfw.observe.depths import missing_data, read_depths
 
+from .left_behind_search import describe_left_behind
+from .places import places_in, set_declarations
 from .table_search import locate_tables
 
 STEP_TIMEOUT_SECONDS: Final = 30.0  # for a server that accepts connections and then does not answer
@@ -32,8 +36,9 @@ class StartPreview:
     `rebuild` returns a build in which the given own tables are in the store.
     """
 
-    def __init__(self, built: Built, rebuild: Callable[[set[str]], Built]) -> None:
+    def __init__(self, built: Built, app_name: str, rebuild: Callable[[set[str]], Built]) -> None:
         self._built = built
+        self._app_name = app_name
         self._rebuild = rebuild
         self._connections: dict[str, Connection] = {}  # the brokers that answer, by name
         self.refusals: list[StreamError] = []
@@ -48,6 +53,7 @@ class StartPreview:
                 await self._check_broker(broker)
             for subscriber in self._built.fixed():
                 await self._check_limits(subscriber)
+            await self._warn_of_left_behind()
 
     def connection(self, broker: str) -> Connection:
         """Return a connection that only reads. Raises `NotRunning` if the broker is not checked, or does not answer."""
@@ -104,6 +110,21 @@ class StartPreview:
                     await limiter.check_stores()
             except BrokerError as error:
                 self.refusals.append(error)
+
+    async def _warn_of_left_behind(self) -> None:
+        """Warn of the messages that no subscriber of the app would take any more, as ``streamfw status`` does."""
+        places = places_in(self._built)
+        set_declarations(places, self._app_name, self._built)
+        for place in places:
+            connection = self._connections.get(place.broker_name)
+            if connection is None or not place.broker.offers(Administration) or missing_data(place.broker):
+                continue
+            place.store = None  # Reading its pauses would open a connection that may migrate.
+            # A database may have no tables yet, or the user no right to count. Neither would stop the start.
+            with suppress(StreamError, TimeoutError):
+                async with asyncio.timeout(STEP_TIMEOUT_SECONDS):
+                    queues = await read_depths(connection, place, only_subscribed=True)
+                self.warnings += [describe_left_behind(queue, place) for queue in queues if queue.left_behind_by]
 
     def _features_at(self, broker: str) -> Iterator[type[Contract | Connection]]:
         """Yield the features whose tables the start requires at a broker."""

@@ -59,6 +59,12 @@ class Sandbox(Protocol):
         `joins_transaction` says that the publish is a part of the caller's transaction.
         """
 
+    def relays_for_real(self, app: object) -> bool:
+        """Return whether the relay of `app` must use the app's own brokers, although a test takes its publishes.
+
+        Raises `BrokerRefused` if the relay may use neither.
+        """
+
     def copy_for(self, app: A, publishes_only: bool) -> A | None:
         """Return a running copy of `app` on which blocking calls are made instead, or None to make them on `app`.
         `publishes_only` says that the caller would not start the subscribers of `app`."""

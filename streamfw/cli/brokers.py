@@ -23,10 +23,9 @@ from typing import Generic, NamedTuple, TypeVar, cast
 from msgspec.structs import replace
 
 from streamfw.app import App
-from streamfw.app.places import set_store
+from streamfw.app.places import places_in, set_store
 from streamfw.app.sandbox import current_sandbox
 from streamfw.app.table_search import find_tables_in_store
-from streamfw.app.templates import subscription_finder_at
 from streamfw.broker import Broker, Connection, Subscription
 from streamfw.brokerkit.option_errors import near
 from streamfw.config.brokers import make_broker, options_for
@@ -220,20 +219,7 @@ def _places_of(url: str | None, app: str | None, build: Callable[[str | None, st
     if not has_app and (url is not None or read()[0].store is None):
         return [Place(broker_of_command(url))]
     built = build(url, app)
-    # The outbox queues in the store: one for each broker whose messages can wait there.
-    outboxes = [queue_of(name) for name, path in built.publish_paths.items() if path.waiting is not None]
-    places = [
-        Place(
-            broker,
-            [subscriber.subscription for subscriber in built.subscribers if subscriber.broker == name],
-            name,
-            outboxes=outboxes if name == built.store else (),
-            left_out=[subscriber.subscription for subscriber in built.left_out if subscriber.broker == name],
-            of_templates=subscription_finder_at(built, name),
-        )
-        for name, broker in built.brokers.items()
-        if has_app or name in ("default", built.store)
-    ]
+    places = [place for place in places_in(built) if has_app or place.broker_name in ("default", built.store)]
     set_store(places, built)
     return places
 
@@ -392,6 +378,11 @@ class BrokerKind(Generic[B, C]):
 
 def not_memory(broker: Broker, doing: str) -> Broker:
     """Return `broker`, unless its messages would be lost with this process. `doing`: the command, for the error."""
+    if broker._lacks_url:
+        raise CommandError(
+            "no URL is configured for broker 'default': give --broker URL, set STREAMFW_BROKERS__DEFAULT__URL, or "
+            "write brokers.default.url into streamfw.toml"
+        )
     if broker.process_local:
         raise CommandError(
             f"{doing} {broker.describe()}: its messages live in one process, and this command's ends at once; name a "

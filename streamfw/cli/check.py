@@ -25,8 +25,9 @@ from streamfw.config.brokers import make_broker, options_for
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.contracts.limits import limits_of
 from streamfw.engine.assembly.built_app import Built, BuiltSubscriber, subscriptions_at
+from streamfw.engine.assembly.checks.app_name import name_refusals_with_url
 from streamfw.engine.assembly.transaction_plan import TransactionPlan
-from streamfw.errors import StreamError, redact
+from streamfw.errors import BuildError, StreamError, redact
 from streamfw.observe.promises import unknown_guarantees
 from streamfw.vocabulary.cases import OTHERWISE, is_outcome
 
@@ -115,7 +116,8 @@ def check(
 
     With --broker, build it on that broker. Shows what would differ, and which subscribers could not move.
 
-    With --connect, also list what a start would refuse, such as a missing migration or topic. It changes nothing.
+    With --connect, also list what a start would refuse, such as a missing migration or topic, and warn of messages
+    that the app would leave behind. It changes nothing.
     """
     app = app_name_or_default(app)
     loaded_app = load_app(app, config)
@@ -146,6 +148,8 @@ def check(
         _show_all_guarantees(built)
     elif broker is None or not isinstance(as_configured, Built):  # otherwise the changes have been shown
         _show_notable_guarantees(built)
+    if len(_with_url(built)) < len(built.declared()):
+        say("The guarantees on the default broker depend on its URL: --broker URL --all shows them.")
     for text in _unknown_guarantee_warnings(built):
         say(text, "yellow")
     _show_limits(built)
@@ -167,7 +171,8 @@ def _check_start(app: App, built: Built) -> None:
     preview = asyncio.run(app._preview_start())
     for text in preview.warnings:
         say(f"\nwarning: {text}", "yellow")
-    if refusals := [*built.refusals, *missing_url_refusals(built), *preview.refusals]:
+    missing_name = [BuildError("name", text) for text in name_refusals_with_url(app.settings, built)]
+    if refusals := [*built.refusals, *missing_url_refusals(built), *missing_name, *preview.refusals]:
         show_errors(refusals, "the app cannot start:")
         raise typer.Exit(1)
 
@@ -242,10 +247,15 @@ def _describe_broker(name: str, broker: Broker) -> str:
 # -- guarantees
 
 
+def _with_url(built: Built) -> list[BuiltSubscriber]:
+    """Return the subscribers whose broker is known."""
+    return [subscriber for subscriber in built.declared() if built.has_url(subscriber.broker)]
+
+
 def _show_all_guarantees(built: Built) -> None:
     # (broker name, guarantees) -> the subscribers that have exactly these.
     groups: dict[tuple[str, tuple[tuple[str, str], ...]], list[BuiltSubscriber]] = {}
-    for subscriber in built.declared():
+    for subscriber in _with_url(built):
         rows = guarantees_of(subscriber, built.brokers[subscriber.broker], built.store)
         groups.setdefault((subscriber.broker, tuple(rows.items())), []).append(subscriber)
     for (name, lines), subscribers in groups.items():
@@ -257,12 +267,12 @@ def _show_notable_guarantees(built: Built) -> None:
     for name, broker in built.brokers.items():
         rows = [
             (handler_of(subscriber), notable_guarantees(subscriber, broker, built.store).items())
-            for subscriber in built.declared()
+            for subscriber in _with_url(built)
             if subscriber.broker == name and not subscriber.internal
         ]
         for handlers, lines in group_by_handlers(rows).items():
             _show_guarantees(built, name, handlers, lines)
-    if built.declared() and not _unknown_guarantee_warnings(built):
+    if _with_url(built) and not _unknown_guarantee_warnings(built):
         say("The other guarantees hold as usual: --all shows them.")
 
 

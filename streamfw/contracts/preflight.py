@@ -34,7 +34,7 @@ class Preflight(Contract):
 
     @abstractmethod
     async def begin_read_only(self) -> None:
-        """Connect, in place of `Connection.begin`. Only the checks below and `Connection.close` follow."""
+        """Connect, in place of `Connection.begin`. Only the checks below, readings of status and `close` follow."""
 
     async def check_server(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
         """Check the server for all subscriptions of an app, such as its settings. Return warnings."""

@@ -21,6 +21,7 @@ The rules, with the class that implements each:
   memory of the process, which nothing reads.
 - `_Sandbox.fake_brokers`: an app that the test runs itself has memory of its own in the place of such a broker.
 - `_Sandbox._refuse_real_server`: any other publish to a real server raises, except inside a live test app.
+- `_Sandbox.relays_for_real`: no host gets the rows of a real outbox.
 
 The setting ``in_tests`` decides about servers that are no database of Django: "memory" replaces them too under Django's
 tests, and "live" keeps them.
@@ -71,6 +72,10 @@ _BLOCKED_LOOP_ERROR: Final = (
 _RUNNING_APP_ERROR: Final = (
     "app {!r} cannot publish to the TestApp while it runs with components or an outbox of its own: do not start it in "
     "this test, or put it into a test app too"
+)
+_REAL_OUTBOX_ERROR: Final = (
+    "the relay of app {!r} leaves the messages in its real outbox while a test takes the app's publishes: do not start "
+    "it in this test, or put it into a test app too"
 )
 _FindPath: TypeAlias = Callable[[], Coroutine[None, None, PublishPath]]
 
@@ -359,8 +364,8 @@ class _Sandbox:
             loop = host.loop
         elif not self.test_app_hosts and not under_django_tests():
             self._refuse_real_server(app, broker)
-            if joins_transaction and (store := app._read_settings()[0].store) is not None:
-                self._refuse_real_server(app, store)
+            if joins_transaction:
+                self._refuse_real_outbox(app)
             return None  # the test may be blocking its event loop, so a proxy would hang
         else:
             # No host takes the publish, so the app uses its own broker.
@@ -368,6 +373,8 @@ class _Sandbox:
                 self._guard_caller_transactions(app)
             else:
                 self._refuse_real_server(app, broker)
+                if joins_transaction:
+                    self._refuse_real_outbox(app)
             # The app still needs a proxy if it runs in the event loop of another thread.
             loop = None if built is None else built.offload.loop
             if loop is None or joins_transaction or loop is asyncio._get_running_loop():
@@ -380,6 +387,24 @@ class _Sandbox:
             return (app if host is None else await host.copy_of(app))._publish_path(broker, name, options)
 
         return cast(PublishPath, _PublishPathProxy(loop, find_path, joins_transaction))
+
+    def relays_for_real(self, app: App) -> bool:
+        """Return whether `app` relays a real outbox, and so must bypass the host that takes its publishes.
+
+        The relay deletes each row that it has sent, so the row would be lost with the test. Raises `BrokerRefused`,
+        which leaves the rows where they are, unless the test may reach real brokers.
+        """
+        if self._host_for(app, publishes_only=False) is None:
+            return False
+        built = app.build()
+        stores = {relay.broker for relay in built.declared() if relay.internal}
+        has_real_outbox = any(
+            name in stores and (named.real or named.is_other_server) and not built.brokers[name].process_local
+            for name, named in configured_brokers(app).items()
+        )
+        if has_real_outbox and not self._may_reach_real_servers(app):
+            raise BrokerRefused(f"{_REAL_OUTBOX_ERROR.format(app.settings.name)}; {_LIVE_ADVICE}")
+        return has_real_outbox
 
     def copy_for(self, app: App, publishes_only: bool) -> App | None:
         """Return the running copy of `app` on which a blocking call is made, or None to make the call on
@@ -549,13 +574,23 @@ class _Sandbox:
         broker = self.broker_for(app, name, ConfiguredBroker(address, {}, alias=caller.alias, real=True))
         return CallerTransactions.of(broker).caller_transaction(caller)
 
+    def _may_reach_real_servers(self, app: App) -> bool:
+        hosts = (*self.test_app_hosts, *self.web_app_hosts)
+        return app._read_settings()[0].in_tests == "live" or any(host.is_live for host in hosts)
+
+    def _refuse_real_outbox(self, app: App) -> None:
+        """Like `_refuse_real_server`, for the database that takes the publishes in a caller's transaction."""
+        outbox = app._definition.outbox
+        store = app._read_settings()[0].store if outbox is None or outbox.store is None else outbox.store
+        if store is not None:
+            self._refuse_real_server(app, store)
+
     def _refuse_real_server(self, app: App, name: str) -> None:
         """Raise `BrokerRefused` if the broker `name` of `app` is a real server that the test has not asked for."""
         is_borrowed = app._harness is not None and name in app._harness.borrowed_connections
         if _is_in_test_app(app) or is_borrowed:  # a test app has chosen this broker
             return
-        settings, _ = app._read_settings()
-        if settings.in_tests == "live" or any(host.is_live for host in (*self.test_app_hosts, *self.web_app_hosts)):
+        if self._may_reach_real_servers(app):
             return
         built = app._build_cache.built
         if built is not None and name in built.brokers and built.brokers[name] in self._harmless_brokers:
@@ -564,8 +599,8 @@ class _Sandbox:
         if named is not None and named.broker is not None and named.is_other_server and not _is_replaced(app, named):
             advice = _MEMORY_ADVICE if under_django_tests() else _TEST_APP_ADVICE
             raise BrokerRefused(
-                f"a test publishes through app {settings.name!r} to broker {name!r} ({named.broker.describe()}), which "
-                f"no test app replaces: {advice}; {_LIVE_ADVICE}"
+                f"a test publishes through app {app._read_settings()[0].name!r} to broker {name!r} "
+                f"({named.broker.describe()}), which no test app replaces: {advice}; {_LIVE_ADVICE}"
             )
         if built is not None and name in built.brokers:
             self._harmless_brokers[built.brokers[name]] = None

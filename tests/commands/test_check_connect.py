@@ -106,3 +106,60 @@ def test_a_server_that_does_not_answer_ends_its_checks(check, tmp_path, monkeypa
     assert code == 1
     assert "no answer from sqlite" in errors
     assert "'mail'" not in errors
+
+
+@pytest.fixture
+def command(tmp_path, monkeypatch):
+    run = commands_on("", tmp_path, monkeypatch, columns=2000, secret="hunter2")
+    monkeypatch.delenv("STREAMFW_BROKERS__DEFAULT__URL")
+
+    def command(app, *words):
+        monkeypatch.setitem(sys.modules, "checked", SimpleNamespace(app=app))
+        code, output, errors = run(*words, "checked:app")
+        return code, output + errors
+
+    return command
+
+
+def test_a_missing_url_does_not_hide_the_missing_name(check):
+    code, errors = check(App(reader("orders")), "--connect")
+    assert code == 1
+    assert "STREAMFW_BROKERS__DEFAULT__URL" in errors
+    assert "unless the URL is memory://" in errors
+    assert "has no name" not in check(App(reader("orders", group="shop")), "--connect")[1]
+
+
+@pytest.mark.parametrize("options", [[], ["--all"]])
+def test_a_broker_without_a_url_has_no_guarantees(command, options):
+    code, output = command(App(reader("orders")), "check", *options)
+    assert code == 0
+    assert "memory" not in output
+    assert "--broker URL" in output
+
+
+@pytest.mark.parametrize("words", ["publish orders 1 --app", "create-groups", "status --app", "peek orders --app"])
+def test_a_command_names_the_missing_url(command, words):
+    code, output = command(App(reader("orders"), name="shop"), *words.split())
+    assert code == 1
+    assert "STREAMFW_BROKERS__DEFAULT__URL" in output
+    assert "memory://" not in output
+
+
+@pytest.mark.parametrize("scheme", ["sqlite", pytest.param("postgres+embedded", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("name", "queue"), [("shop", "orders"), ("default", "sales")], ids=["group", "queue"])
+def test_messages_that_would_be_left_behind_are_reported(command, tmp_path, monkeypatch, scheme, name, queue):
+    monkeypatch.setattr("streamfw.observe.left_behind.TAKEN_WITHIN_SECONDS", 0.0)
+    url = f"{scheme}:///{tmp_path}/data"
+    former = App(reader("orders"), name="default", broker=url)
+
+    async def fill():
+        await former.create_groups()
+        async with former.running(subscribe=False):
+            await former.publish("orders", {})
+
+    asyncio.run(fill())
+    code, output = command(App(reader(queue), name=name, broker=url), "check", "--connect")
+    assert code == 0
+    assert "are left behind" in output
+    assert "forget orders --group default --broker" in output
+    assert "left behind" not in command(former, "check", "--connect")[1]

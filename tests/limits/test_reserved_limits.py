@@ -1,11 +1,14 @@
 """Limits on a database that is the subscriber's own broker."""
 
 import asyncio
+import shlex
 from collections import Counter
 
 import pytest
 
 from streamfw import App, Limit, subscriber
+from streamfw.config.command_urls import command_url
+from streamfw.errors import BrokerRefused
 from streamfw.features.limits import reservations
 from streamfw_postgres.schema import migrations
 from streamfw_postgres.schema.queues import QUEUES
@@ -102,8 +105,27 @@ async def test_before_the_migration_postgres_warns_and_divides_the_limit(databas
     async def work(number: int) -> None:
         handled.append(number)
 
-    async with App(work, broker=database.dsn).running() as app:
+    async with App(work, name="default", broker=database.dsn).running() as app:
         await app.publish("q", 1)
         await eventually(lambda: handled)
         assert pumps_of(app)[0].plan.limiter.total == 3
-    assert caplog.text.count("is at version 9: run `streamfw postgres migrate`") == 1
+    command = f"streamfw postgres migrate --broker {shlex.quote(app.broker().address())}"
+    assert caplog.text.count(f"is at version 9: run `{command}`") == 1
+
+
+@pytest.mark.postgres
+async def test_a_limit_names_the_database_that_lacks_its_table(database):
+    sql = await database.connect()
+    await migrations.apply(sql, "streamfw", QUEUES)
+    await sql.close()
+
+    @subscriber("q", limit=Limit(3, per=1, store="db"))
+    async def work(number: int) -> None: ...
+
+    app = App(work, name="shop", brokers={"default": "memory://", "db": database.dsn})
+    (previewed,) = (await app._preview_start()).refusals
+    with pytest.raises(BrokerRefused) as raised:
+        async with app.running():
+            pass
+    for error in (previewed, raised.value):
+        assert f"migrate --broker {shlex.quote(command_url(app.broker('db')))}`" in str(error)

@@ -84,7 +84,7 @@ class AppBuilder:
         for name, broker in services.brokers.items():
             for mistake in broker.mistakes_of_all(subscriptions_at(name, subscribers)):
                 findings.add_mistake(f"broker {name!r}", mistake)
-        for refusal in missing_name_refusals(self._app.settings, subscribers, services.brokers):
+        for refusal in missing_name_refusals(self._app.settings, subscriber_builder.group_uses):
             findings.refuse("name", refusal)
         components = _checked_components(services, subscribers, findings)
         if subscriber_builder.schedules:

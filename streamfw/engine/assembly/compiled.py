@@ -20,7 +20,16 @@ from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.middleware import Call
 from streamfw.vocabulary.parameters import Borrowed
 
-__all__ = ["Compiled", "Handler"]
+__all__ = ["Compiled", "Handler", "ProviderDefault"]
+
+
+class ProviderDefault(NamedTuple):
+    """The default of a provider's parameter. `is_passed`: the provider may get it, because the body has no value."""
+
+    provider: str
+    parameter: str
+    value: object
+    is_passed: bool
 
 
 class Compiled(msgspec.Struct, kw_only=True):
@@ -38,6 +47,7 @@ class Compiled(msgspec.Struct, kw_only=True):
     - `pools`: the class and marker of each parameter that takes a pool. `borrows` names the brokers that lend them.
     - `arguments`: the source code of each argument, in the order of the parameters. It omits the parameters that a
       component fills. `components` lists the components that fill them.
+    - `body_parameter`: the parameter that takes the body. `provider_defaults`: the defaults of all providers.
     - `raw_body`: the parameter whose body is sent to a child process as bytes, and decoded there.
     - `provided`: a function that calls the providers of ``Depends`` and then the handler. It is None without providers.
     - `template_values`: the placeholder and the type of each parameter that takes a value of a template.
@@ -56,6 +66,8 @@ class Compiled(msgspec.Struct, kw_only=True):
     pools: dict[str, tuple[type | None, Borrowed]] = {}
     borrows: set[str] = set()
     arguments: dict[str, str] = {}
+    body_parameter: str | None = None
+    provider_defaults: list[ProviderDefault] = []
     raw_body: str | None = None
     returns_value: bool = True
     components: list[Component] = []

@@ -18,9 +18,8 @@ memory, so other processes cannot see it.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
 
-from streamfw.broker import Broker, Capabilities, Connection
+from streamfw.broker import Broker, Capabilities
 from streamfw.brokerkit.store.store_name import SET_STORE_HINT
 from streamfw.contracts.limits import Limit, NamedLimit, PermitStore, RateStore, limits_of
 from streamfw.vocabulary.declaration import Declaration
@@ -28,7 +27,7 @@ from streamfw.vocabulary.declaration import Declaration
 from .limiter import Limiter
 from .local_rates import MemoryRates
 from .locks import create_limiter
-from .reservations import Reservations, SharedLimit
+from .reservations import LimitStore, Reservations, SharedLimit
 
 __all__ = ["LimitSetup", "find_shared_limits"]
 
@@ -36,7 +35,7 @@ __all__ = ["LimitSetup", "find_shared_limits"]
 def find_shared_limits(
     declared: Sequence[Declaration],
     brokers: Mapping[str, Broker],
-    connection: Callable[[str], Connection],
+    store_at: Callable[[str], LimitStore],
     *,
     app_name: str,
     app_store: str | None,
@@ -44,13 +43,13 @@ def find_shared_limits(
 ) -> dict[tuple[int, int], SharedLimit]:
     """Return the limits that subscribers share, by the key `(id(handler), id(limit))`.
 
-    `declared` includes the subscribers of other processes, so that all find the same name and store. `connection`
-    returns the connection of a broker while the app runs. `refuse` gets each limit that would not hold as written.
+    `declared` includes the subscribers of other processes, so that all find the same name and store. `store_at`
+    gets the name of a broker. `refuse` gets each limit that would not hold as written.
     """
     shared: dict[tuple[int, int], SharedLimit] = {}
     for limit, subscribers in _counting_together(declared, refuse):
         if isinstance(limit, NamedLimit):  # It has its own name, and is kept in the subscribers' broker.
-            named = SharedLimit(limit.name, partial(connection, subscribers[0].broker_name), MemoryRates())
+            named = SharedLimit(limit.name, store_at(subscribers[0].broker_name), MemoryRates())
             shared.update({(id(declaration.handler), id(limit)): named for declaration in subscribers})
             continue
         # A limit of a single subscriber is not shared, unless it covers the subscriptions of a template.
@@ -74,10 +73,10 @@ def find_shared_limits(
                 f"{description} share limit={limit!r}, but no database can count it over all processes: add "
                 f"each_process=True to count in each process, or shared=False to count them apart{SET_STORE_HINT}",
             )
-        store_connection = None if store is None else partial(connection, store)
+        limit_store = None if store is None else store_at(store)
         # The name must be the same in all processes, so it uses the limit's position in `limit=` and not its `id`.
         position = list(_limits_by_id(subscribers[0])).index(id(limit))
-        shared_limit = SharedLimit(f"{app_name} {subscribers[0].where} {position}", store_connection, MemoryRates())
+        shared_limit = SharedLimit(f"{app_name} {subscribers[0].where} {position}", limit_store, MemoryRates())
         shared.update({(id(declaration.handler), id(limit)): shared_limit for declaration in subscribers})
     return shared
 
@@ -157,12 +156,11 @@ class LimitSetup:
         self._store = store
 
     def make_limiter(
-        self, connection: Callable[[str], Connection], shared_in_app: Mapping[tuple[int, int], SharedLimit]
+        self, store_at: Callable[[str], LimitStore], shared_in_app: Mapping[tuple[int, int], SharedLimit]
     ) -> Limiter | None:
         """Return the limiter, or None if the subscriber has no limits.
 
-        `connection` returns the connection of a broker, by name, while the app runs. `shared_in_app` is the result of
-        `find_shared_limits`.
+        `store_at` gets the name of a broker. `shared_in_app` is the result of `find_shared_limits`.
         """
         # Pick the shared limits that belong to this handler and to this subscriber, by the `id` of the limit.
         shared = {
@@ -181,8 +179,8 @@ class LimitSetup:
         store_name = self._rate_store or self._broker
         if self._broker_has_permits and store_name in self._brokers and self._brokers[store_name].process_local:
             store_name = self._broker  # Other processes cannot see a store in memory.
-        store = partial(connection, store_name) if needs_own_store else None
-        broker = partial(connection, self._broker) if self._broker_has_permits else None
+        store = store_at(store_name) if needs_own_store else None
+        broker = store_at(self._broker).connection if self._broker_has_permits else None
         reservations = Reservations(self._where, store, shared, broker)
         return create_limiter(self._limits, reservations, self._unsupported_kinds) if self._limits else None
 

@@ -84,6 +84,16 @@ _TIME_SLICE_SECONDS = 2.0  # how long a process may use a rate while others wait
 _MAX_START_GROUPS = 16  # the starts of one period are stored in at most so many groups
 
 
+class LimitStore(msgspec.Struct):
+    """The broker that counts a limit, which need not be the subscriber's.
+
+    `connection` works while the app runs. `name_in_commands` adds the broker to the commands that a text suggests.
+    """
+
+    connection: Callable[[], Connection]
+    name_in_commands: Callable[[str], str]
+
+
 class SharedLimit(msgspec.Struct):
     """A limit of several subscribers, which `name` identifies in all processes.
 
@@ -91,7 +101,7 @@ class SharedLimit(msgspec.Struct):
     """
 
     name: str
-    store: Callable[[], Connection] | None
+    store: LimitStore | None
     rates: Rates
 
 
@@ -120,7 +130,7 @@ class Reservations:
     def __init__(
         self,
         where: str,
-        store: Callable[[], Connection] | None,
+        store: LimitStore | None,
         shared: Mapping[int, SharedLimit] | None = None,
         broker: Callable[[], Connection] | None = None,
     ) -> None:
@@ -154,7 +164,7 @@ class Reservations:
     async def check_stores(self) -> None:
         """Raise `BrokerRefused` if a database refuses to keep one of the limits. It reserves nothing."""
         for store in (*(shared.store for shared in self.shared.values()), self._store):
-            if store is not None and isinstance(store(), RateStore):
+            if store is not None and isinstance(store.connection(), RateStore):
                 await self._open_rates(store)
 
     async def open(self, subscription: Subscription, needed: bool = False) -> bool:
@@ -177,17 +187,17 @@ class Reservations:
             self._rates = next(iter(self.shared.values())).rates
         return self._rates is not None
 
-    async def _open_rates(self, store: Callable[[], Connection]) -> Rates:
+    async def _open_rates(self, store: LimitStore) -> Rates:
         """Return the rates of a store. Raises `BrokerRefused` if it lacks their table, or the right to use it."""
         try:
-            return await RateStore.of(store()).rates()
+            return await RateStore.of(store.connection()).rates()
         except BrokerRefused as error:
             if error.transient:
                 raise
             text = f"{self._where}: the database cannot keep its limit over all processes: {error}"
             if not any(shared.name == TASK_LOCKS for shared in self.shared.values()):
                 text += "; or give the limit each_process=True, which needs no database"
-            raise BrokerRefused(text) from error
+            raise BrokerRefused(store.name_in_commands(text)) from error
 
     async def take_over(self, subscription: Subscription, gates: Sequence[Gate]) -> bool:
         """Enforce the `gates` of the whole group with permits in the broker, so that the source need not divide them.

@@ -235,7 +235,8 @@ def test_check_shows_the_subscribers(run: Run, module: str) -> None:
     assert "bill: dead_letter=None, so what fails for good is deleted." in text
 
 
-def test_check_says_what_is_guaranteed(run: Run, module: str) -> None:
+def test_check_says_what_is_guaranteed(run: Run, module: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("STREAMFW_BROKERS__DEFAULT__URL", "memory://")
     text = run("check", f"{module}:app", "--all")[1]
     of_ordered, of_unordered = text.split("Guarantees on memory:// for ")[1:]
     assert of_ordered.startswith("ship\n") and ["retries", "kept in this process for their delay"] in rows(of_ordered)
@@ -245,7 +246,10 @@ def test_check_says_what_is_guaranteed(run: Run, module: str) -> None:
     assert "16,777,216 bytes" in text
 
 
-def test_check_shows_only_what_is_special_and_each_thing_once(run: Run, module: str) -> None:
+def test_check_shows_only_what_is_special_and_each_thing_once(
+    run: Run, module: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("STREAMFW_BROKERS__DEFAULT__URL", "memory://")
     text = run("check", f"{module}:app")[1]
     of_both, of_ordered = text.split("Guarantees on memory:// for ")[1:]
     assert of_both.startswith("ship, bill\n") and text.count(" delivery ") == 1
@@ -254,7 +258,8 @@ def test_check_shows_only_what_is_special_and_each_thing_once(run: Run, module: 
     assert "--all shows them" in text
 
 
-def test_each_broker_has_its_guarantees(run: Run, module: str) -> None:
+def test_each_broker_has_its_guarantees(run: Run, module: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("STREAMFW_BROKERS__DEFAULT__URL", "memory://")
     text = run("check", f"{module}:audited")[1]
     assert "Guarantees on memory:// for ship" in text
     assert "Guarantees on audit: memory://audit for audit" in text

@@ -11,11 +11,13 @@ import httpx
 import pytest
 from fastapi import FastAPI
 
-from streamfw import App, Publisher, SyncPublisher, subscriber
+from streamfw import App, Backoff, Publisher, SyncPublisher, subscriber
 from streamfw.component import Component
 from streamfw.errors import BrokerRefused, NotRunning
 from streamfw.integrations.asgi import lifespan
 from streamfw.integrations.sync import SyncApp
+from streamfw.outbox import Outbox
+from streamfw.outbox.relay import Relay
 from streamfw.testing import SyncTestApp, TestApp
 from tests.helpers import PATIENCE, eventually
 from tests.local_brokers import waiting
@@ -169,6 +171,48 @@ async def test_a_web_app_that_runs_with_a_store_is_refused(worker, tmp_path):
         with pytest.raises(BrokerRefused, match="while it runs with components or an outbox"):
             await web.publish("orders", 1)
     assert await on_real_broker(tmp_path) == []
+
+
+def web_with_outbox(directory):
+    brokers = {"default": url_in(directory), "db": f"sqlite:///{directory}/store.db"}
+    return App(name="shop", brokers=brokers, outbox=Outbox(store="db", backoff=Backoff(first=0.01, max=0.05)))
+
+
+async def store_in_outbox(web, directory):
+    async with web.running(subscribe=False):
+        with closing(sqlite3.connect(directory / "store.db")) as connection:
+            connection.execute("begin")
+            await web.publish("orders", 7, using=connection)
+            connection.commit()
+
+
+@pytest.mark.parametrize("in_tests", ["memory", "live"])
+def test_a_relay_never_sends_a_real_outbox_into_a_test(tmp_path, monkeypatch, caplog, in_tests):
+    monkeypatch.setenv("STREAMFW_IN_TESTS", in_tests)
+    worker = App(ship, name="shop", broker=url_in(tmp_path))
+    web = web_with_outbox(tmp_path)
+    asyncio.run(worker.create_groups())
+    asyncio.run(store_in_outbox(web, tmp_path))
+    (relay,) = [component for component in web.build().components if isinstance(component, Relay)]
+
+    async def run_web(until):
+        async with web.running():
+            await eventually(until)
+
+    with SyncTestApp(worker) as tb:
+        asyncio.run(run_web(lambda: relay.forwarded or "leaves the messages in its real outbox" in caplog.text))
+        tb.settle()
+        assert tb.received(ship) == []
+    assert relay.forwarded == (in_tests == "live")
+    if not relay.forwarded:
+        asyncio.run(run_web(lambda: relay.forwarded))
+    assert asyncio.run(on_real_broker(tmp_path)) == [7]
+
+
+def test_a_sync_test_app_keeps_messages_out_of_a_real_outbox(tmp_path):
+    worker = App(ship, name="shop", broker=url_in(tmp_path))
+    with SyncTestApp(worker), pytest.raises(BrokerRefused, match="to broker 'db'"):
+        asyncio.run(store_in_outbox(web_with_outbox(tmp_path), tmp_path))
 
 
 async def test_an_app_that_runs_on_memory_keeps_it(worker):

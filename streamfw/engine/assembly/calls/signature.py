@@ -84,6 +84,8 @@ def compile_call(
         blocking=reader.blocking,
         fields=reader.fields,
         arguments=reader.arguments,
+        body_parameter=None if reader.body is None else reader.body[0],
+        provider_defaults=reader.provider_defaults,
         raw_body=reader.body[0] if body.in_child and reader.body is not None else None,
         returns_value=returns_value,
         components=reader.injected.components(),

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import is_dataclass
-from types import FunctionType, NoneType
+from types import NoneType
 from typing import Final, get_origin, is_typeddict
 
 import msgspec
@@ -20,24 +20,30 @@ from streamfw.engine.assembly.compiled import Compiled
 from streamfw.util.functions import is_async, name_of
 from streamfw.vocabulary.declaration import Declaration
 
+from .declaration_checks import option_mistakes
 from .ignored_constraints import ignored_constraints
 from .lost_outcomes import unused_outcomes
 
 _NEVER_TEXT: Final = (int, float, bool, dict, list, set, frozenset, tuple, Mapping, Sequence, NoneType)
 
 
-def handler_refusals(declaration: Declaration, compiled: Compiled) -> Iterator[str]:
-    """Yield the refusals of one handler, which may be a case of a switch."""
+def handler_refusals(declaration: Declaration, compiled: Compiled | None) -> Iterator[str]:
+    """Yield the refusals of one handler, which may be a case of a switch, and may have wrong options.
+
+    `compiled` is None if its signature has mistakes.
+    """
     yield from unused_outcomes(declaration.handler)
-    yield from ignored_constraints(declaration.handler, compiled)
-    yield from _async_rules(declaration)
-    yield from _argument_of_schedule(declaration, compiled)
+    if compiled is not None:
+        yield from ignored_constraints(declaration.handler, compiled)
+        yield from _argument_of_schedule(declaration, compiled)
+    if all(option != "on_error" for option, _ in option_mistakes(declaration)):
+        yield from _async_rules(declaration)
 
 
 def middleware_refusals(middleware: Sequence[object]) -> Iterator[str]:
-    """Yield the refusals of the functions among the middleware of an app or a subscriber."""
+    """Yield the refusals of the middleware of an app or a subscriber."""
     for layer in middleware:
-        if isinstance(layer, FunctionType):
+        if callable(layer):
             yield from unused_outcomes(layer)
 
 

@@ -1,31 +1,54 @@
 """Finds constraints that are written as a default value, as in ``amount: int = Field(gt=0)``.
 
 Only pydantic's own classes enforce such a constraint. In a handler's parameter, a Struct or a dataclass, it is only a
-default value, so the handler would get the values that it is meant to exclude. The build refuses it.
+default value, so the handler would get the values that it is meant to exclude. Where the default is used, the
+handler would get the ``Field`` itself. And pydantic ignores the constraints of msgspec and of ``pydantic.v1``. The
+build refuses all three.
 """
 
 from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Iterator
+from typing import Any, Final
 
 import msgspec
 
-from streamfw.codec.pydantic_bodies import classes_for_msgspec, is_pydantic_constraint
+from streamfw.codec.pydantic_bodies import classes_for_msgspec, metadata_in_models
 from streamfw.engine.assembly.compiled import Compiled
+from streamfw.engine.assembly.parameters.providers import marker_in
 from streamfw.util.signatures import signature_of
+
+_CONSTRAINTS_OF_META: Final = ("gt", "ge", "lt", "le", "multiple_of", "pattern", "min_length", "max_length", "tz")
 
 
 def ignored_constraints(handler: Callable[..., object], compiled: Compiled) -> Iterator[str]:
     """Yield a refusal for each such parameter of a handler, and for each such field of its body."""
-    for name, parameter in signature_of(handler).parameters.items():
-        if name in compiled.arguments and _is_constraint(parameter.default):
-            marker = "msgspec.Meta" if isinstance(parameter.default, msgspec.Meta) else "Field"
-            yield _refusal(f"parameter {name!r}", name, marker)
+    if not hasattr(handler, "raw_function"):  # pydantic's `validate_call` applies the defaults itself
+        for name, parameter in signature_of(handler).parameters.items():
+            yield from _check_default(f"parameter {name!r}", name, parameter.default, name != compiled.body_parameter)
+    for provider, name, default, is_passed in compiled.provider_defaults:
+        yield from _check_default(f"parameter {name!r} of provider {provider}", name, default, is_passed)
     for cls in classes_for_msgspec(compiled.body):
         for name, default in _field_defaults(cls).items():
-            if _is_constraint(default):
-                yield _refusal(f"field {name!r} of {cls.__name__}", name, "msgspec.Meta")
+            yield from _check_default(f"field {name!r} of {cls.__name__}", name, default, True, "msgspec.Meta")
+    for model, name, part in metadata_in_models(compiled.body):
+        if (isinstance(part, msgspec.Meta) or _is_field_of_v1(part)) and _is_constraint(part):
+            library = "msgspec.Meta" if isinstance(part, msgspec.Meta) else "pydantic.v1.Field"
+            yield f"field {name!r} of {model.__name__}: pydantic does not check {library}(..): write pydantic.Field(..)"
+
+
+def _check_default(subject: str, name: str, default: object, is_passed: bool, marker: str = "Field") -> Iterator[str]:
+    """Yield the refusal of a default. `is_passed`: a message may lack the value. `marker` is for the advice."""
+    if isinstance(default, msgspec.Meta):
+        marker = "msgspec.Meta"
+    elif not _is_field(default):
+        return
+    remedy = f"write {name}: Annotated[<its type>, {marker}(..)]"
+    if _is_constraint(default):
+        yield f"{subject}: a constraint in a default value is not checked: {remedy}"
+    elif is_passed:
+        yield f"{subject}: a missing value would arrive as a {type(default).__name__}: {remedy} = <its default>"
 
 
 def _field_defaults(cls: type) -> dict[str, object]:
@@ -36,17 +59,17 @@ def _field_defaults(cls: type) -> dict[str, object]:
     return getattr(cls, "_field_defaults", {})  # those of a NamedTuple
 
 
-def _is_constraint(default: object) -> bool:
-    """Return whether a default value is a constraint.
-
-    A ``Field`` with only a description has no metadata, and is none.
-    """
-    return isinstance(default, msgspec.Meta) or (
-        is_pydantic_constraint(default) and bool(getattr(default, "metadata", None))
-    )
+def _is_field(value: object) -> bool:
+    """Return whether `value` is a ``Field(..)`` of any version of pydantic."""
+    return marker_in(None, value, "pydantic.FieldInfo") is not None
 
 
-def _refusal(subject: str, name: str, marker: str) -> str:
-    return (
-        f"{subject}: a constraint in a default value is not checked: write {name}: Annotated[<its type>, {marker}(..)]"
-    )
+def _is_field_of_v1(value: object) -> bool:
+    return _is_field(value) and hasattr(value, "get_constraints")
+
+
+def _is_constraint(marker: Any) -> bool:
+    """Return whether a ``Field`` or a ``Meta`` excludes values. One with only a description does not."""
+    if isinstance(marker, msgspec.Meta):
+        return any(getattr(marker, name) is not None for name in _CONSTRAINTS_OF_META)
+    return bool(marker.get_constraints() if _is_field_of_v1(marker) else marker.metadata)

@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import dis
 import inspect
-from collections.abc import Callable, Iterator
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from itertools import pairwise
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
@@ -22,6 +24,7 @@ from streamfw.util.bytecode import drops_results, may_return_a_value, span_of
 from streamfw.util.functions import function_of
 
 _NOT_ACK = (Retry, Drop, DeadLetter, Reject)
+_LOADS_OF_VARIABLES = ("LOAD_FAST", "LOAD_DEREF")
 
 
 class _OutcomeUse(NamedTuple):
@@ -79,13 +82,21 @@ def _is_annotated_with_a_result(function: FunctionType) -> bool:
 
 def _outcome_uses(function: FunctionType) -> Iterator[_OutcomeUse]:
     """Yield each place where `function` names or calls an outcome other than `Ack`."""
-    if not any(_is_non_ack_outcome(value) or _is_streamfw_module(value) for value in _globals_named_by(function)):
+    enclosed = _enclosed_values(function)
+    named = [*_globals_named_by(function), *enclosed.values()]
+    may_import = any(name.partition(".")[0] == "streamfw" for name in function.__code__.co_names)
+    if not may_import and not any(_is_non_ack_outcome(value) or _is_streamfw_module(value) for value in named):
         return  # Most handlers name no outcome, and reading their instructions would slow the build down.
     instructions = list(dis.get_instructions(function))
+    variables = enclosed | _imported_values(instructions)
     # First pass: find the expressions that start with an outcome's class, as `Retry` or as `streamfw.Retry`.
     outcomes: dict[tuple[int, int], str] = {}  # by the line and column where the expression starts
     for instruction, following in pairwise(instructions):
-        value = function.__globals__.get(instruction.argval) if instruction.opname == "LOAD_GLOBAL" else None
+        value = None
+        if instruction.opname == "LOAD_GLOBAL":
+            value = function.__globals__.get(instruction.argval)
+        elif instruction.opname.startswith(_LOADS_OF_VARIABLES):
+            value = variables.get(instruction.argval)
         if following.opname in ("LOAD_ATTR", "LOAD_METHOD"):
             if not _is_streamfw_module(value):
                 continue  # An attribute of an outcome's class, such as a class method, is no outcome.
@@ -95,8 +106,35 @@ def _outcome_uses(function: FunctionType) -> Iterator[_OutcomeUse]:
     # Second pass: the name and a call of it start at the same place. Report which instruction follows each of them.
     for instruction, following in pairwise(instructions):
         start = span_of(instruction)[0]
-        if start in outcomes and instruction.opname.startswith(("CALL", "LOAD_GLOBAL")):
+        if start in outcomes and instruction.opname.startswith(("CALL", "LOAD_GLOBAL", *_LOADS_OF_VARIABLES)):
             yield _OutcomeUse(outcomes[start], start[0], following.opname)
+
+
+def _enclosed_values(function: FunctionType) -> dict[str, object]:
+    """Return the variables that `function` has from the functions around it."""
+    values = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):  # it is not assigned yet
+            values[name] = cell.cell_contents
+    return values
+
+
+def _imported_values(instructions: Sequence[dis.Instruction]) -> dict[str, object]:
+    """Return the local variables that an import from streamfw sets, and nothing else does. It imports nothing."""
+    values: dict[str, object] = {}
+    module = None
+    for instruction, following in pairwise(instructions):
+        value = None
+        if instruction.opname == "IMPORT_NAME":
+            package = instruction.argval.partition(".")[0]
+            module = sys.modules.get(instruction.argval) if package == "streamfw" else None
+            value = None if module is None else sys.modules[package]
+        elif instruction.opname == "IMPORT_FROM" and module is not None:
+            value = vars(module).get(instruction.argval)
+        is_stored = following.opname in ("STORE_FAST", "STORE_DEREF")
+        if is_stored and values.setdefault(following.argval, value) is not value:
+            values[following.argval] = None
+    return values
 
 
 def _globals_named_by(function: FunctionType) -> list[object]:

@@ -30,6 +30,7 @@ from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.codec import JsonCodec
 from streamfw.codec.type_hints import split_markers
 from streamfw.component import Component
+from streamfw.engine.assembly.compiled import ProviderDefault
 from streamfw.engine.assembly.placement import parameter_mistake, portable_message
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.engine.publishing.sync_publisher import SyncPublisher
@@ -128,6 +129,7 @@ class ParameterReader:
         self.pools: dict[str, tuple[type | None, Borrowed]] = {}  # the class and marker of each pool, by parameter
         self._placeholders = placeholders  # those of the subscriber's template
         self.template_values: list[tuple[str, object]] = []  # the placeholders that parameters take, with their types
+        self.provider_defaults: list[ProviderDefault] = []
         self.errors: list[BuildError] = []  # the mistakes in the signature
         self.warnings: list[str] = []  # likely mistakes, with which the handler still runs
         for parameter, hint in self._annotated_parameters():

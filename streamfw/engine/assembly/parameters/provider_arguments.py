@@ -28,6 +28,7 @@ from typing import Annotated, Any
 from streamfw.brokerkit.private.other_libraries import FAST_DEPENDS
 from streamfw.codec.pydantic_bodies import has_fields
 from streamfw.codec.type_hints import split_markers, without_none
+from streamfw.engine.assembly.compiled import ProviderDefault
 from streamfw.errors import ArgumentError
 from streamfw.errors.message_errors import with_log_text
 from streamfw.vocabulary.parameters import Header
@@ -39,6 +40,7 @@ from .providers import DefaultFactory, Provider, dependency_in, marker_in
 from .transaction_hints import class_of
 
 _HTTP_MODULES = ("starlette.", "fastapi.")
+_FOREIGN_MARKERS = ("fastapi.Param", "fastapi.Body", "faststream.Context")
 _QUERY_TYPES = (str, int, float, bool)  # The types that FastAPI reads from a query string, and not from the body.
 
 
@@ -91,6 +93,7 @@ def read_providers(reader: ParameterReader, dependencies: object) -> Callable[..
         context_mistakes += _context_mistakes(f"provider {provider.name}: ", provider.dependencies)
         for parameter, hint in provider.parameters:
             _fill_parameter(reader, provider, parameter, hint)
+            _record_default(reader, provider, parameter)
     for mistake in context_mistakes:
         reader.add_error(mistake)
     if reader.errors:
@@ -134,7 +137,7 @@ def _fill_parameter(reader: ParameterReader, provider: Provider, parameter: Para
     name = _ArgumentName.of(provider, parameter.name, len(reader.arguments))
     provider.values[parameter.name] = name
     value_type = split_markers(hint)[0]
-    foreign_marker = marker_in(hint, parameter.default, "fastapi.Param", "fastapi.Body", "faststream.Context")
+    foreign_marker = marker_in(hint, parameter.default, *_FOREIGN_MARKERS)
     default = _default_of(parameter, foreign_marker, reader.handler)
     hint = _with_header_marker(parameter.name, value_type, foreign_marker) or hint
 
@@ -164,6 +167,16 @@ def _fill_parameter(reader: ParameterReader, provider: Provider, parameter: Para
             "list[Message], Header, State, ..): give the parameter a default, or use another provider. Remove "
             "Depends from a parameter that should get the body"
         )
+
+
+def _record_default(reader: ParameterReader, provider: Provider, parameter: Parameter) -> None:
+    """Record the default of a filled parameter for the build's checks, unless it is a marker that was translated."""
+    if parameter.default is Parameter.empty or marker_in(None, parameter.default, *_FOREIGN_MARKERS) is not None:
+        return
+    argument = reader.arguments.get(provider.values[parameter.name], "")
+    reads_a_dict = reader.body is not None and class_of(split_markers(reader.body[1])[0]) is dict
+    is_in_body = argument == BODY_VARIABLE or (argument.endswith(f"({BODY_VARIABLE})") and not reads_a_dict)
+    reader.provider_defaults.append(ProviderDefault(provider.name, parameter.name, parameter.default, not is_in_body))
 
 
 def _default_of(parameter: Parameter, marker: Any, handler: Callable[..., object]) -> object:

@@ -44,6 +44,8 @@ def make_brokers(
             errors.extend(
                 ConfigError(f"brokers.{name}", text) for text in placeholder_warnings(definition, "brokers", name)
             )
+    if "default" not in settings.brokers and "default" not in from_arguments:
+        brokers["default"]._lacks_url = True
     return brokers
 
 

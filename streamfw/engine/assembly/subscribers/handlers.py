@@ -20,6 +20,7 @@ from streamfw.engine.assembly.calls.signature import compile_call, return_types
 from streamfw.engine.assembly.calls.switch_dispatch import TypeReader, type_reader
 from streamfw.engine.assembly.calls.wrappers import with_result_publishing
 from streamfw.engine.assembly.checks.declaration_checks import codec_mistake
+from streamfw.engine.assembly.checks.handler_refusals import handler_refusals
 from streamfw.engine.assembly.compiled import Compiled
 from streamfw.engine.assembly.findings import Findings
 from streamfw.engine.assembly.placement import actual_place, place_handler, placement_mistakes
@@ -48,8 +49,9 @@ class HandlerCompiler:
         self._findings = findings
 
     def compile(self, declaration: Declaration, database: str | None, decoder: SourceDecoderLookup) -> Compiled | None:
-        """Compile a handler and report its mistakes. Return None if its signature cannot be used."""
+        """Compile a handler and report its mistakes and refusals. Return None if its signature cannot be used."""
         compiled = self._compile_signature(declaration, database is not None, decoder)
+        self._findings.refuse_subscriber(declaration, *handler_refusals(declaration, compiled))
         if compiled is None:
             return None
         for text in compiled.warnings:

@@ -21,7 +21,7 @@ from streamfw.vocabulary.template import shape_of, values_in
 def foreign_letter_refusals(
     declaration: Declaration, declared: Sequence[Declaration], selection: SubscriberSelection
 ) -> Iterator[str]:
-    """Refuse a configured subscriber of ``X.dead`` that states no group, if its app reads ``X``.
+    """Refuse a configured subscriber of ``X.dead`` that states no group, if its app sends letters there.
 
     It looks like the handler of the app's own failures, but it gets those of all groups. Any stated group is accepted,
     because a new group would miss the waiting dead letters, or handle all of them again.
@@ -43,6 +43,8 @@ def foreign_letter_refusals(
 
 
 def _reads_letters_of(reader: Declaration, other: Declaration) -> bool:
+    if other.listed_at != f"{other.name}.dead":  # Its own letters go elsewhere, so those of other groups are meant.
+        return False
     if reader.template is not None and other.template is not None:
         return shape_of(reader.template) == f"{shape_of(other.template)}.dead"
     if other.template is not None:

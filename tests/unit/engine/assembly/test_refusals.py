@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import inspect
 from datetime import datetime
 from enum import Enum, StrEnum
 from typing import Annotated, NamedTuple
@@ -9,7 +10,7 @@ from typing import Annotated, NamedTuple
 import msgspec
 import pytest
 from fast_depends import Depends
-from pydantic import BaseModel, BeforeValidator, Field, RootModel
+from pydantic import BaseModel, BeforeValidator, Field, RootModel, create_model, v1, validate_call
 
 from streamfw import App, Batch, Header, Message, Publisher, Retry, Router, Switch, Template, every, subscriber
 from streamfw.inbox import Inbox
@@ -64,6 +65,72 @@ def test_all_refusals_come_in_one_run():
     expected = ["dead_letter=None", "nothing to publish", "is literal", "`raise`", "constraint", "never awaited"]
     expected += ["`raise`", "of all groups"]
     assert [words in text for words, text in zip(expected, texts, strict=True)] == [True] * len(expected)
+
+
+@pytest.mark.parametrize("mistake", [{"workers": -1}, {"on_error": 5}, {"codec": 5}, {"replies_to": 5}])
+def test_a_mistake_hides_no_refusal(mistake):
+    async def layer(message, call_next):
+        Retry(5)
+
+    @subscriber("orders.*", publishes="paid", middleware=[layer], **mistake)
+    async def pay(cents: int = Field(gt=0)) -> None:
+        Retry(5)
+
+    with pytest.raises(ExceptionGroup) as raised:
+        App(pay, broker=POSTGRES).build()
+    for words in (*mistake, "layer is neither", "pay is neither", "constraint", "to publish", "literal", "has no name"):
+        assert words in str(raised.value)
+
+
+def test_a_wrong_parameter_hides_no_refusal():
+    @subscriber("orders")
+    async def pay(cents: int, euros: int) -> None:
+        Retry(5)
+
+    with pytest.raises(ExceptionGroup, match=r"(?s)euros.*neither raised.*has no name"):
+        App(pay, broker=POSTGRES).build()
+
+
+def test_a_bare_outcome_is_found_wherever_it_is_imported():
+    from streamfw import Drop
+
+    async def by_name(order: int) -> None:
+        from streamfw import Retry as Again
+
+        Again(5)
+
+    async def by_module(order: int) -> None:
+        import streamfw as fw
+
+        fw.Retry(5)
+
+    async def by_closure(order: int) -> None:
+        Drop()
+
+    async def raising(order: int) -> None:
+        from streamfw import Retry
+
+        raise Retry(5)
+
+    async def foreign(order: int) -> None:
+        from urllib3 import Retry
+
+        Retry(5)
+
+    for handler in (by_name, by_module, by_closure):
+        assert_refused("neither raised nor returned", subscriber("orders")(handler))
+    for handler in (raising, foreign):
+        assert refusals(subscriber("orders")(handler)) == []
+
+
+def test_a_bare_outcome_is_found_in_any_middleware():
+    class Layer:
+        async def __call__(self, message, call_next):
+            Retry(5)
+
+    for layer in (Layer(), Layer().__call__, functools.partial(Layer.__call__, None)):
+        assert_refused("neither raised nor returned", reader(), middleware=[layer])
+        assert_refused("neither raised nor returned", reader(middleware=[layer]))
 
 
 def test_a_case_and_a_decorator_are_checked():
@@ -150,6 +217,70 @@ def test_a_constraint_in_a_batch_is_refused(body):
     def pay(payments: list[body]) -> None: ...
 
     assert_refused(f"field 'cents' of {body.__name__}", pay)
+
+
+def taking(body, default=inspect.Parameter.empty):
+    async def pay(payment) -> None: ...
+
+    pay.__annotations__["payment"] = body
+    if default is not inspect.Parameter.empty:
+        pay.__defaults__ = (default,)
+    return subscriber("payments")(pay)
+
+
+@pytest.mark.parametrize("field", [Field, v1.Field])
+def test_a_field_never_arrives_as_a_value(field):
+    @dataclasses.dataclass
+    class Cleanup:
+        dry_run: bool = field(default=False, description="only look")
+
+    def provider(cents: int = field(default=3)): ...
+
+    async def provided(order: int, cents=Depends(provider)) -> None: ...
+    async def header(order: int, cents: Annotated[int, Header("cents")] = field(default=3)) -> None: ...
+
+    assert_refused("field 'dry_run' of Cleanup: ", taking(Cleanup))
+    assert_refused("parameter 'cents' of provider", subscriber("orders")(provided))
+    assert_refused("parameter 'cents': ", subscriber("orders")(header))
+    assert_refused("is not checked", taking(int, field(gt=0)))
+    assert refusals(taking(int, field(description="in cents"))) == []
+
+
+def test_a_provider_that_reads_a_field_of_the_body_may_describe_it():
+    def describing(id: int = Field(description="the key")): ...
+    def constraining(id: int = Field(gt=0)): ...
+
+    def reading(provider):
+        async def ship(order: Model, checked=Depends(provider)) -> None: ...
+
+        return subscriber("orders")(ship)
+
+    assert refusals(reading(describing)) == []
+    assert_refused("is not checked", reading(constraining))
+
+
+def test_validate_call_enforces_a_field():
+    @validate_call
+    async def pay(cents: int = Field(gt=0)) -> None: ...
+
+    assert refusals(subscriber("payments")(pay)) == []
+
+
+@pytest.mark.parametrize(
+    ("field", "is_refused"),
+    [
+        ((Annotated[int, msgspec.Meta(gt=0)], ...), True),
+        ((list[Annotated[int, msgspec.Meta(ge=0)]], ...), True),
+        ((Annotated[int, v1.Field(gt=0)], ...), True),
+        ((int, v1.Field(gt=0)), True),
+        ((Annotated[int, msgspec.Meta(description="in cents")], ...), False),
+        ((int, Field(gt=0)), False),
+        ((Model, Model(id=1)), False),
+    ],
+)
+def test_a_model_ignores_the_constraints_of_other_libraries(field, is_refused):
+    outer = create_model("Outer", inner=(create_model("Inner", cents=field), ...))
+    assert ["field 'cents' of Inner" in text for text in refusals(taking(list[outer]))] == [True] * is_refused
 
 
 @pytest.mark.parametrize(
@@ -249,6 +380,12 @@ def test_the_configuration_or_a_router_may_state_that_group(monkeypatch):
     assert_refused("of all groups", reader(), bury)
     monkeypatch.setenv("STREAMFW_SUBSCRIBERS__BURY__GROUP", "archive")
     assert refusals(reader(), bury) == []
+
+
+def test_letters_that_can_only_be_of_other_groups_need_no_group():
+    for dead_letter in (None, "failures"):
+        assert refusals(reader(dead_letter=dead_letter), reader("orders.dead")) == []
+    assert_refused("of all groups", reader(dead_letter="orders.dead"), reader("orders.dead"))
 
 
 def test_a_queue_that_the_app_has_named_for_its_own_letters_needs_no_group():
