@@ -40,6 +40,7 @@ from streamfw.observe.http.reports import ServedApp
 from streamfw.util import handler_process
 
 from .exit_deadline import ExitDeadline
+from .handler_exits import contain_handler_exits
 from .restart import ProcessRestart
 from .signals import SignalReceiver
 from .stuck_tasks import StuckTaskMonitor
@@ -164,6 +165,7 @@ def _run_in_new_loop(main: Coroutine[Any, Any, int], uvloop: bool) -> int:
             pass
     with asyncio.Runner(loop_factory=factory) as runner:
         runner.get_loop().set_exception_handler(_log_loop_exception)
+        contain_handler_exits(runner.get_loop())
         return runner.run(main)
 
 

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, Unpack, cast, 
 from uuid import UUID
 from weakref import WeakKeyDictionary
 
+from streamfw.app.handler_exits import contain_handler_exits
 from streamfw.app.run import AppRun
 from streamfw.app.sandbox import current_sandbox
 from streamfw.config.brokers import is_django
@@ -465,6 +466,7 @@ class SyncApp:
 
         async def run() -> None:
             loop = asyncio.get_running_loop()
+            contain_handler_exits(loop)
             stop = asyncio.Event()
             if self.app.settings.wait is None:
                 self.app.settings.wait = self._wait

@@ -21,6 +21,8 @@ from streamfw.util.conversions import exact_text
 from streamfw.util.refusal import UnsupportedMethod
 from streamfw.util.remedies import text_remedy
 
+from .received import Pair, ReceivedPair, ReceivedPairs, name_for_copy
+
 if TYPE_CHECKING:
     from typing import TypeVar
 
@@ -115,7 +117,7 @@ class Headers(Mapping[str, str]):
             _set_pairs(self, values.pairs)
             return
         items = values.items() if isinstance(values, Mapping) else values
-        _set_pairs(self, tuple((_header_name(name), _header_value(name, value)) for name, value in items))
+        _set_pairs(self, tuple(map(_header_pair, items)))
 
     @classmethod
     def of(cls, pairs: tuple[tuple[str, bytes | None], ...]) -> Headers:
@@ -149,7 +151,14 @@ class Headers(Mapping[str, str]):
         return value.decode("utf-8", "surrogateescape")
 
     def __iter__(self) -> Iterator[str]:
-        return iter([name for name, value in dict(self.pairs).items() if value is not None])
+        last_pairs = {pair[0]: pair for pair in self.pairs}.values()
+        return iter(
+            [
+                name_for_copy(pair) if type(pair) is ReceivedPair else pair[0]
+                for pair in last_pairs
+                if pair[1] is not None
+            ]
+        )
 
     def __len__(self) -> int:
         return sum(value is not None for value in dict(self.pairs).values())
@@ -174,6 +183,15 @@ class Headers(Mapping[str, str]):
 
 
 _set_pairs = vars(Headers)["pairs"].__set__  # sets the slot directly, past the warning of `Headers.__setattr__`
+
+
+def _header_pair(pair: tuple[object, object]) -> Pair:
+    """Return a checked pair. One from a received message stays the same object, because its class marks it."""
+    if type(pair) is ReceivedPair:
+        return pair
+    given_name, value = pair
+    name = _header_name(given_name)
+    return name, _header_value(name, value)
 
 
 def _header_name(name: object) -> str:
@@ -318,6 +336,9 @@ class Message(msgspec.Struct, gc=False, kw_only=True):
         if type(raw) is not Headers:
             raw = self.decode_headers(raw)
             self.raw_headers = raw
+        if raw.pairs and type(raw.pairs) is not ReceivedPairs:
+            raw = Headers.of(ReceivedPairs(map(ReceivedPair, raw.pairs)))
+            self.raw_headers = raw
         return raw
 
     @staticmethod
@@ -443,6 +464,7 @@ class Outgoing(msgspec.Struct, gc=False, kw_only=True):
       `Unroutable`.
     - `original`: for a dead letter, the `Delivery` that has failed. A broker can copy properties from it that are not
       headers.
+    - `given_headers`: the headers before publish middleware, if the app has any.
     """
 
     name: str
@@ -461,6 +483,7 @@ class Outgoing(msgspec.Struct, gc=False, kw_only=True):
     is_reply: bool = False
     allow_unroutable: bool = False
     original: Message | None = None
+    given_headers: Headers = NO_HEADERS
 
 
 _MAX_LEFT_OUT_BYTES: Final = 1000  # the length of `LEFT_OUT`; a key up to this length is never removed

@@ -20,6 +20,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from streamfw.errors.unawaited import is_unstarted_generator, refuse_generator
 from streamfw.message import Message, MessageBatch
 from streamfw.outcome import Ack, Alone
 
@@ -44,6 +45,8 @@ class BatchCall(msgspec.Struct, frozen=True):
 BATCH_CALL: Final[ContextVar[BatchCall]] = ContextVar("streamfw_batch_call")
 # The batch that the handler has got, and whether there is middleware around it; see `with_batch_recorded`.
 _INNERMOST_BATCH: Final[ContextVar[tuple[MessageBatch, bool]]] = ContextVar("streamfw_batch")
+# The handler's message, if only a reply can use the handler's result; see `with_unused_result`.
+_MESSAGE_OF_UNUSED_RESULT: Final[ContextVar[Message]] = ContextVar("streamfw_unused_result")
 
 
 def messages_of(message_or_batch: Message | MessageBatch) -> Sequence[Message]:
@@ -158,6 +161,29 @@ def with_batch_recorded(
     return record_and_call
 
 
+def with_unused_result(call: Callable[[Message], Awaitable[T]]) -> Callable[[Message], Awaitable[T]]:
+    """Wrap the call of a handler whose result goes neither to the user's middleware nor to a codec, except in a reply.
+
+    A generator that it returns can then never start, so its providers must roll back.
+    """
+
+    async def record_and_call(message: Message) -> T:
+        token = _MESSAGE_OF_UNUSED_RESULT.set(message)
+        try:
+            return await call(message)
+        finally:
+            _MESSAGE_OF_UNUSED_RESULT.reset(token)
+
+    return record_and_call
+
+
+def _refuse_unused_generator(result: object) -> None:
+    if result is not None and is_unstarted_generator(result):
+        message = _MESSAGE_OF_UNUSED_RESULT.get(None)
+        if message is not None and message.reply_to is None:
+            refuse_generator(result)
+
+
 def reason_to_undo(result: object) -> BaseException | None:
     """Return the exception that rolls back the writes of the running handler, or None if they are kept."""
     batch, has_middleware = _INNERMOST_BATCH.get((None, False))
@@ -202,6 +228,7 @@ class _HandlerResult:
         """Call `handler`, and keep its result. If its writes must be undone, raise `undo_reason` into the providers."""
         try:
             await self._call(handler)
+            _refuse_unused_generator(self._result)
             self.undo_reason = reason_to_undo(self._result)
             batch, _ = _INNERMOST_BATCH.get((None, False))
             if self.undo_reason is not None and batch is not None:

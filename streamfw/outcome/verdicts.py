@@ -139,12 +139,12 @@ def _decide_shared_failure(options: Options, message: Message, answer: Answer) -
     ending = _decide_message(options, message, answer, is_at_fault=False)
     # The handler has deliberately given all this outcome.
     is_requested_for_all = answer.origin == "call" and isinstance(answer.outcome_or_error, Outcome)
-    # Without a transaction, a message that has only used up its attempts does not run again: with ``attempts=1``,
-    # nothing may run twice.
+    # With ``attempts=1`` and no transaction, an error that asks for a retry must not make anything run twice.
+    may_run_twice = options.transactional or options.attempts != 1
     if (
         not is_requested_for_all
         and _discards(options, ending)
-        and (options.transactional or _discards_at_once(options, message, answer))
+        and (may_run_twice or _discards_at_once(options, message, answer))
     ):
         return replace(ending, outcome=Alone(), alone=True)
     # A retry cannot help the message that has caused this error. Run each alone to find it.
@@ -266,7 +266,7 @@ def _requested_by(options: Options, message: Message, outcome_or_error: BaseExce
     if rule is not None:
         try:
             return Ending(message, _apply_rule(rule[1], matched_error), error=outcome_or_error, by_rule=True)
-        except Exception as rule_error:  # an error in the user's rule is a failure of this message
+        except (Exception, SystemExit) as rule_error:  # an error in the user's rule is a failure of this message
             return Ending(message, Retry(), error=rule_error)
     if is_broker_trouble(outcome_or_error):
         return _retry_in_outage(options, message, outcome_or_error)
@@ -369,7 +369,7 @@ def _rejection_by_catch_all(options: Options, error: BaseException) -> Reject | 
     if options.dead_letter or not isinstance(error, MessageError):
         return None
     rule = next((rule for cls, rule in options.rules if is_catch_all(cls)), None)
-    with suppress(Exception):  # the user's function need not expect this error
+    with suppress(Exception, SystemExit):  # the user's function need not expect this error
         if rule is not None and isinstance(outcome := _apply_rule(rule, error), Reject):
             return outcome
     return None

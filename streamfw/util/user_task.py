@@ -10,6 +10,17 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
+class ExitInTask(Exception):
+    """Carries a `SystemExit` out of a task that the user's code has started, where it would end the event loop."""
+
+    def __init__(self, system_exit: SystemExit) -> None:
+        super().__init__(system_exit)
+        self.system_exit = system_exit
+
+    def __str__(self) -> str:
+        return f"a task has raised {self.system_exit!r}"
+
+
 async def await_in_task(work: Coroutine[object, None, T], context: Context | None = None) -> T:
     """Run `work` in a new task, and return or raise what it does.
 

@@ -23,6 +23,7 @@ from typing import Any, TypeAlias
 
 import msgspec
 
+from streamfw.contracts.worker_state import CURRENT_WORKER
 from streamfw.errors import PartialFailure
 from streamfw.errors.unawaited import DEFERRED_TYPES, is_unstarted_generator, unstarted_coroutines
 from streamfw.message import MessageBatch
@@ -30,11 +31,17 @@ from streamfw.outcome import Ack
 from streamfw.outcome.call_result import indexes_in
 from streamfw.outcome.reading import MAY_SUCCEED, SUCCESS, Answer, as_partial_failure, is_outcome_or_error, read
 from streamfw.util.functions import name_of
+from streamfw.util.user_task import ExitInTask
 
 from .missing_awaits import check_not_dropped
 
 _Call: TypeAlias = Callable[[Any], Awaitable[object]]
 _Layer: TypeAlias = Callable[[Any, _Call], Awaitable[object]]
+
+
+def _is_in_worker_task() -> bool:
+    worker = CURRENT_WORKER.get(None)
+    return worker is not None and worker.task is asyncio.current_task()
 
 
 class _Calls(msgspec.Struct):
@@ -62,6 +69,8 @@ class _Calls(msgspec.Struct):
             has_lost_race = self.ended != ended_before and passed_on is self.passed_on
             if not (has_lost_race and isinstance(error, asyncio.CancelledError)):
                 self._record(passed_on, error, was_raised=True)
+            if isinstance(error, SystemExit) and not _is_in_worker_task():
+                raise ExitInTask(error) from error
             raise
         finally:
             self.running -= 1
@@ -139,6 +148,8 @@ def _wrap(layer: _Layer, inner: _Call, resolve: _Resolve, original: Callable[...
             if calls.was_raised:
                 calls.name_cancellation(original)
             return resolve(message, calls, result)
+        except ExitInTask as carrier:
+            raise carrier.system_exit from carrier.system_exit.__cause__
         except MAY_SUCCEED as raised:
             if not calls.earlier and (raised is calls.answer or isinstance(raised, Ack)):
                 raise

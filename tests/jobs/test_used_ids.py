@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from streamfw import App, DeadLetter, Drop, Message, Publisher, subscriber
+from streamfw import App, DeadLetter, Drop, Message, Publisher, Retry, subscriber
 from streamfw.errors import BrokerUnavailable, Duplicate, Unavailable
 from streamfw.integrations.sync import SyncApp
 from streamfw.jobs import Jobs
@@ -131,3 +131,66 @@ def test_the_name_of_a_handler_in_jobs_is_refused_unless_it_is_a_queue_too():
         App(ship, broker="memory://", components=[Jobs("ship")]).build()
     App(ship, load, broker="memory://", components=[Jobs("ship")]).build()
     App(ship, broker="memory://", components=[Jobs("ship")], publishers=[Publisher("ship")]).build()
+
+
+@pytest.mark.parametrize("form", ["async", "def", "task"])
+@pytest.mark.parametrize("next_page", [1, 2])
+async def test_a_job_cannot_publish_under_its_own_id(local_url, form, next_page):
+    errors = []
+
+    async def poll(page: int) -> None:
+        try:
+            await app.publish("q", next_page, message_id="poll")
+        except Duplicate as error:
+            errors.append(str(error))
+
+    def in_thread(page: int) -> None:
+        SyncApp(app).call(poll, page)
+
+    async def in_task(page: int) -> None:
+        await asyncio.gather(poll(page))
+
+    jobs = Jobs("q")
+    handler = {"async": poll, "def": in_thread, "task": in_task}[form]
+    app = App(subscriber("q")(handler), name="shop", broker=local_url, components=[jobs])
+    async with app.running():
+        await reaches(jobs, await app.publish("q", 1, message_id="poll"), "done")
+    assert len(errors) == 1
+    assert "the job which publishes it" in errors[0]
+
+
+async def test_a_parent_repeats_its_publish_while_its_child_runs():
+    child_runs, has_repeated = asyncio.Event(), asyncio.Event()
+
+    @subscriber("q", workers=2)
+    async def work(role: str, message: Message) -> None:
+        if role == "child":
+            child_runs.set()
+            await has_repeated.wait()
+            return
+        await app.publish("q", "child", message_id="child")
+        if message.attempt == 1:
+            await child_runs.wait()
+            raise Retry(after=0)
+        has_repeated.set()
+
+    jobs = Jobs("q")
+    app = App(work, broker="memory://", components=[jobs])
+    async with app.running():
+        await reaches(jobs, await app.publish("q", "parent"), "done")
+        await reaches(jobs, "child", "done")
+
+
+async def test_a_request_refuses_the_id_of_an_ended_job(local_url):
+    @subscriber("q")
+    async def double(number: int) -> int:
+        return number * 2
+
+    jobs = Jobs("q")
+    async with App(double, name="shop", broker=local_url, components=[jobs]).running() as app:
+        assert await app.request("q", 1, int, message_id="done") == 2
+        await reaches(jobs, "done", "done")
+        await jobs.cancel(await app.publish("q", 1, message_id="cancelled", delay=3600))
+        for id in ("done", "cancelled"):
+            with pytest.raises(Duplicate, match=f"has ended as '{id}'"):
+                await app.request("q", 1, int, message_id=id, timeout=2)

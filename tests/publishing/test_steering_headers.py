@@ -1,6 +1,7 @@
 """The headers that steer the handled message do not pass to the messages that its handler publishes."""
 
 import asyncio
+from contextvars import ContextVar
 
 import pytest
 
@@ -8,7 +9,7 @@ from streamfw import App, Batch, DeadLetter, Message, subscriber
 from streamfw.contracts.logs import ONLY_FOR
 from streamfw.integrations.sync import SyncApp
 from streamfw.jobs import Jobs
-from streamfw.message import CORRELATION_ID, ERROR, EXPIRES, INBOX_HEADER, JOB_HEADER, REPLY_TO
+from streamfw.message import CORRELATION_ID, ERROR, EXPIRES, INBOX_HEADER, JOB_HEADER, REPLY_TO, Headers
 from streamfw.testing import TestApp
 from tests.helpers import eventually
 from tests.local_brokers import waiting
@@ -106,3 +107,88 @@ async def test_a_dead_letter_keeps_its_headers_and_an_event_about_it_only_the_er
     assert not STEERING.keys() & alert.headers.keys()
     assert STEERING.items() <= parked.headers.items()
     assert STEERING.items() <= requeued.headers.items()
+
+
+COPIES = {
+    "same": lambda headers: headers,
+    "dict": dict,
+    "unpacked": lambda headers: {**headers},
+    "pairs": lambda headers: list(headers.pairs),
+    "merged into others": lambda headers: Headers({"tenant": "other"}).merged(headers),
+}
+
+
+@pytest.mark.parametrize("copy", COPIES)
+async def test_headers_that_outlive_their_handler_do_not_steer(local_url, copy):
+    saved = asyncio.Queue()
+
+    @subscriber("orders")
+    async def ship(message: Message) -> None:
+        saved.put_nowait(COPIES[copy](message.headers))
+
+    @subscriber("next")
+    async def follow(message: Message) -> None:
+        saved.put_nowait({name: value for name, value in message.headers.items() if name != "content-type"})
+
+    async with App(ship, follow, name="shop", broker=local_url).running() as app:
+        own_headers = DESCRIBING | {"x-delay": "5", REPLY_TO: "answers"}
+        await app.publish("orders", 1, headers=own_headers, expires=3600)
+        headers = await saved.get()
+        await app.publish("next", 1, headers=headers)
+        assert await saved.get() == DESCRIBING
+        await app.publish("next", 1, headers={**Headers(headers), "x-delay": "6"})
+        assert await saved.get() == DESCRIBING | {"x-delay": "6"}
+        await app.publish("next", 1, headers=own_headers)
+        assert await saved.get() == own_headers
+
+
+@pytest.mark.parametrize(
+    "combine",
+    [
+        lambda own, handled: handled.merged(own),
+        lambda own, handled: own.merged(handled),
+        lambda own, handled: {**own, **handled},
+        lambda own, handled: {**handled, **own},
+    ],
+)
+async def test_publish_middleware_passes_on_no_steering(combine):
+    handled = ContextVar("handled", default=None)
+
+    async def pass_on(message, call_next):
+        if handled.get() is not None:
+            message.headers = combine(message.headers, handled.get())
+        return await call_next(message)
+
+    @subscriber("price")
+    async def price(message: Message) -> str:
+        handled.set(message.headers)
+        await app.publish("audit", 1)
+        return "price with " + await app.request("tax", 1, str)
+
+    @subscriber("tax")
+    async def tax(message: Message) -> str:
+        return "tax"
+
+    app = App(price, tax, broker="memory://", publish_middleware=[pass_on])
+    async with app.running():
+        assert await app.request("price", 1, str, headers=DESCRIBING, expires=3600) == "price with tax"
+        (audited,) = await waiting(app, "audit")
+    assert {name: value for name, value in audited.headers.items() if name != "content-type"} == DESCRIBING
+
+
+@pytest.mark.parametrize("copy", COPIES)
+async def test_a_nested_request_has_its_own_correlation_id(copy):
+    @subscriber("price", attempts=1)
+    async def price(message: Message) -> list[str]:
+        headers = COPIES[copy](message.headers)
+        return [await app.request("tax", 1, str, headers=headers, correlation_id=id) for id in (None, "mine")]
+
+    @subscriber("tax")
+    async def tax(message: Message) -> str:
+        return message.correlation_id
+
+    app = App(price, tax, broker="memory://")
+    async with app.running():
+        new, given = await app.request("price", 1, list[str], correlation_id="outer", timeout=5)
+    assert new != "outer"
+    assert given == "mine"

@@ -98,7 +98,15 @@ class PublishPath:
         self.one_of_many = preparer.build_checked  # builds and checks one member of a set of jobs
         self.send = self.transmitter.send
         self.send_all = self.transmitter.send_all
-        requester = Requester(preparer, targets, reachability, self.send, codec, partial(inbox, destination.broker))
+        requester = Requester(
+            preparer,
+            targets,
+            reachability,
+            self.send,
+            codec,
+            partial(inbox, destination.broker),
+            self._check_request_id,
+        )
         self.request = requester.request
         self.reply = requester.reply
         forwarder = Forwarder(
@@ -291,6 +299,10 @@ class PublishPath:
         except PublishError as error:
             return [refusal or error for refusal in errors]
         return errors
+
+    async def _check_request_id(self, message: Outgoing, given_id: object) -> None:
+        if self._jobs is not None and message.name in self._jobs.names:
+            await self._jobs.check_id(self, message, given_id)
 
     def _refuse_unroutable_job(self, name: str) -> None:
         if self._jobs is not None and name in self._jobs.names:

@@ -6,7 +6,7 @@ and `Requester.reply` the handler's. Both go through the publish middleware.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, Unpack
 
 from streamfw.broker import REPLY_PREFIX
@@ -17,10 +17,11 @@ from streamfw.contracts.worker_state import CURRENT_WORKER
 from streamfw.engine.runtime.reachability import Reachability
 from streamfw.errors import CodecUnavailable, DecodeError, ReplyTimeout
 from streamfw.errors.message_errors import with_log_text
-from streamfw.message import Headers
+from streamfw.message import CORRELATION_ID, Headers, Outgoing, new_message_id
 from streamfw.util.conversions import name_text
 from streamfw.util.remedies import not_seconds_error
 from streamfw.vocabulary.middleware import NextPublish
+from streamfw.vocabulary.passed_on_headers import has_passed_on_correlation_id
 from streamfw.vocabulary.publish_options import PublishOptions
 
 from .preparer import MessagePreparer
@@ -29,7 +30,10 @@ from .targets import TargetChooser
 
 
 class Requester:
-    """Publishes the requests and replies of one broker. `inbox` returns the broker's inbox while the app runs."""
+    """Publishes the requests and replies of one broker. `inbox` returns the broker's inbox while the app runs.
+
+    `check_id` takes a request and its ``message_id=``, and raises `Duplicate` if that id is used up.
+    """
 
     def __init__(
         self,
@@ -39,7 +43,9 @@ class Requester:
         send: NextPublish,
         codec: Codec,
         inbox: Callable[[], ReplyInbox],
+        check_id: Callable[[Outgoing, object], Awaitable[None]],
     ) -> None:
+        self._check_id = check_id
         self._preparer = preparer
         self._targets = targets
         self._reachability = reachability
@@ -70,6 +76,14 @@ class Requester:
         message = self._preparer.build_message(name, payload, options)
         message.at_once = True  # in a transaction, the request would not leave until its caller has stopped waiting
         message.reply_timeout = timeout
+        if (
+            "headers" in options
+            and options.get("correlation_id") is None
+            and has_passed_on_correlation_id(message.headers)
+        ):
+            message.headers = message.headers.merged({CORRELATION_ID: new_message_id()})
+        if "message_id" in options:
+            await self._check_id(message, options["message_id"])
         try:
             response = await self._get_inbox().request(self._send, message, timeout, f"the request to {name!r}")
         except ReplyTimeout as timeout_error:

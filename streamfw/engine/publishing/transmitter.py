@@ -30,6 +30,7 @@ from streamfw.errors import OutcomeUnknown, PublishError, Rejected, Unavailable
 from streamfw.message import TOMBSTONE, Headers, HeaderValues, Outgoing
 from streamfw.unit_of_work import CURRENT_UNIT
 from streamfw.vocabulary.middleware import NextPublish, PublishMiddleware, compose_publish
+from streamfw.vocabulary.passed_on_headers import without_added_steering
 
 from .destination import Destination
 from .targets import AwaitedConnection, PublishTarget, TargetChooser
@@ -106,6 +107,7 @@ class Transmitter:
             except Rejected:
                 self.refused += 1
                 raise
+            message.given_headers = message.headers
             return send(message)
 
         return check_and_send
@@ -262,8 +264,11 @@ class Transmitter:
 
 def _convert_headers(message: Outgoing, call_next: NextPublish) -> Awaitable[object]:
     """Convert headers that a middleware has replaced by a plain mapping. A broker would fail on such a mapping, and
-    with it every other message that is sent in the same call."""
+    with it every other message that is sent in the same call. Remove what it has passed on from a received message, if
+    that would steer this one."""
     headers = cast("Headers | HeaderValues", message.headers)
-    if not isinstance(headers, Headers):
-        message.headers = Headers(headers)
+    if headers is not message.given_headers:
+        if not isinstance(headers, Headers):
+            message.headers = Headers(headers)
+        message.headers = without_added_steering(message)
     return call_next(message)

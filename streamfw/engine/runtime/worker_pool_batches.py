@@ -287,7 +287,7 @@ class BatchWorkerPool(WorkerPool):
         try:
             if not isinstance(decode, KeyedDecoder):  # A `KeyedDecoder` also needs the key, so it takes the loop below.
                 return [decode(message.body) for message in messages]
-        except Exception:
+        except (Exception, SystemExit):
             pass  # find the faulty body below
         values: list[object] = []
         for index, message in enumerate(messages):
@@ -298,6 +298,8 @@ class BatchWorkerPool(WorkerPool):
                 break
             except Exception as error:
                 errors[id(message)] = undecoded(error, message.body)
+            except SystemExit as error:  # from a validator
+                errors[id(message)] = error
         return values
 
     def _settle_before(self, last: Delivery, messages: list[Delivery], endings: dict[int, Ending]) -> list[Delivery]:

@@ -75,7 +75,7 @@ def outcome_of(answer: Answer, rules: dict[str, str]) -> str:
     types = [answer]
     if answer in ("KeyError", "IndexError"):
         types.append("LookupError")
-    if answer not in UNFIT + OUTAGES:
+    if answer not in [*UNFIT, *OUTAGES, "SystemExit"]:
         types.append("Exception")
     for error, outcome in rules.items():
         if error in types:
@@ -154,7 +154,8 @@ class Model:
             if len(kept) > 1:
                 is_error = result.answer not in OUTCOMES
                 only_uses_attempts = outcome_of(result.answer, self.program.rules) in _RETRIES
-                protected = is_error and (bool(self.program.transaction) or not only_uses_attempts)
+                may_run_twice = bool(self.program.transaction) or self.program.attempts != 1
+                protected = is_error and (may_run_twice or not only_uses_attempts)
                 ends |= self.by_one_answer(kept, result.answer, protected)
         return self.in_key_order(orders, ends)
 

@@ -103,6 +103,21 @@ SAMPLES = {
         for outcome, rules_as in (("Drop", "class"), ("Ack", "instance"), ("DeadLetter", "function"))
         for ordered in (False, True)
     ],
+    "the last attempt finds the message at fault": [
+        Program(
+            [*orders("raise", "KeyError", times=9), Order(1), Order(2)], batch=3, attempts=attempts, dead_letters=False
+        )
+        for attempts in (1, 2, 3)
+    ],
+    "sys.exit fails only its message": [
+        Program([*orders("raise", "SystemExit", times=9), Order(1)], attempts=2, blocking=blocking, **options)
+        for blocking in (False, True)
+        for options in (
+            {"batch": 2, "dead_letters": False},
+            {"transaction": "sqlalchemy", "layers": ["passes"], "jobs": True},
+            {"provider": "depends", "rules": {"Exception": "Drop"}},
+        )
+    ],
     "a job has no result after an error": [
         Program(orders("return", "value"), rules={"ValueError": "Ack"}, layers=["fails", "inbox"], jobs=True)
     ],

@@ -11,7 +11,7 @@ from .programs import OUTCOMES, Act, Answer, Program, leading
 _RETRIES = {"RetryAfter": {"after": 0.001}, "Uncounted": {"counted": False}}
 
 
-def _error_type(name: str) -> type[Exception]:
+def _error_type(name: str) -> type[BaseException]:
     return getattr(builtins, name, None) or getattr(errors, name)
 
 

@@ -280,6 +280,50 @@ async def test_an_interrupt_in_a_handler_ends_the_process_as_one(tmp_path: Path)
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("uvloop", [False, True])
+async def test_a_handlers_task_that_exits_leaves_the_process_running(tmp_path: Path, uvloop: bool) -> None:
+    source = f"""
+    import asyncio, os, signal
+
+    async def stop(order: int) -> None:
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    @subscriber("orders", attempts=1, on_dead_letter=stop)
+    async def ship(order: int) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(asyncio.wait_for(asyncio.to_thread(sys.exit, 3), 60))
+
+    app = App(ship, lifespan=publishing, broker="memory://")
+    app.settings.uvloop = {uvloop}
+    app.run()
+    """
+    async with program(tmp_path, source) as running:
+        code, out, errors = await running.end()
+    assert (code, out) == (0, "running\nlifespan ends\n")
+    assert "SystemExit: 3" in errors
+
+
+@pytest.mark.parametrize("start", ["loop.call_soon(sys.exit, 3)", "loop.create_task(asyncio.to_thread(sys.exit, 3))"])
+async def test_an_exit_outside_of_handlers_ends_the_process(tmp_path: Path, start: str) -> None:
+    source = f"""
+    import asyncio, contextlib
+
+    @contextlib.asynccontextmanager
+    async def watchdog(app):
+        loop = asyncio.get_running_loop()
+        started = {start}
+        yield
+
+    @subscriber("orders")
+    async def ship(order: int) -> None: ...
+
+    App(ship, lifespan=watchdog, broker="memory://").run()
+    """
+    async with program(tmp_path, source) as running:
+        code, _, _ = await running.end()
+    assert code == 3
+
+
 async def test_a_handler_that_exits_leaves_the_process_running(tmp_path: Path) -> None:
     source = """
     import os, signal

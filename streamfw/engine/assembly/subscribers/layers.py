@@ -44,7 +44,7 @@ from streamfw.observe.tracing import SubscriberFacts
 from streamfw.outbox.relay import Relay
 from streamfw.outbox.tracked import Tracked
 from streamfw.outcome import Ack, Outcome, Release
-from streamfw.outcome.call_result import repeat_undone_alone, with_batch_recorded
+from streamfw.outcome.call_result import repeat_undone_alone, with_batch_recorded, with_unused_result
 from streamfw.outcome.policy import Policy
 from streamfw.vocabulary.declaration import Batch, Declaration
 from streamfw.vocabulary.middleware import Call, Middleware, compose, compose_batch, is_builtin_layer
@@ -96,6 +96,8 @@ def build_layers(
 
     # The layers inside the transaction.
     stack = _stack_middleware(declaration, transaction, using, handlers, app, keeper, main_subscriber)
+    if declaration.batch is None and any(map(_has_providers, handlers)) and not _may_use_result(stack, handlers):
+        call = with_unused_result(call)
     call = _apply_middleware(call, stack, declaration, compiled)
     # While a layer waits, the message's lease may end, and another process may get it. The message must then not reach
     # the handler, so ownership is checked just before the handler.
@@ -217,6 +219,17 @@ def _add_recorder(
     if using.store or inbox_positions:
         layers.insert(0, recorder.store_success)
     return recorder
+
+
+def _has_providers(handler: Handler) -> bool:
+    return bool(handler.compiled.components) or handler.compiled.provided is not None
+
+
+def _may_use_result(stack: _MiddlewareStack, handlers: Sequence[Handler]) -> bool:
+    """Return whether the user's code or a codec gets the result of a handler, also without a request."""
+    fills = [component.fill for handler in handlers for component in handler.compiled.components]
+    publishes = any(handler.declaration.publishes is not None for handler in handlers)
+    return stack.has_user_middleware or not all(map(is_builtin_layer, fills)) or publishes
 
 
 def _apply_middleware(call: Call, stack: _MiddlewareStack, declaration: Declaration, compiled: Compiled) -> Call:

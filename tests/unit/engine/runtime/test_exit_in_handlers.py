@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
+from dataclasses import dataclass
 from typing import Annotated
 
 import pytest
 from fast_depends import Depends
 
 from streamfw import App, Batch, subscriber
+from streamfw.integrations.sync import SyncApp
 from streamfw.message import ERROR_TYPE, Message
 from tests.helpers import eventually
 
@@ -25,6 +28,18 @@ async def exiting_provider(message: Message) -> None:
 async def exiting_middleware(message, call_next):
     exit_at_zero(int(message.body))
     return await call_next(message)
+
+
+async def in_task(message, call_next):
+    return await asyncio.create_task(call_next(message))
+
+
+@dataclass
+class Validated:
+    number: int
+
+    def __post_init__(self) -> None:
+        exit_at_zero(self.number)
 
 
 def handler_of(form: str, handled: list[int]):
@@ -50,7 +65,13 @@ def handler_of(form: str, handled: list[int]):
     def provided_in_thread(number: int, _: Annotated[None, Depends(exiting_provider)]) -> None:
         handled.append(number)
 
+    async def failing(number: int) -> None:
+        handled.append(1 // number)
+
     return {
+        "rule": (failing, {"on_error": {ZeroDivisionError: lambda error: sys.exit(0)}}),
+        "task of middleware": (blocking, {"middleware": [in_task, in_task]}),
+        "task of batch middleware": (batch, {"batch": Batch(2), "middleware": [in_task]}),
         "def": (blocking, {}),
         "async": (awaiting, {}),
         "own task": (awaiting, {"task_per_message": True}),
@@ -61,7 +82,10 @@ def handler_of(form: str, handled: list[int]):
     }[form]
 
 
-@pytest.mark.parametrize("form", ["def", "async", "own task", "batch", "middleware", "provider", "provider of def"])
+FORMS = ["def", "async", "own task", "batch", "middleware", "provider", "provider of def", "rule"]
+
+
+@pytest.mark.parametrize("form", [*FORMS, "task of middleware", "task of batch middleware"])
 async def test_only_its_message_fails(form: str) -> None:
     handled: list[int] = []
     errors: list[str] = []
@@ -78,6 +102,37 @@ async def test_only_its_message_fails(form: str) -> None:
         await app.publish("numbers", 1)
         await eventually(lambda: handled)
     assert (errors, handled) == (["SystemExit"], [1])
+
+
+async def test_a_validator_that_exits_fails_one_message_of_its_batch() -> None:
+    seen: list[int | str] = []
+
+    @subscriber("numbers", attempts=1, batch=Batch(3))
+    async def count(bodies: list[Validated]) -> None:
+        seen.extend(body.number for body in bodies)
+
+    @subscriber("numbers.dead", group="audit")
+    async def audit(message: Message) -> None:
+        seen.append(message.headers[ERROR_TYPE])
+
+    async with App(count, audit, broker="memory://").running() as app:
+        await app.publish_many("numbers", [{"number": number} for number in (1, 0, 2)])
+        await eventually(lambda: len(seen) == 3)
+    assert set(seen) == {1, 2, "SystemExit"}
+
+
+def test_a_sync_app_outlives_the_exit_of_a_handlers_task() -> None:
+    @subscriber("numbers", attempts=1)
+    async def echo(number: int) -> int:
+        await asyncio.gather(asyncio.to_thread(exit_at_zero, number))
+        return number
+
+    web = SyncApp(App(echo, broker="memory://"), subscribe=True)
+    try:
+        web.publish("numbers", 0)
+        assert web.request("numbers", 1, int) == 1
+    finally:
+        web.close()
 
 
 async def test_a_dead_letter_handler_that_exits_leaves_the_app_running() -> None:
