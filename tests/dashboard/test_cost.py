@@ -45,7 +45,8 @@ async def test_viewers_send_no_statement(broker):
         assert sent <= 10  # two are for the gaps of the slots, and two for the processes
         pages = await asyncio.gather(*(visitor.get(path) for path in LIVE * 3))
         assert {page.status_code for page in pages} == {200}
-        assert "These are 50 of 200 queues" in pages[0].text and pages[1].text.count("/queue?") == 200
+        assert "These are 50 of 200 queues" in pages[0].text
+        assert pages[1].text.count("/queue?") == 400  # Each queue has a row, and a finding because it has no worker.
         assert (broker.made, connection.sent) == ([connection], sent)
 
 
