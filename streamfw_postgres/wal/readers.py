@@ -124,8 +124,9 @@ class LogReaders:
             self._standby_connection = self._host.new_dedicated(
                 "looking after a standby's log", _STANDBY_TIMEOUT, database=self._database
             )
-        settings = self._host.settings
-        return LogServer(primary, self._standby_connection, settings.schema, settings.log_host, settings.address)
+        schema = self._host.settings.schema
+        address = self._host.settings.address
+        return LogServer(primary, self._standby_connection, schema, self._host.settings.log_host, address)
 
     def expect(self, subscriptions: Sequence[Subscription]) -> None:
         """Record all subscriptions of the app. A slot is read only once all its subscriptions are open."""
