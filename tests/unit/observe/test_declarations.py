@@ -250,7 +250,7 @@ SPELLERS = (
     *("asyncapi/", "observe/otel.py", "integrations/", "orm/", "brokerkit/private/", "brokerkit/store/conflicts.py"),
     *("contracts/store/sql.py", "testing/"),
     # Advice on what to install, import or write.
-    *("config/brokers.py", "cli/commands.py"),
+    *("config/brokers.py", "config/command_urls.py", "cli/commands.py"),
     *("engine/assembly/parameters/driver_types.py", "engine/assembly/checks/source_advice.py"),
     # The list of our own packages.
     "engine/assembly/own_classes.py",
