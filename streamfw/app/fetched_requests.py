@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import socket
 from collections.abc import Iterator
+from concurrent.futures import Future, wait
 from typing import Final
 
 from streamfw.contracts.administration import Removal, discarded_letter
 from streamfw.engine.assembly.built_app import Built
 from streamfw.engine.runtime.pump import Pump
-from streamfw.observe.fetched import MAX_FETCHED_LISTED, FetchedMessage, FetchedReply, FetchedRequest
+from streamfw.observe.fetched import MAX_FETCHED_LISTED, FetchedAction, FetchedMessage, FetchedReply, FetchedRequest
 
 _CHANGE_TIMEOUT_SECONDS: Final = 3.0  # for the event loop of the pump; less than the dashboard waits
 
@@ -47,22 +47,30 @@ def _list_messages(pump: Pump, request: FetchedRequest) -> FetchedReply:
 
 
 def _change_in_loop(pump: Pump, request: FetchedRequest) -> FetchedReply:
-    changed = asyncio.run_coroutine_threadsafe(_change(pump, request), pump.loop)
-    try:
-        return FetchedReply(changed=changed.result(_CHANGE_TIMEOUT_SECONDS))
-    except TimeoutError:
-        changed.cancel()
+    """Apply the action in the pump's event loop. If that does not begin in time, it never does."""
+    changed: Future[int] = Future()
+
+    def change() -> None:
+        if changed.set_running_or_notify_cancel():
+            try:
+                changed.set_result(change_fetched(pump, request.action, request.wanted.message_id))
+            except Exception as error:
+                changed.set_exception(error)
+
+    pump.loop.call_soon_threadsafe(change)
+    wait([changed], _CHANGE_TIMEOUT_SECONDS)
+    if changed.cancel():
         return FetchedReply(errors=[f"the event loop of process {os.getpid()} is blocked"])
+    return FetchedReply(changed=changed.result())
 
 
-async def _change(pump: Pump, request: FetchedRequest) -> int:
-    """Apply the action to the messages with the request's id, and return their number."""
-    message_id = request.wanted.message_id
+def change_fetched(pump: Pump, action: FetchedAction, message_id: str | None) -> int:
+    """Apply an action to the messages with this id, and return their number. Call it in the pump's event loop."""
     if message_id is None or pump.state != "live":
         return 0
-    if request.action == "retry":
+    if action == "retry":
         return pump.fetched.retry_now(message_id)
-    letter = discarded_letter() if request.action == "deadletter" else None
+    letter = discarded_letter() if action == "deadletter" else None
     if letter is not None and pump.plan.subscription.dead_letter is None:
         return 0  # the message would be lost, although the operator wants to keep it
     return pump.fetched.remove(Removal(message_id=message_id, letter=letter))

@@ -31,7 +31,7 @@ from streamfw.observe.snapshot import AppSnapshot, SubscriberSnapshot
 from streamfw.observe.stored_reports import ReportRow
 from streamfw.util.addresses import same_broker
 
-from .retry_requests import RetryRequests
+from .stored_requests import StoredRequests
 
 logger = logging.getLogger("streamfw")
 REPORT_INTERVAL_SECONDS = 5.0
@@ -77,7 +77,7 @@ class ProcessReporter:
         self._local_brokers = frozenset(
             name for name, broker in built.brokers.items() if same_broker(broker.address(), address)
         )
-        self._retry_requests = RetryRequests(built)
+        self._stored_requests = StoredRequests(built)
         self._previous_activity = Activity()  # of the last report, for the rates
         # The phase, and the `id` of each paused subscriber, at the last report.
         self._reported_state: tuple[str, list[int]] | None = None
@@ -116,7 +116,7 @@ class ProcessReporter:
         try:
             await self._write_if_due()
             if not is_last:
-                await self._retry_requests.serve(ProcessStore.of(self._get_connection(self._database)))
+                await self._stored_requests.serve(ProcessStore.of(self._get_connection(self._database)))
         except BrokerRefused as error:
             delay = REFUSED_RETRY_SECONDS
             if not self._has_warned:

@@ -1,7 +1,7 @@
 """The dashboard's page and form for discarding one message, or making it a dead letter.
 
 `message` renders the confirmation page, and its name is that page's URL. `discard_message` handles the page's form.
-`streamfw.discarding` does the removal, with the same rules as ``streamfw discard``.
+`MessageRemoval` does the removal.
 """
 
 from __future__ import annotations
@@ -16,19 +16,18 @@ from starlette.responses import Response
 
 from streamfw.broker import Subscription
 from streamfw.contracts.administration import Discarding
-from streamfw.discarding import Removed, discard, refusal
-from streamfw.errors import Unsupported
-from streamfw.observe.fetched import FetchedAction
+from streamfw.discarding import refusal
 from streamfw.observe.findings import as_sentence
 from streamfw.observe.message_search import MessageFilter
 from streamfw.observe.outbox_queues import outbox_wait
 
 from .broker_watcher import BrokerWatcher, WatchedQueue
+from .message_removal import MessageRemoval
 from .problems import retries_of
 from .request_connection import BROKER_TIMEOUT_SECONDS, request_connection
 from .service import QueueKey
 from .site import WAIT_AFTER_CHANGE_SECONDS, Site
-from .waiting_messages import ask_processes, find_waiting, flows_of
+from .waiting_messages import find_waiting, flows_of
 
 logger = logging.getLogger("streamfw")
 
@@ -60,15 +59,22 @@ async def message(site: Site, request: Request) -> Response:
         dead_letter_refusal = refusal(connection, subscription, dead_letter=True)
     if discard_refusal is not None:
         raise HTTPException(409, as_sentence(discard_refusal))
-    listing = await find_waiting(site, broker, queue, MessageFilter(message_id=id), enough=1)
-    row = next(iter(listing.rows), None)
+    listing = await find_waiting(site, broker, queue, MessageFilter(message_id=id), enough=None)
+    rows = [row for row in listing.rows if row.state != "running"]  # a removal takes all that have the id
     # A process has the message, and does not run it now.
-    force = retry is not None or (row is not None and row.state in ("retrying", "fetched"))
+    force = retry is not None or any(row.state in ("retrying", "fetched") for row in rows)
     letters_at = subscription.listed_at if dead_letter_refusal is None else None
     # The letter first goes to the subscriber's `on_dead_letter`.
     is_handled = letters_at not in (None, subscription.dead_letter)
     letter_values = {"letters_at": letters_at, "letter_is_handled": is_handled}
-    message_values = {"id": id, "row": row, "retry": retry, "force": force}
+    message_values = {
+        "id": id,
+        "rows": rows,
+        "listing": listing,
+        "retry": retry,
+        "force": force,
+        "back": _list_query(query),
+    }
     return site.page(request, "message", broker=broker, key=queue.key, **message_values, **letter_values)
 
 
@@ -83,68 +89,27 @@ async def discard_message(site: Site, request: Request, form: QueryParams, *, de
         raise HTTPException(409, f"The confirmation named another broker than {broker.url}. Nothing was changed.")
     key = queue.key
     id = form.get("id", "")
-    force = "force" in form
     subscription = _subscription_with_dead_letter(broker, key)
+    count = form.get("count", "")[:9]  # `int` refuses a very long number
+    removal = MessageRemoval(site, broker, queue, subscription, id, dead_letter=dead_letter)
     try:
-        removed = await _remove(site, broker, queue, id, dead_letter=dead_letter, force=force)
-    except Unsupported as error:
-        raise HTTPException(409, f"{as_sentence(str(error))} Nothing was changed.") from None
+        removed = await removal.run(force="force" in form, shown_count=int(count) if count.isdecimal() else 1)
     finally:
         site.processes.hurry()
         broker.hurry()  # read the broker's queues again at once
     if not removed.count:
-        reason = (
-            "A process has this message, and may be running it." if removed.claimed else "This message no longer waits."
-        )
-        raise HTTPException(409, " ".join([reason, *removed.notes, "Nothing was changed."]))
+        raise HTTPException(409, removal.why_not())
     verb = "made a dead letter" if dead_letter else "deleted"
     logger.info("dashboard: message %r of group %r of %r on %s was %s", id, key.group, key.name, broker.url, verb)
     await site.refresh(WAIT_AFTER_CHANGE_SECONDS)
     letters_at = subscription.listed_at if dead_letter else None
-    return site.page(request, "discarded", key=key, id=id, verb=verb, removed=removed, letters_at=letters_at)
+    result = {"verb": verb, "removed": removed, "may_still_run": removal.may_still_run, "letters_at": letters_at}
+    return site.page(request, "discarded", key=key, id=id, back=_list_query(form), **result)
 
 
-async def _remove(
-    site: Site, broker: BrokerWatcher, queue: WatchedQueue, id: str, *, dead_letter: bool, force: bool
-) -> Removed:
-    """Remove a message from the process that has it, or else from its broker. Raises `Unsupported`.
-
-    A process frees the message's key at once, and can do so on any broker. But only the removal from the broker ends a
-    job as cancelled, so that comes first for a queue of jobs.
-    """
-
-    async def remove_from_process() -> Removed:
-        action: FetchedAction = "deadletter" if dead_letter else "delete"
-        reply = await ask_processes(site, queue.key, action, MessageFilter(message_id=id))
-        return Removed(count=reply.changed)
-
-    has_jobs = queue.key in site.service.job_queues
-    if not has_jobs and (removed := await remove_from_process()).count:
-        return removed
-    result = await _remove_from_broker(site, broker, queue, id, dead_letter=dead_letter, force=force)
-    is_removed = isinstance(result, Removed) and result.count > 0
-    if has_jobs and not is_removed and (removed := await remove_from_process()).count:
-        return removed
-    if isinstance(result, Unsupported):
-        raise result
-    return result
-
-
-async def _remove_from_broker(
-    site: Site, broker: BrokerWatcher, queue: WatchedQueue, id: str, *, dead_letter: bool, force: bool
-) -> Removed | Unsupported:
-    """Remove a message from its broker. Return a refusal, which `request_connection` would show as an outage."""
-    subscription = _subscription_with_dead_letter(broker, queue.key)
-    built = None if site.service.app is None else site.service.app.build()
-    retries = retries_of(queue, flows_of(site, queue.key))
-    last_error = next((retry.error for retry in retries if retry.message_id == id), "")
-    async with request_connection(broker) as connection:
-        try:
-            return await discard(
-                connection, subscription, id, dead_letter=dead_letter, built=built, force=force, last_error=last_error
-            )
-        except Unsupported as error:
-            return error
+def _list_query(values: Mapping[str, str]) -> dict[str, str]:
+    """Return the search and the page number of the list of waiting messages that the operator has come from."""
+    return {name: values[name] for name in ("q", "key", "page") if name in values}
 
 
 async def _require_queue(site: Site, values: Mapping[str, str]) -> tuple[BrokerWatcher, WatchedQueue]:

@@ -23,12 +23,14 @@ from streamfw.jobs import JobStore, Ledger
 from streamfw.jobs.listing import STATES, list_jobs
 from streamfw.jobs.lookup import NO_RECORD, look_up_job_or_task
 from streamfw.jobs.summary import count_jobs, input_starts
+from streamfw.observe.message_search import MessageFilter
 
 from .broker_watcher import BrokerWatcher
 from .job_bodies import add_body
 from .request_connection import request_connection
 from .service import QueueKey
 from .site import WAIT_AFTER_CHANGE_SECONDS, Site
+from .waiting_messages import ask_processes
 
 logger = logging.getLogger("streamfw")
 JOBS_PER_PAGE: Final = 50
@@ -102,7 +104,14 @@ async def cancel_job(site: Site, request: Request, form: QueryParams) -> Respons
 async def remove_messages(site: Site, store: Connection, ids: Sequence[str]) -> None:
     """Remove the messages of cancelled jobs from their queues, and read the queues again."""
     app = site.service.app
-    await remove_cancelled(store, ids, None if app is None else app.build())
+    for (broker_name, subscription), message_id in await remove_cancelled(
+        store, ids, None if app is None else app.build()
+    ):
+        key = QueueKey(broker_name or site.job_store().name, subscription.name, subscription.group)
+        reply = await ask_processes(site, key, "delete", MessageFilter(message_id=message_id))
+        if reply.errors:  # each further request could wait for its timeout
+            break
+    site.processes.hurry()
     for broker in site.brokers:
         broker.hurry()
     await site.refresh(WAIT_AFTER_CHANGE_SECONDS)

@@ -214,7 +214,8 @@ class ProcessWatcher(Watcher):
             try:
                 return await endpoint.ask_fetched(request)
             except Exception as error:
-                return FetchedReply(errors=[f"{endpoint.name}: {describe_error(error)}"])
+                is_refused = isinstance(error, CommandError | ConnectionRefusedError)
+                return FetchedReply(errors=[f"{endpoint.name}: {describe_error(error)}"], is_uncertain=not is_refused)
 
         return FetchedReply.joined(await asyncio.gather(*map(ask, self._endpoints)))
 

@@ -12,7 +12,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
+from streamfw.app.process_report import report_database_of
 from streamfw.contracts.administration import RetryingMessage
+from streamfw.contracts.store.processes import ProcessStore
 from streamfw.errors import Unsupported
 from streamfw.message import Message
 from streamfw.observe.fetched import FetchedAction, FetchedReply, FetchedRequest, FetchedState
@@ -25,6 +27,7 @@ from streamfw.observe.message_search import (
     search_waiting,
     without_ids_of,
 )
+from streamfw.observe.request_rows import RequestRow
 
 from .broker_watcher import BrokerWatcher, WatchedQueue
 from .problems import retries_of
@@ -69,6 +72,18 @@ async def ask_processes(site: Site, key: QueueKey, action: FetchedAction, wanted
     """Send a request about the fetched messages of a queue to the processes whose endpoints are known."""
     broker_name = "" if site.service.app is None else key.broker
     return await site.processes.ask_fetched(FetchedRequest(action, broker_name, key.name, key.group, wanted))
+
+
+async def ask_through_database(
+    site: Site, broker: BrokerWatcher, key: QueueKey, action: FetchedAction, message_id: str
+) -> bool:
+    """Ask the processes that are known only from their reports in a database. Return whether one has acted."""
+    if site.service.app is not None:
+        broker = site.broker({"broker": report_database_of(site.service.app.build()) or broker.name})
+    if not broker.place.broker.offers(ProcessStore):
+        return False
+    async with request_connection(broker) as connection:
+        return await RequestRow(action, key.name, key.group, message_id).ask(ProcessStore.of(connection))
 
 
 def flows_of(site: Site, key: QueueKey) -> list[SubscriberRates]:

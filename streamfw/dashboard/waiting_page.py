@@ -14,10 +14,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 
-from streamfw.app.process_report import report_database_of
-from streamfw.app.retry_requests import request_retry
 from streamfw.contracts.administration import Retrying
-from streamfw.contracts.store.processes import ProcessStore
 from streamfw.observe.message_search import MessageFilter
 
 from .broker_watcher import BrokerWatcher, WatchedQueue
@@ -25,7 +22,7 @@ from .discard_message import can_discard
 from .request_connection import BROKER_TIMEOUT_SECONDS, request_connection
 from .service import QueueKey
 from .site import WAIT_AFTER_CHANGE_SECONDS, Site
-from .waiting_messages import Listing, ask_processes, find_waiting, flows_of
+from .waiting_messages import Listing, ask_processes, ask_through_database, find_waiting, flows_of
 
 logger = logging.getLogger("streamfw")
 _ROWS_PER_PAGE: Final = 50
@@ -89,7 +86,10 @@ async def retry_now(site: Site, request: Request, form: QueryParams) -> Response
     is_retried = (
         reply.changed > 0
         or await _retry_in_broker(broker, key, message_id)
-        or await _retry_through_database(site, broker, key, message_id)
+        or (
+            _may_hold_retry(site, key, message_id)
+            and await ask_through_database(site, broker, key, "retry", message_id)
+        )
     )
     if not is_retried:
         reasons = [
@@ -110,16 +110,6 @@ async def _retry_in_broker(broker: BrokerWatcher, key: QueueKey, message_id: str
         return False
     async with request_connection(broker) as connection:
         return await Retrying.of(connection).retry_now(broker.subscription_of(key), [message_id]) > 0
-
-
-async def _retry_through_database(site: Site, broker: BrokerWatcher, key: QueueKey, message_id: str) -> bool:
-    """Ask the processes that are known only from their reports in a database."""
-    if site.service.app is not None:
-        broker = site.broker({"broker": report_database_of(site.service.app.build()) or broker.name})
-    if not broker.place.broker.offers(ProcessStore) or not _may_hold_retry(site, key, message_id):
-        return False
-    async with request_connection(broker) as connection:
-        return await request_retry(ProcessStore.of(connection), key.name, key.group, message_id)
 
 
 def _may_hold_retry(site: Site, key: QueueKey, message_id: str) -> bool:

@@ -1,7 +1,7 @@
 """Removes the messages of cancelled jobs from their queues, so that they no longer count as waiting.
 
 The record of a job decides whether its handler runs, so a cancellation holds without this step. A message that cannot
-be removed is dropped when a worker gets it.
+be removed is dropped when a worker gets it. A process in which it waits is asked to give it up, which frees its key.
 
 Only the job's own group loses the message. Other groups of the same name keep their copies.
 """
@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 
 from streamfw.broker import Connection, Subscription
 from streamfw.contracts.administration import Administration, Discarding
+from streamfw.contracts.store.processes import ProcessStore
 from streamfw.engine.assembly.built_app import Built
 from streamfw.errors import BrokerError, Unsupported
 from streamfw.jobs import Jobs, Ledger
@@ -25,6 +26,7 @@ from streamfw.jobs.recorder import job_name
 from streamfw.jobs.records import MESSAGE_GONE, JobRecord, SetRecord
 from streamfw.jobs.removals import removed_job_record
 from streamfw.observe.message_search import peek_delivers
+from streamfw.observe.request_rows import RequestRow
 
 from .removing import discard
 
@@ -32,6 +34,7 @@ logger = logging.getLogger("streamfw")
 # Each removal searches the queue. After this time, the remaining messages are left to the workers.
 _MAX_SECONDS: Final = 10.0
 _MAX_MEMBERS: Final = 2000  # of a set
+_MAX_LEFT: Final = 100  # messages that the processes are asked to give up
 
 
 class JobQueue(NamedTuple):
@@ -41,23 +44,36 @@ class JobQueue(NamedTuple):
     subscription: Subscription
 
 
-async def remove_cancelled(store: Connection, ids: Sequence[str], built: Built | None = None) -> None:
-    """Remove the waiting messages of these cancelled jobs or sets, where the broker can.
+class LeftMessage(NamedTuple):
+    """The message of a cancelled job that its broker has not removed. A process may have it."""
+
+    queue: JobQueue
+    message_id: str
+
+
+async def remove_cancelled(store: Connection, ids: Sequence[str], built: Built | None = None) -> list[LeftMessage]:
+    """Remove the waiting messages of these cancelled jobs or sets, where the broker can. Return some of the others.
 
     `store` has the records. Without `built`, the app, the messages are looked for there too. A failure is only logged.
     """
     deadline = time.monotonic() + _MAX_SECONDS
+    left: list[LeftMessage] = []
     try:
         by_queue = defaultdict[tuple[str, str], list[JobRecord]](list)
         for record in await _cancelled_records(Ledger.of(store), ids):
             by_queue[record.name, record.owner].append(record)
         for (name, owner), records in by_queue.items():
             if (queue := await find_job_queue(store, name, owner, built)) is not None:
-                await _remove_from_queue(store, queue, records, built, deadline)
+                left_ids = await _remove_from_queue(store, queue, records, built, deadline)
+                left += [LeftMessage(queue, message_id) for message_id in left_ids[: _MAX_LEFT - len(left)]]
+        if isinstance(store, ProcessStore):
+            for (_, subscription), message_id in left:
+                await RequestRow("delete", subscription.name, subscription.group, message_id).leave(store)
     except Unsupported as error:
         logger.debug("the message of a cancelled job stays until a worker drops it: %s", error)
     except BrokerError as error:
         logger.warning("the message of a cancelled job stays until a worker drops it: %s", error)
+    return left
 
 
 async def find_job_queue(store: Connection, name: str, owner: str, built: Built | None) -> JobQueue | None:
@@ -127,18 +143,26 @@ async def _cancelled_records(ledger: Ledger, ids: Sequence[str]) -> list[JobReco
 
 async def _remove_from_queue(
     store: Connection, queue: JobQueue, records: Sequence[JobRecord], built: Built | None, deadline: float
-) -> None:
+) -> list[str]:
+    """Remove the messages of these jobs, and return the ids of those that a process may have."""
     jobs = _jobs_of(built)
+    left_ids = []
     async with AsyncExitStack() as stack:
         connection = await _connect(stack, store, queue.broker, built)
         # Where a search counts as a delivery, it would use up the attempts of the other messages.
         if not isinstance(connection, Discarding) or peek_delivers(connection):
-            return
+            return [record.key for record in records]
         for record in records:
             if time.monotonic() > deadline:
-                return
-            removed = await discard(connection, queue.subscription, record.key, built=built)
+                break
+            try:
+                removed = await discard(connection, queue.subscription, record.key, built=built)
+            except Unsupported:  # as on Kafka while the group has members
+                return [record.key for record in records]
+            if removed.claimed:
+                left_ids.append(record.key)
             # The record need no longer wait for its message, so it expires like that of any ended job.
             if removed.count and jobs is not None:
                 ended = removed_job_record(record, queue.subscription.group, None, jobs.keep.total_seconds())
                 await Ledger.of(store).records.put([ended])
+    return left_ids

@@ -74,6 +74,16 @@ async def remove_from_broker(context: RemovalContext, removal: Removal) -> Async
         yield Portion(note=f"The windows of unique keys stay open, because the messages could not be read: {error}")
 
 
+async def end_windows(context: RemovalContext, message_id: str) -> None:
+    """End the windows of a message that a process has removed, in its broker and in the store."""
+    if isinstance(context.connection, _HasWindows):
+        await context.connection.end_windows(context.subscription.name, [message_id])
+    for store_name, queue, prefix in await _queues_in_store(context, include_empty=True):
+        store = await context.connection_to(store_name)
+        if isinstance(store, _HasWindows):
+            await store.end_windows(queue.name, [prefix + message_id])
+
+
 async def remove_from_store(context: RemovalContext, removal: Removal, force: bool) -> AsyncIterator[Portion]:
     """Remove the subscription's messages that wait in the store.
 

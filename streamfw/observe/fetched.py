@@ -79,7 +79,7 @@ class FetchedReply(msgspec.Struct):
 
     - `messages`: the first matches of a list. `unlisted`: the number of further ones.
     - `searched`: the messages that the processes have. `changed`: those that an action was applied to.
-    - `errors`: why processes have not answered.
+    - `errors`: why processes have not answered. `is_uncertain`: one of them may have the request, and still act on it.
     - `senders`: identifies the apps whose lists it has.
     """
 
@@ -89,6 +89,7 @@ class FetchedReply(msgspec.Struct):
     changed: int = 0
     errors: list[str] = []
     senders: list[str] = []
+    is_uncertain: bool = False
 
     @classmethod
     def joined(cls, replies: Iterable[FetchedReply]) -> FetchedReply:
@@ -97,6 +98,7 @@ class FetchedReply(msgspec.Struct):
         for reply in replies:
             total.changed += reply.changed
             total.errors += reply.errors
+            total.is_uncertain |= reply.is_uncertain
             if reply.senders and set(reply.senders) <= set(total.senders):
                 continue
             total.senders += reply.senders

@@ -7,6 +7,7 @@ queue, up to a limit, and filters it here. Its result says how far it has read.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Sequence
 from typing import Final, NamedTuple, Protocol, runtime_checkable
 
@@ -114,9 +115,15 @@ async def search_claimed(connection: Connection, subscription: Subscription, wan
 
 
 def without_ids_of(messages: Sequence[Message], shown: Sequence[Message]) -> list[Message]:
-    """Return the messages that another list does not show already."""
-    shown_ids = {message.message_id for message in shown}
-    return [message for message in messages if message.message_id not in shown_ids]
+    """Return the messages that another list does not show already. Several messages may have one id."""
+    unmatched = Counter((message.message_id, message.key) for message in shown)
+    others = []
+    for message in messages:
+        if unmatched[message.message_id, message.key]:
+            unmatched[message.message_id, message.key] -= 1
+        else:
+            others.append(message)
+    return others
 
 
 async def read_oldest(connection: Connection, subscription: Subscription, limit: int) -> tuple[list[Message], bool]:

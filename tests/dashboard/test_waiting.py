@@ -9,13 +9,13 @@ import httpx
 import pytest
 
 from streamfw import App, Backoff, subscriber
-from streamfw.app.retry_requests import request_retry
 from streamfw.contracts.administration import Administration
 from streamfw.engine.runtime import pump_diagnosis
 from streamfw.memory import MemoryBroker
 from streamfw.observe import message_search
 from streamfw.observe.http.server import SingleProcess, serving
 from streamfw.observe.messages import error_of
+from streamfw.observe.request_rows import RequestRow
 from tests.helpers import eventually
 
 from .kit import HOSTILE_TEXT, TOKEN, letters_of, links_of, shop, text_of, visiting
@@ -154,14 +154,14 @@ async def test_a_process_without_a_port_is_reached_through_its_database(broker, 
             assert len(await app.connection().processes()) == 1
         else:
             await visitor.submit(await visitor.get(links_of(page, "Delete…")[0]), action)
-            (letter,) = await letters_of(app, f"{app.settings.name}.dead")
+            (letter,) = await eventually(lambda: letters_of(app, f"{app.settings.name}.dead"))
             assert "the ledger is closed" in error_of(letter)
 
 
 async def test_a_request_that_no_process_takes_is_withdrawn(tmp_path, monkeypatch):
-    monkeypatch.setattr("streamfw.app.retry_requests._ANSWER_SECONDS", 0.1)
+    monkeypatch.setattr("streamfw.observe.request_rows.ANSWER_SECONDS", 0.1)
     async with App(name="shop", broker=f"sqlite:///{tmp_path}/shop.db").running() as app:
-        assert not await request_retry(app.connection(), "orders", "shop", "gone")
+        assert not await RequestRow("retry", "orders", "shop", "gone").ask(app.connection())
         assert not await app.connection().processes()
 
 

@@ -173,7 +173,7 @@ class Fleet:
             try:
                 reply = await worker.request(request, "", _REPORT_TIMEOUT_SECONDS)
             except CommandError as failure:
-                return FetchedReply(errors=[str(failure)])
+                return FetchedReply(errors=[str(failure)], is_uncertain=True)
             return reply.fetched or FetchedReply(errors=[f"process {worker.pid}: {reply.error}"])
 
         workers = [slot.worker for slot in self._slots if slot.worker is not None and slot.worker.has_run]

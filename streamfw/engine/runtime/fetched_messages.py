@@ -56,6 +56,11 @@ class FetchedMessages:
         retries = [delivery for delivery in delayed if id(delivery) in self._lanes.retry_ids]
         return [delivery for delivery in (*retries, *self._postponed.deliveries()) if not delivery.lost]
 
+    def has_call_longer_than(self, seconds: float) -> bool:
+        """Return whether a call of the handler has been running for more than `seconds`."""
+        began_before = self._plan.clock() - seconds
+        return any(worker.messages and worker.started_at < began_before for worker in self._parts.queue.workers)
+
     def retry_now(self, message_id: str) -> int:
         """End the delays of the retries with this id, and return their number."""
         retries = [delivery for delivery in self.waiting_retries() if delivery.message_id == message_id]
