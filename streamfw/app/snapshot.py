@@ -262,6 +262,7 @@ def _subscriber_snapshot(subscriber: BuiltSubscriber, built: Built, run: AppRun 
         gauges={
             "in_flight": pump.in_flight,
             "held": pump.lanes.held,  # fetched, and waiting for a retry or a limit
+            "retrying": len(pump.fetched.waiting_retries()),
             "unstarted": unstarted + source_gauges.get("buffered", 0),
             "oldest_seconds": oldest_seconds,
             "prefetch": pump.prefetch.size,

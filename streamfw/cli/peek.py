@@ -1,8 +1,8 @@
 """``streamfw peek``: shows waiting messages and leaves them where they are.
 
-It joins up to three sources, in this order: the messages that wait for a retry, the messages in the broker's queue, and
-the delayed messages in the app's store. The store is a database that holds such messages for a broker until they are
-due.
+It joins up to four sources, in this order: the messages that processes have fetched, those that wait for a retry, those
+in the broker's queue, and the delayed messages in the app's store. The store is a database that holds such messages for
+a broker until they are due.
 
 `resolve_subscription` picks the consumer group. ``streamfw purge``, ``discard`` and ``forget`` use it too.
 """
@@ -52,9 +52,9 @@ def peek(
 ) -> None:
     """Show waiting messages: id, key, headers and body. They stay in their queue.
 
-    Messages that wait for a retry come first, with their next attempt, its time, and their last error. Delayed
-    messages come last, also those in the app's store. A search also finds the messages that processes have fetched,
-    where the broker shows them, and says how many it has read.
+    Messages that processes have fetched come first, where the broker shows them. Then come those that wait for a retry,
+    with their next attempt, its time, and their last error. Delayed messages come last, also those in the app's store.
+    A search says how many it has read.
 
     Before RabbitMQ 4.3, each look counts towards a quorum queue's delivery limit.
     """
@@ -65,11 +65,12 @@ def peek(
 
     async def read_matching(connection: Connection) -> Sequence[Message]:
         subscription = await resolve_subscription(connection, place, name, group)
+        claimed = await search_claimed(connection, subscription, wanted)
         if wanted.matches_all:
-            messages, has_more = await read_oldest(connection, subscription, skip + limit)
+            waiting, has_more = await read_oldest(connection, subscription, skip + limit)
+            messages = [*without_ids_of(claimed.matches, waiting), *waiting]
             read_count = len(messages)
         else:
-            claimed = await search_claimed(connection, subscription, wanted)
             found = await search_waiting(connection, subscription, wanted, enough=skip + limit)
             messages = [*without_ids_of(claimed.matches, found.matches), *found.matches]
             read_count = claimed.read + found.read

@@ -92,9 +92,9 @@ def _queue_row(reading: QueueReading) -> dict[str, str]:
     cells = {
         "queue": depth.name,
         "group": f"{depth.group} (paused)" if depth.paused else depth.group or "(none yet)",
-        "waiting": number(depth.waiting),
-        "scheduled or retrying": number(depth.delayed),
-        "running": number(depth.in_work),
+        "waiting": number(depth.backlog),
+        "scheduled or retrying": number(depth.scheduled_or_retrying),
+        "running": number(depth.running),
         "oldest": "" if depth.oldest is None else age(depth.oldest),
         "consumers": number(depth.consumers),
         "done /s": _format_rate(sum(subscriber.handled_rate or 0.0 for subscriber in reading.rated_subscribers))
@@ -107,8 +107,6 @@ def _queue_row(reading: QueueReading) -> dict[str, str]:
         cells["state"] = WORDS["away"]
     if depth.refused_name:  # rows of the outbox that the target broker has refused
         cells |= {"queue": depth.refused_name, "group": "(outbox)", "state": "refused"}
-    if depth.unstarted and depth.in_work:  # fetched by a process, but their handlers have not started
-        cells["running"] += f" ({min(depth.unstarted, depth.in_work):,} wait)"
     # Change data capture has no queue. Show the rows that it still has to copy, or the size of its unread log.
     if depth.log is not None and depth.log.rows_to_copy:
         cells["waiting"] = counted(depth.log.rows_to_copy, "row")

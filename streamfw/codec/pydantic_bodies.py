@@ -28,6 +28,7 @@ from streamfw.util.lazy_text import translate_lazy_text
 
 from .frozen_time import decode_date, is_date_class
 from .one_way_aliases import validator_of_written_names
+from .value_free_text import note_field_names
 
 if typing.TYPE_CHECKING:
     from pydantic import TypeAdapter
@@ -206,6 +207,7 @@ def _when_defined(adapter: TypeAdapter[Any], make: Callable[[TypeAdapter[Any]], 
     The build cannot refuse a model with an unresolved forward reference, because the type may be defined later.
     """
     if adapter.pydantic_complete:
+        note_field_names(adapter.core_schema)
         return make(adapter)
     from pydantic import PydanticUndefinedAnnotation
 
@@ -215,6 +217,7 @@ def _when_defined(adapter: TypeAdapter[Any], make: Callable[[TypeAdapter[Any]], 
             adapter.rebuild()
         except PydanticUndefinedAnnotation as error:
             raise TypeError(f"name {error.name!r} is not defined: import it outside `if TYPE_CHECKING:`") from None
+        note_field_names(adapter.core_schema)
         return make(adapter)
 
     return lambda value: make_once()(value)

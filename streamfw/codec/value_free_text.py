@@ -23,6 +23,25 @@ _PYDANTIC_SCHEMA_CONTEXT: Final = frozenset(
     {"gt", "ge", "lt", "le", "multiple_of", "pattern", "expected", "class_name", "discriminator"}
     | {"min_length", "max_length", "actual_length", "field_type"}
 )
+_NOT_SCHEMAS: Final = frozenset({"default", "metadata", "config", "expected", "members"})  # parts of a core schema
+# The names of the fields in the program's schemas for pydantic. Its errors do not tell a field from a key of the input.
+_field_names: Final[set[str]] = set()
+
+
+def note_field_names(schema: object) -> None:
+    """Remember the names and aliases of the fields in a core schema of pydantic. The log may name them."""
+    if isinstance(schema, list | tuple):
+        for part in schema:
+            note_field_names(part)
+    elif isinstance(schema, dict):
+        for name, part in schema.items():
+            if name == "fields" and isinstance(part, dict):
+                _field_names.update(part)
+                note_field_names(list(part.values()))
+            elif name in ("name", "validation_alias") and isinstance(part, str):
+                _field_names.add(part)
+            elif name not in _NOT_SCHEMAS:
+                note_field_names(part)
 
 
 def describe_without_values(error: Exception) -> str:
@@ -30,7 +49,7 @@ def describe_without_values(error: Exception) -> str:
     if type(error).__module__.startswith("pydantic") and hasattr(error, "errors"):
         validation = cast("Any", error)  # pydantic is optional
         details = validation.errors(include_input=False)
-        return "; ".join(_describe_pydantic(detail, validation.title) for detail in details)
+        return "; ".join(_describe_pydantic(detail) for detail in details)
     if isinstance(error, msgspec.DecodeError):
         return _describe_msgspec(error)
     return f"the decoder has raised {type(error).__name__}"
@@ -49,8 +68,8 @@ def _describe_msgspec(error: msgspec.DecodeError) -> str:
     return f"Invalid value{path}"
 
 
-def _describe_pydantic(detail: Mapping[str, Any], title: str) -> str:
-    """Describe one entry of ``ValidationError.errors()``. `title` names the type that was validated."""
+def _describe_pydantic(detail: Mapping[str, Any]) -> str:
+    """Describe one entry of ``ValidationError.errors()``."""
     kind = detail["type"]
     is_builtin = "url" in detail
     has_safe_text = kind == "json_invalid" or detail.get("ctx", {}).keys() <= _PYDANTIC_SCHEMA_CONTEXT
@@ -59,8 +78,8 @@ def _describe_pydantic(detail: Mapping[str, Any], title: str) -> str:
     # A part of the location may be the key of a dict, or an unknown field. Those come from the input.
     parts = ["$"]
     for index, part in enumerate(detail["loc"]):
-        is_field_of_model = index == 0 and title.isidentifier() and str(part).isidentifier()
+        is_field_of_model = index == 0 and part in _field_names
         is_missing_field = kind == "missing" and index == len(detail["loc"]) - 1
-        is_known = (is_field_of_model and kind != "extra_forbidden") or is_missing_field
+        is_known = is_field_of_model or is_missing_field
         parts.append(str(part) if is_known else "*")
     return f"{text} - at `{'.'.join(parts)}`"

@@ -79,7 +79,8 @@ class MessageRemoval:
         """Return the sentences for a removal that has removed nothing."""
         if self._reply.errors:
             sentences = [
-                f"A process that may have the message has not removed it: {error}." for error in self._reply.errors
+                f"A process that may have the message has not confirmed its removal: {error}."
+                for error in self._reply.errors
             ]
         elif self._refusal:
             sentences = [self._refusal]

@@ -1,22 +1,29 @@
-"""Finds the unfinished messages of one group, wherever they wait. There are three sources:
+"""Finds the unfinished messages of one group, wherever they wait. There are four sources:
 
 1. The processes whose endpoints are known list the messages that they have fetched.
 2. Some brokers show the messages that any process has claimed.
 3. The broker lists its retries and its queue, unless a look would count as a delivery.
+4. The app's store has the delayed messages of a broker that cannot delay them itself.
 
 A message that several sources have is shown once.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
+from contextlib import AsyncExitStack
 from typing import Literal, NamedTuple
 
 from streamfw.app.process_report import report_database_of
+from streamfw.broker import Connection, Subscription
 from streamfw.contracts.administration import RetryingMessage
 from streamfw.contracts.store.processes import ProcessStore
-from streamfw.errors import Unsupported
+from streamfw.discarding.delayed_messages import peek_stored
+from streamfw.discarding.removal_context import RemovalContext
+from streamfw.errors import BrokerError, Unsupported
 from streamfw.message import Message
+from streamfw.observe.due_times import earliest_due
 from streamfw.observe.fetched import FetchedAction, FetchedReply, FetchedRequest, FetchedState
 from streamfw.observe.findings import as_sentence
 from streamfw.observe.message_search import (
@@ -46,14 +53,15 @@ class WaitingRow(NamedTuple):
     """One message. The state ``queued`` means that it waits in the broker. `error`: that of its last attempt."""
 
     message: Message
-    state: FetchedState | Literal["queued"]
+    state: FetchedState | Literal["queued", "scheduled"]
     error: str = ""
+    due: float | None = None  # of a scheduled message, in seconds since 1970
 
 
 class Listing(NamedTuple):
     """The matching `rows`, those in processes first, and what each source has read.
 
-    `refusal`: why the broker's queue was not read, or empty.
+    `refusal`: why the broker's queue was not read, or empty. `store_error`: the same for the app's store.
     """
 
     rows: Sequence[WaitingRow]
@@ -61,6 +69,8 @@ class Listing(NamedTuple):
     claimed: SearchResult
     in_broker: SearchResult
     refusal: str
+    in_store: SearchResult
+    store_error: str
 
     @property
     def fetched_count(self) -> int:
@@ -99,6 +109,8 @@ async def find_waiting(
     subscription = broker.subscription_of(queue.key)
     in_broker = SearchResult()
     refusal = ""
+    stored: list[Message] = []
+    store_error = ""
     async with request_connection(broker) as connection:
         claimed = await search_claimed(connection, subscription, wanted)
         if peek_delivers(connection):
@@ -108,11 +120,24 @@ async def find_waiting(
                 in_broker = await search_waiting(connection, subscription, wanted, enough)
             except Unsupported as error:
                 refusal = as_sentence(str(error))
+        try:
+            stored = await _peek_store(site, connection, subscription)
+        except BrokerError as error:
+            store_error = str(error)
+    in_store = SearchResult(wanted.apply(stored), len(stored))
 
     rows = [WaitingRow(entry.as_message(queue.key.name), entry.state, entry.error) for entry in in_processes.messages]
     rows += _claimed_rows(site, queue, without_ids_of(claimed.matches, [row.message for row in rows]))
     rows += map(_queued_row, without_ids_of(in_broker.matches, [row.message for row in rows]))
-    return Listing(rows, in_processes, claimed, in_broker, refusal)
+    rows += map(_queued_row, in_store.matches)
+    return Listing(rows, in_processes, claimed, in_broker, refusal, in_store, store_error)
+
+
+async def _peek_store(site: Site, connection: Connection, subscription: Subscription) -> list[Message]:
+    if site.service.app is None:
+        return []
+    async with AsyncExitStack() as stack:
+        return await peek_stored(RemovalContext(connection, subscription, site.service.app.build(), stack))
 
 
 def _claimed_rows(site: Site, queue: WatchedQueue, claimed: Sequence[Message]) -> list[WaitingRow]:
@@ -135,4 +160,7 @@ def _claimed_rows(site: Site, queue: WatchedQueue, claimed: Sequence[Message]) -
 def _queued_row(message: Message) -> WaitingRow:
     if isinstance(message, RetryingMessage):
         return WaitingRow(message, "retrying", message.error)
+    due = earliest_due([message])
+    if due > max(time.time(), message.timestamp):
+        return WaitingRow(message, "scheduled", due=due)
     return WaitingRow(message, "queued")

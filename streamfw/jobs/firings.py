@@ -46,4 +46,4 @@ async def record_firing(keeper: JobMonitor, store: AbstractAsyncContextManager[C
         async with store as connection:
             await JobStore.of(connection).jobs().add([record])
     except BrokerError as error:
-        logger.warning("firing %s is published, but it has no record until it is handled: %s", id, error)
+        logger.warning("run %s is published, but it has no record until it is handled: %s", id, error)

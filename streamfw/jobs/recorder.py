@@ -76,7 +76,7 @@ MAX_RESULT_BYTES: Final = 1024 * 1024
 _MAX_READ_AHEAD: Final = 500  # ready messages whose records one read includes
 _COPY_WAIT_SECONDS: Final = 5.0  # for how long a copy waits for the outcome of a message whose handler has returned
 _JSON: Final = JsonCodec()
-_NO_RESULT_WARNING: Final = "%s: firing %s has the result None: %s"
+_NO_RESULT_WARNING: Final = "%s: run %s has the result None: %s"
 _UNSTORED_RESULT_WARNING: Final = "%s: job %s is done, and its result was passed on, but %s"
 
 

@@ -85,7 +85,7 @@ class _ReopeningDeadLetters(DeadLetters):
             try:
                 await self._reopen(rounds)
             except BrokerError as error:
-                logger.warning("the letters are requeued, but their jobs stay dead until they begin: %s", error)
+                logger.warning("the dead letters are retried, but their jobs stay dead until they begin: %s", error)
         return requeued_count
 
     async def _next_rounds(self, letters: Sequence[Message]) -> dict[str, str]:

@@ -39,7 +39,7 @@ def refuse_used_id(message: Outgoing, stored: Iterable[Record]) -> None:
         else:
             problem = f"the job with its id has ended as {record.state!r}, so it would never be handled"
             if record.is_letter:
-                remedy += ". To run that job again, requeue its dead letter"
+                remedy += ". To run that job again, retry its dead letter"
         raise Duplicate(f"{problem}: {remedy}", name=message.name, message_id=message.message_id)
     if ROUND_HEADER not in message.headers and _has_id_of_own_job(message):
         raise Duplicate(

@@ -166,7 +166,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Messages of {{ $labels.name }} have become dead letters in the group {{ $labels.group }}"
-          description: "Read their errors with `streamfw dlq list`, mend the cause, and requeue them."
+          description: "Read their errors with `streamfw dlq list`, mend the cause, and retry them."
 
       - alert: StreamfwManyRetries
         expr: |

@@ -129,6 +129,7 @@ class Depth(QueueStatus, frozen=True, kw_only=True):
     - `limit`: the limits of the app's subscriber, in words. None without the app.
     - `unstarted`: fetched messages that still wait, in a process or in the outbox, as far as that is known. `oldest`
       covers them too, but `waiting` does not.
+    - `retrying_in_processes`: fetched messages that wait for their retry, as far as that is known.
     - `may_be_paused`: the store with its pauses cannot be read.
     - `refused_name`: the name of the messages, if an outbox keeps them in this queue because their broker refuses them.
     """
@@ -138,6 +139,7 @@ class Depth(QueueStatus, frozen=True, kw_only=True):
     left_behind_by: tuple[str, ...] = ()
     limit: str | None = ""
     unstarted: int = 0
+    retrying_in_processes: int = 0
     may_be_paused: bool = False
     refused_name: str = ""
 
@@ -150,6 +152,20 @@ class Depth(QueueStatus, frozen=True, kw_only=True):
         if self.in_work is None:
             return max(self.waiting or 0, self.unstarted)
         return (self.waiting or 0) + self.unstarted
+
+    @property
+    def running(self) -> int | None:
+        """The number of fetched messages that are not known to wait."""
+        if self.in_work is None:
+            return None
+        return max(0, self.in_work - self.unstarted - self.retrying_in_processes)
+
+    @property
+    def scheduled_or_retrying(self) -> int | None:
+        """The number of messages that are not due yet, in the broker and in processes."""
+        if not self.retrying_in_processes:
+            return self.delayed
+        return (self.delayed or 0) + self.retrying_in_processes
 
 
 async def read_depths(

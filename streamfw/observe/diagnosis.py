@@ -66,6 +66,9 @@ broker.
 """
 
 
+SLOW_CLAUSE_START = "; a handler has run for "  # of the part of a reason that names a slow handler
+
+
 class Diagnosis(msgspec.Struct, frozen=True):
     """The state of a subscriber, and the reason in one line without passwords.
 
@@ -299,6 +302,13 @@ def diagnose_replicas(diagnoses: Sequence[Diagnosis]) -> Diagnosis:
     )
 
 
+def with_slow_handler(diagnosis: Diagnosis, clause: str) -> Diagnosis:
+    """Add the clause about a slow handler, if any, to a state that names other waiting messages and would hide it."""
+    if not clause or SLOW_CLAUSE_START in diagnosis.reason or diagnosis.state not in ("held", "retrying", "limited"):
+        return diagnosis
+    return msgspec.structs.replace(diagnosis, reason=diagnosis.reason + clause, slow=True)
+
+
 def most_severe(diagnoses: Iterable[Diagnosis]) -> Diagnosis:
     """Return the diagnosis that needs attention first, of several processes or of a process and its broker."""
 
@@ -312,4 +322,9 @@ def most_severe(diagnoses: Iterable[Diagnosis]) -> Diagnosis:
             not diagnosis.failing,
         )
 
-    return min(diagnoses, key=rank)
+    ranked = sorted(diagnoses, key=rank)
+    worst = ranked[0]
+    for other in ranked[1:]:
+        _, start, rest = other.reason.partition(SLOW_CLAUSE_START)
+        worst = with_slow_handler(worst, start + rest)
+    return worst

@@ -30,12 +30,14 @@ _ANY_STATUS: Final = re.compile(r"\b" + _STATUS)
 _HTTP_STATUS: Final = re.compile(
     "|".join(
         (
-            r"(?:http(?:/[\d.]+)?|status|code|\berror(?= )|respon[sd]\w*|returned|answered|replied)"
+            r"(?:http(?:/[\d.]+)?|status|(?<!postal )(?<!zip )(?<!area )code|\berror(?: occurred|(?= ))|respon[sd]\w*"
+            r"|returned|answered|replied|said|failed(?= with))"
             rf"(?: with)?[ :=_'\"(\[]*{_STATUS}",
             rf"(?<![\w.]){_STATUS}(?:, message=|[ :(]+(?:client error|server error|unprocessable|"
             + "|".join(re.escape(status.phrase) for status in _FAILURE_STATUSES)
             + "))",
             rf"^\w*(?:http|status|response|api)\w*: [(\[]?{_STATUS}",
+            rf"^(?!KeyError|IndexError)\w+: {_STATUS}$",
         )
     ),
     re.IGNORECASE,

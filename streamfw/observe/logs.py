@@ -131,7 +131,7 @@ class SubscriberLog:
             args = (message_id, summary_of(error, MAX_ERROR_CHARS))
         elif isinstance(outcome, Drop):
             level = logging.ERROR
-            text = "message %s failed (attempt %s), and is discarded: %s"
+            text = "message %s failed (attempt %s), and is deleted: %s"
             args = (message_id, self._format_attempt(message), summary_of(error, MAX_ERROR_CHARS))
         else:
             return  # on_error= acknowledges it

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import codecs
 import json
+import re
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 
@@ -29,6 +30,7 @@ from streamfw.util.task_names import task_name_in
 # The headers that streamfw adds to a dead letter.
 OF_LETTERS = (ERROR, ERROR_TYPE, ERROR_PLACE, TRACEBACK, ORIGIN, ORIGIN_GROUP, ORIGIN_ATTEMPT, LETTER_TO)
 MAX_SHOWN_CHARS = 100_000  # of a body on a page
+_UNICODE_ESCAPES = re.compile(r"(?:\\u[0-9a-fA-F]{4})+")  # of JSON
 
 
 async def read_dead_letters(
@@ -56,14 +58,18 @@ def search_messages(messages: Sequence[Message], text: str) -> Sequence[Message]
     if not text:
         return messages
     wanted = text.casefold()
-    escaped = json.dumps(text)[1:-1].casefold()  # the text as JSON escapes it, without the quotes
+    escaped = json.dumps(text, ensure_ascii=False)[1:-1].casefold()  # as JSON escapes it, without the quotes
+    is_ascii = text.isascii()
 
     def matches(message: Message) -> bool:
         body = message.body if isinstance(message.body, bytes) else repr(message.body).encode(errors="replace")
         if pairs := message.headers.pairs:
             body = b"\0".join([body, *[value or b"" for _, value in pairs]])
         # One text, because a search reads up to some hundred thousand messages.
-        searched = f"{message.message_id}\0{message.key or ''}\0{body.decode(errors='replace')}".casefold()
+        searched = f"{message.message_id}\0{message.key or ''}\0{body.decode(errors='replace')}"
+        if not is_ascii and "\\u" in searched:  # an escaped letter has no other case
+            searched += "\0" + _UNICODE_ESCAPES.sub(lambda match: json.loads(f'"{match[0]}"'), searched)
+        searched = searched.casefold()
         return wanted in searched or escaped in searched
 
     task = text.removeprefix("task:") if text.startswith("task:") else ""

@@ -75,7 +75,7 @@ _COUNTERS: Final = (
     ("fetched", "messages_fetched", "Messages taken from the broker."),
     ("acked", "messages_acknowledged", "Messages that were handled and acknowledged."),
     ("retried", "messages_retried", "Failures that were to be tried again."),
-    ("dropped", "messages_dropped", "Messages that were discarded."),
+    ("dropped", "messages_dropped", "Messages that were dropped."),
     ("dead", "messages_dead_lettered", "Messages that went to the dead letter."),
     ("expired", "messages_expired", "Messages whose deadline had passed; also counted as dropped or dead."),
     ("released", "messages_released", "Messages that were given back, or begun again, unsettled."),

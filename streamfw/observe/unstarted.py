@@ -103,6 +103,9 @@ def with_unstarted(
     if outbox_wait(queue.name) is not None:
         # In an outbox, every fetched message and every retry still waits for its broker.
         count = max(count, (queue.in_work or 0) + min(len(retries), queue.delayed or 0))
+    elif queue.in_work is not None:
+        retrying = int(sum(process.gauges.get("retrying", 0) for process in processes))
+        queue = msgspec.structs.replace(queue, retrying_in_processes=min(retrying, queue.in_work - count))
     if not ages:
         return msgspec.structs.replace(queue, unstarted=count)
     return msgspec.structs.replace(queue, unstarted=count, oldest=max(queue.oldest or 0.0, *ages))

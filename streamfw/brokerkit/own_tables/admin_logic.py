@@ -58,7 +58,7 @@ def refuse_if_not_pending(table: QueueTable, not_pending: int) -> None:
     """Raise `NotPutBack` if `not_pending` rows would still not be claimed after their reset. The caller rolls back."""
     if not_pending:
         raise NotPutBack(
-            f"no row of table {table.table!r} was put back, because {not_pending} would still not be claimed: undo "
+            f"no row of table {table.table!r} was retried, because {not_pending} would still not be claimed: undo "
             "what "
             "on_dead= or a trigger has changed, so that they meet where=",
             0,  # the number of rows that were put back

@@ -133,7 +133,7 @@ class LateBrokers:
         connecting = [task for task in self._connecting.values() if not task.done()]
         if not connecting:
             return False
-        logger.warning("the app's lifespan needs a broker that is away, so the start waits for that broker")
+        logger.warning("the app's lifespan needs a broker that is unreachable, so the start waits for that broker")
         seconds = None if deadline is None else max(0.0, deadline - asyncio.get_running_loop().time())
         _, pending = await asyncio.wait(connecting, timeout=seconds)
         return not pending

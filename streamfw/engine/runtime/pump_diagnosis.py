@@ -22,7 +22,14 @@ from msgspec.structs import replace
 
 from streamfw.broker import Health
 from streamfw.contracts.worker_state import WorkerState
-from streamfw.observe.diagnosis import Diagnosis, State, diagnose_retries, most_severe
+from streamfw.observe.diagnosis import (
+    SLOW_CLAUSE_START,
+    Diagnosis,
+    State,
+    diagnose_retries,
+    most_severe,
+    with_slow_handler,
+)
 from streamfw.util.printable import one_line
 from streamfw.util.quantities import age, counted
 
@@ -67,8 +74,16 @@ class PumpDiagnoser:
         if phase != "live":
             return Diagnosis("stopped", f"{phase}: {error}" if error else phase, False)
         problem = self._pump_trouble() or self._overdue() or self._full_of_held() or self._source_trouble()
-        return self._with_streak(
-            problem or self._solo_run() or self._stalled() or self._blocked_by_publish() or self._activity()
+        diagnosis = problem or self._solo_run() or self._stalled() or self._blocked_by_publish() or self._activity()
+        diagnosis = with_slow_handler(diagnosis, self._slowest_clause(self._running_workers()))
+        return self._with_streak(diagnosis)
+
+    def _running_workers(self) -> list[WorkerState]:
+        """Return the workers whose calls have begun, the earliest first."""
+        busy = [worker for worker in list(self._pool.workers) if worker.message is not None]
+        # `started_at` is infinite while a call still waits, for example for a thread or a transaction.
+        return sorted(
+            (worker for worker in busy if worker.started_at != math.inf), key=lambda worker: worker.started_at
         )
 
     def _with_streak(self, diagnosis: Diagnosis) -> Diagnosis:
@@ -177,9 +192,7 @@ class PumpDiagnoser:
         """Describe a pump without a problem of its own. The first state that applies is the most useful one."""
         workers = self._plan.workers
         busy = [worker for worker in list(self._pool.workers) if worker.message is not None]
-        # `started_at` is infinite while a call still waits, for example for a thread or a transaction.
-        running = [worker for worker in busy if worker.started_at != math.inf]
-        running.sort(key=lambda worker: worker.started_at)
+        running = self._running_workers()
         slowest = self._slowest_clause(running)
 
         if diagnosis := self._failing_or_slow(running, slowest) or self._waiting_for_limit():
@@ -203,7 +216,7 @@ class PumpDiagnoser:
         seconds = self._plan.clock() - worker.started_at
         if seconds < SLOW_HANDLER_SECONDS:
             return ""
-        clause = f"; a handler has run for {age(seconds)}: message {worker.format_ids(3)}"
+        clause = f"{SLOW_CLAUSE_START}{age(seconds)}: message {worker.format_ids(3)}"
         if line := worker.present_line():
             clause += f", now at {one_line(line)}"
         keys = [message.key for message in worker.messages if message.lane is not None and message.key is not None]

@@ -62,6 +62,19 @@ class Model(pydantic.BaseModel, extra="forbid"):
         raise PydanticCustomError("no_card", f"{value} is no card")
 
 
+class Limits(pydantic.RootModel[dict[str, int]]):
+    pass
+
+
+class TypedExtras(pydantic.BaseModel, extra="allow"):
+    __pydantic_extra__: dict[str, int]
+
+
+@pydantic.dataclasses.dataclass(config=pydantic.ConfigDict(extra="forbid"))
+class Closed:
+    amount: int = 0
+
+
 class QuotingCodec(JsonCodec):
     def decoder(self, hint):
         return lambda body: float(bytes(body))
@@ -113,6 +126,10 @@ async def log_of_failure(caplog, handler, body, headers=None, **options):
         (Model, {SECRET: 1}, "Extra inputs are not permitted"),
         (Model, {"limits": {SECRET: SECRET}}, "valid integer"),
         (Model, {"pet": {"kind": SECRET}}, "union_tag_invalid - at `$.pet`"),
+        (Limits, {SECRET: "x"}, "at `$.*`"),
+        (TypedExtras, {SECRET: "x"}, "at `$.*`"),
+        (Closed, {SECRET: 1}, "at `$.*`"),
+        (Closed, {"amount": SECRET}, "at `$.amount`"),
         (dict[str, Cat], {SECRET: {}}, "Field required - at `$.*.kind`"),
     ],
 )

@@ -207,7 +207,7 @@ async def test_a_discarded_message_is_an_error(caplog: pytest.LogCaptureFixture)
     )
     (record,) = [record for record in caplog.records if hasattr(record, "error_type")]
     assert record.levelname == "ERROR"
-    assert "message id-orders failed (attempt 1 of 1), and is discarded: ValueError: no (at " in record.getMessage()
+    assert "message id-orders failed (attempt 1 of 1), and is deleted: ValueError: no (at " in record.getMessage()
 
 
 class Unspeakable(Exception):
