@@ -16,7 +16,8 @@ from streamfw.contracts.store.processes import ProcessStore
 
 from .fetched import FetchedAction
 
-ANSWER_SECONDS: Final = 10.0  # until a request is withdrawn, or ignored if nobody waits for it
+ANSWER_SECONDS: Final = 10.0  # after which the processes ignore a request
+_WAIT_FACTOR: Final = 1.2  # the sender waits longer, for the answer of a process that acts at the last moment
 _POLL_SECONDS: Final = 0.2
 
 
@@ -41,7 +42,7 @@ class RequestRow(NamedTuple):
         """Store the request, and return whether a process has carried it out in time. Raises `BrokerError`."""
         await self.leave(store)
         row_id = self.id
-        deadline = time.monotonic() + ANSWER_SECONDS
+        deadline = time.monotonic() + ANSWER_SECONDS * _WAIT_FACTOR
         while time.monotonic() < deadline:
             await asyncio.sleep(_POLL_SECONDS)
             if all(row.process != row_id for row in await store.processes()):

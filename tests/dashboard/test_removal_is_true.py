@@ -33,7 +33,7 @@ def bank(url, has_jobs):
         handled.append(payment)
 
     jobs = [Jobs("pay")] if has_jobs else []
-    app = App(book, *jobs, name="bank", broker=url, drain_timeout=0.1)
+    app = App(book, components=jobs, name="bank", broker=url, drain_timeout=0.1)
     app.handled, app.release, app.records = handled, release, next(iter(jobs), None)
     return app
 

@@ -82,7 +82,7 @@ async def test_peek_lists_fetched_messages(app, url):
 async def test_a_scheduled_message_is_found(broker, url, request):
     brokers = {"broker": url}
     if broker != "sqlite":  # the store keeps the delayed unique messages of this broker
-        brokers = {"broker": request.getfixturevalue(broker).url, "store": url}
+        brokers = {"brokers": {"default": request.getfixturevalue(broker).url, "db": url}, "store": "db"}
     async with App(book, name="bank", **brokers).running() as app, visiting(app, interval=0.2) as visitor:
         await app.publish_unique("pay", "later", unique_key="once", delay=630)
         await visitor.sees(f"/waiting?{QUEUE}&q=later", "Found 1 message", "scheduled", "in 10 min")
