@@ -37,7 +37,6 @@ _HTTP_STATUS: Final = re.compile(
             + "|".join(re.escape(status.phrase) for status in _FAILURE_STATUSES)
             + "))",
             rf"^\w*(?:http|status|response|api)\w*: [(\[]?{_STATUS}",
-            rf"^(?!KeyError|IndexError)\w+: {_STATUS}$",
         )
     ),
     re.IGNORECASE,

@@ -93,10 +93,8 @@ async def test_a_scheduled_message_is_found(broker, url, request):
     [
         ("RuntimeError: upstream failed with {}", 2),
         ("RuntimeError: carrier said {}", 2),
-        ("ValueError: {}", 2),
         ("ClientError: An error occurred ({}) when calling PutObject", 2),
         ("ValueError: unknown postal code {}", 1),
-        ("KeyError: {}", 1),
     ],
 )
 def test_statuses_are_causes(error, causes):
