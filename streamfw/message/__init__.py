@@ -333,11 +333,18 @@ class Message(msgspec.Struct, gc=False, kw_only=True):
     def headers(self) -> Headers:
         """The headers, decoded on first use."""
         raw = self.raw_headers
+        headers = raw if type(raw) is Headers else self._unmarked_headers
+        if headers.pairs and type(headers.pairs) is not ReceivedPairs:
+            headers = Headers.of(ReceivedPairs(map(ReceivedPair, headers.pairs)))
+            self.raw_headers = headers
+        return headers
+
+    @property
+    def _unmarked_headers(self) -> Headers:
+        """The headers for the runtime's own checks of each message, without the cost of marking them as received."""
+        raw = self.raw_headers
         if type(raw) is not Headers:
             raw = self.decode_headers(raw)
-            self.raw_headers = raw
-        if raw.pairs and type(raw.pairs) is not ReceivedPairs:
-            raw = Headers.of(ReceivedPairs(map(ReceivedPair, raw.pairs)))
             self.raw_headers = raw
         return raw
 

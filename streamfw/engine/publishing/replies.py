@@ -249,7 +249,7 @@ def make_replier(send_reply: Callable[[str, object, Headers], Any], patterns: tu
         if message.raw_headers is NO_HEADERS or message.raw_headers is None:  # no headers, so no reply address
             return running
         try:
-            address = message.headers.get(REPLY_TO)
+            address = message._unmarked_headers.get(REPLY_TO)
         except ArgumentError:  # unreadable headers ask for nothing
             address = None
         return running if address is None else run_and_reply(message, running, address)

@@ -76,7 +76,7 @@ class Expiry:
         if self._plan.expired is None or (lacks_expires and not self.checks_all):
             return math.inf
         try:
-            headers = message.headers
+            headers = message._unmarked_headers
         except ArgumentError:  # Malformed headers are reported only if the handler needs them.
             headers = NO_HEADERS
         if (expires := headers.raw(EXPIRES)) is not None:
