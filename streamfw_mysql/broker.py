@@ -33,7 +33,7 @@ from .dialect import MySqlDialect
 from .queue import Queue
 from .rowlock import max_open_claims, uses_row_locks
 from .schema import apply_migrations, missing_steps
-from .settings import DRIVERS, Form, Isolation, Settings, SslMode, parse_settings
+from .settings import DRIVERS, Form, IsolationLevel, Settings, SslMode, parse_settings
 
 
 def differences(subscription: Subscription, capabilities: Capabilities) -> Iterator[tuple[str, str]]:
@@ -116,7 +116,7 @@ class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
         max_body: int | None = None,
         auto_migrate: bool | None = None,
         xa: bool | None = None,
-        isolation: Isolation | None = None,
+        isolation: IsolationLevel | None = None,
         command_timeout: float | None = None,
         connect_timeout: float | None = None,
         unix_socket: str | None = None,

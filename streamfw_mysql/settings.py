@@ -19,7 +19,7 @@ from streamfw.brokerkit.urls import BrokerOptions, UrlReader, range_mistakes, tl
 from streamfw.util.addresses import address
 
 Form: TypeAlias = Literal["lease", "rowlock"]  # how rows are claimed
-Isolation: TypeAlias = Literal["read_committed", "repeatable_read", "serializable"]
+IsolationLevel: TypeAlias = Literal["read_committed", "repeatable_read", "serializable"]
 SslMode: TypeAlias = Literal["disabled", "preferred", "required", "verify_ca", "verify_identity"]
 
 DRIVERS: Final = ("asyncmy", "aiomysql", "pymysql", "mysqldb", "mysqlconnector", "mariadbconnector", "cymysql")
@@ -45,7 +45,7 @@ class _Options(BrokerOptions, frozen=True, kw_only=True):
     max_body: int = 4 * 1024 * 1024
     auto_migrate: bool = True
     xa: bool = True
-    isolation: Isolation | None = None
+    isolation: IsolationLevel | None = None
     poll: float = 0.25
     command_timeout: float = 15.0
     connect_timeout: float = 10.0

@@ -51,6 +51,7 @@ def test_settings_become_urls(project):
         import json
         from django.db import connections
         from streamfw import App
+        from streamfw.errors.missing_url import MissingUrl
         from streamfw.integrations.django.configured_brokers import ConfiguredBroker
         from streamfw.integrations.django.urls import url_of
 
@@ -65,7 +66,7 @@ def test_settings_become_urls(project):
             connections.settings["0"]["OPTIONS"] = {{"options": path}}
             assert App(broker="django://0").broker().schema == schema, path
         assert ConfiguredBroker("", "django://0", {{"schema": "mine"}}).make().schema == "mine"
-        assert "django://" in App().likely_mistakes()[0][1]
+        assert "django://" in str(MissingUrl([]))
         print(json.dumps(urls))
     """)
     assert json.loads(output) == [url for _, url in TRANSLATED]

@@ -66,7 +66,7 @@ class Shop:
     def warnings(self):
         """Those of the shop. The service billing sees the same backlog, and names its own group in the advice."""
         found = [text for text in self._caplog.messages if "are left behind" in text]
-        return [text for text in found if "--group billing`. Messages since" not in text]
+        return [text for text in found if not re.search("--group billing --broker [^`]*`. Messages since", text)]
 
     async def command(self, app, *words):
         self._module.app = app

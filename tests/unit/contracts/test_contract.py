@@ -84,7 +84,9 @@ def test_each_contract_is_defined_where_the_manual_says():
     homes = {name: f"streamfw.{path}" for names, path in in_table + in_text for name in re.findall(r"\w+", names)}
     assert len(homes) > 25
     defined = {name: getattr(import_module(home), name).__module__ for name, home in homes.items()}
-    assert defined == {name: home.replace("fw.admin", "fw.contracts.admin") for name, home in homes.items()}
+    exported_from = {"streamfw.administration": "administration", "streamfw.broker": "preflight"}
+    for name, home in homes.items():
+        assert defined[name] == (f"streamfw.contracts.{exported_from[home]}" if home in exported_from else home)
 
 
 def test_status_names_a_broker_without_administration(monkeypatch):
