@@ -198,13 +198,15 @@ def test_a_message_takes_every_body():
     ],
 )
 def test_another_object_under_the_same_name(scheme, old, new, text):
-    found = changes(*(App(taking(dict, source), broker=f"{scheme}://127.0.0.1:1") for source in (old, new)))
+    found = changes(
+        *(App(taking(dict, source), name="default", broker=f"{scheme}://127.0.0.1:1") for source in (old, new))
+    )
     assert found == ([f"publishers to 'orders': the app now reads {text}"] if text else [])
 
 
 def test_a_pattern_receives_the_names_that_it_matches():
     def app(*handlers):
-        return App(*handlers, broker="kafka://127.0.0.1:1")
+        return App(*handlers, name="default", broker="kafka://127.0.0.1:1")
 
     every = Topic("all", pattern=r"orders\..+")
     assert changes(app(taking(int, "orders.eu")), app(taking(int, every))) == []

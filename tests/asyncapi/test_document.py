@@ -63,7 +63,7 @@ def test_the_official_parser_accepts_them(capsys, monkeypatch):
         asyncapi(f"{shop.__name__}:{name}", as_json=as_json, api_version="1e3")
         texts[name] = capsys.readouterr().out
     for scheme in ("kafka", "amqp"):
-        tenants = App(broker=f"{scheme}://127.0.0.1:1")
+        tenants = App(name="default", broker=f"{scheme}://127.0.0.1:1")
 
         @tenants.subscriber(Template("orders.{region}.{tenant}"))
         async def ship(order: int, tenant: str) -> None: ...

@@ -187,7 +187,7 @@ group = "{database.database}"
         seen.append(json.loads(message.body)["after"]["id"])
 
     async def follow() -> None:
-        async with App(see, broker=PostgresBroker(database.dsn, auto_migrate=True)).running():
+        async with App(see, name="default", broker=PostgresBroker(database.dsn, auto_migrate=True)).running():
             connection = await database.connect()
             # A slot is also active while it is being created, and rows of that time are not in it.
             made = "active and confirmed_flush_lsn is not null"

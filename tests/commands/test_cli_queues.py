@@ -168,7 +168,7 @@ def test_status_explains_a_wildcard(
     async def ship(order: int) -> None: ...
 
     async def publish() -> None:
-        async with App(ship).running() as app:
+        async with App(ship, name="default").running() as app:
             await app.publish("orders/new", 1)
 
     asyncio.run(publish())

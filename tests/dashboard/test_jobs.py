@@ -117,7 +117,7 @@ async def test_the_input_and_each_attempt_are_shown_as_text(tmp_path):
         return len(await letters_of(app, "parts.dead")) == 1
 
     jobs = Detailed("parts")
-    async with App(make, broker=f"sqlite:///{tmp_path}/jobs.db", components=[jobs]).running() as app:
+    async with App(make, name="default", broker=f"sqlite:///{tmp_path}/jobs.db", components=[jobs]).running() as app:
         id = await app.publish("parts", HOSTILE_TEXT)
         await eventually(dead)
         await app.pause(make)

@@ -113,7 +113,9 @@ async def ship(order: int) -> None: ...
 
 
 def test_a_broker_that_cannot_count_is_named() -> None:
-    [reason] = until_empty.describe_uncountable_subscribers(App(ship, broker="amqp://127.0.0.1:1").build())
+    [reason] = until_empty.describe_uncountable_subscribers(
+        App(ship, name="default", broker="amqp://127.0.0.1:1").build()
+    )
     assert "ship" in reason
     assert "is no database" in reason
 

@@ -44,4 +44,4 @@ async def begin() -> AsyncIterator[None]:
 
 if __name__ == "__main__":
     broker = PostgresBroker(sys.argv[1], poll=0.2, lease=LEASE)
-    App(strike, check, finish, broker=broker, drain_timeout=10.0, lifespan=begin).run()
+    App(strike, check, finish, name="default", broker=broker, drain_timeout=10.0, lifespan=begin).run()

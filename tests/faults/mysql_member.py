@@ -50,7 +50,7 @@ def service(url, ledger):
             attempts=None if name.startswith("own") else 1000,
         )(once if name in TRANSACTIONAL else plain)
 
-    return App(*map(subscribe, PLAIN + TRANSACTIONAL), brokers=brokers, watchdog=None)
+    return App(*map(subscribe, PLAIN + TRANSACTIONAL), name="default", brokers=brokers, watchdog=None)
 
 
 def main(url, path):

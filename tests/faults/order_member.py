@@ -45,4 +45,4 @@ async def begin() -> AsyncIterator[None]:
 
 
 if __name__ == "__main__":
-    App(note, broker=PostgresBroker(sys.argv[1], poll=0.2), drain_timeout=10.0, lifespan=begin).run()
+    App(note, name="default", broker=PostgresBroker(sys.argv[1], poll=0.2), drain_timeout=10.0, lifespan=begin).run()

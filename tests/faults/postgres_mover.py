@@ -16,7 +16,7 @@ def main(url: str, form: Form) -> None:
         await asyncio.sleep(0.003)  # so that a fast machine is still at work when the kill comes
         return number
 
-    App(move, broker=PostgresBroker(url, form=form, lease=1.0, poll=0.1), drain_timeout=5.0).run()
+    App(move, name="default", broker=PostgresBroker(url, form=form, lease=1.0, poll=0.1), drain_timeout=5.0).run()
 
 
 if __name__ == "__main__":

@@ -41,7 +41,7 @@ def main(dsn, ledger, lease):
         asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, lambda: asyncio.create_task(store_state()))
         yield
 
-    app = App(work, brokers={"default": dsn}, lifespan=lifespan)
+    app = App(work, name="default", brokers={"default": dsn}, lifespan=lifespan)
     app.run()
 
 

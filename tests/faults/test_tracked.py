@@ -34,7 +34,7 @@ async def test_everything_that_was_published_is_handled(database: Postgres, rabb
         handled[order] += 1
 
     brokers = {"default": rabbit.url, "db": database.dsn}
-    app = App(handle, brokers=brokers)
+    app = App(handle, name="default", brokers=brokers)
     members = Processes(tmp_path, "tracked_member", lambda log: [database.dsn, rabbit.url, str(log)], "publisher")
     chance = random.Random(3)
     async with app.running():

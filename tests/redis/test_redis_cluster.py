@@ -277,7 +277,7 @@ async def test_a_failover_and_the_way_back(services_directory, fault, caplog):
     caplog.set_level(logging.INFO, "streamfw.redis")
     with own_cluster(services_directory, replicas=3) as cluster:
         old = cluster.primary()
-        app = App(broker=RedisBroker(cluster.url_of(old), poll=0.2, command_timeout=3600, lease=3600))
+        app = App(name="default", broker=RedisBroker(cluster.url_of(old), poll=0.2, command_timeout=3600, lease=3600))
         seen = []
 
         @app.subscriber("orders", ordered_by="key")

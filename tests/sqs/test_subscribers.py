@@ -52,7 +52,7 @@ async def test_another_group_loses_nothing_to_sqs_clients(other, store):
     async def audit(number: int) -> None:
         seen.append(number)
 
-    async with App(audit, brokers={"default": store.dsn}).running():
+    async with App(audit, name="default", brokers={"default": store.dsn}).running():
         queue = other.queue(name="audited")
     assert queue.attributes()["MessageRetentionPeriod"] == "1209600"  # the log keeps them for ever
     queue.send("1")
@@ -62,5 +62,5 @@ async def test_another_group_loses_nothing_to_sqs_clients(other, store):
     queue.delete_queue()
     other.queue(name="audited").send("3")
     assert bodies(queue.receive()) == ["3"]
-    async with App(audit, brokers={"default": store.dsn}).running():
+    async with App(audit, name="default", brokers={"default": store.dsn}).running():
         await eventually(lambda: sorted(seen) == [1, 2, 3])

@@ -809,7 +809,7 @@ async def test_a_server_that_was_killed_is_started_again_while_its_app_runs(home
         seen.append(number)
 
     broker = PostgresBroker(f"postgres+embedded://{home}", poll=0.1)
-    async with App(handle, brokers={"default": broker}).running() as app:
+    async with App(handle, name="default", brokers={"default": broker}).running() as app:
         await app.publish("orders", 1)
         await eventually(lambda: seen == [1])
         os.kill(pid(home), signal.SIGKILL)
@@ -833,5 +833,5 @@ async def test_a_hundred_subscribers_start(home: Path) -> None:
         return handle
 
     broker = PostgresBroker(f"postgres+embedded://{home}")
-    async with App(*map(handler, range(100)), brokers={"default": broker}).running() as app:
+    async with App(*map(handler, range(100)), name="default", brokers={"default": broker}).running() as app:
         assert app.health().ok

@@ -336,7 +336,7 @@ async def test_a_queue_is_back_before_its_channel_hears_of_the_deletion(
     async def handle(number: int) -> None:
         handled.append(number)
 
-    async with App(handle, brokers={"default": RabbitBroker(server.url)}).running() as app:
+    async with App(handle, name="default", brokers={"default": RabbitBroker(server.url)}).running() as app:
         await app.publish(name, 0)
         await eventually(lambda: handled)
         await asyncio.to_thread(

@@ -376,7 +376,9 @@ async def test_every_subscriber_consumes_again_after_a_restart(own_rabbit: OwnRa
     async def second(number: int) -> None:
         handled["b"].add(number)
 
-    app = App(first, second, brokers={"default": RabbitBroker(own_rabbit.facts.url, transport=transport)})
+    app = App(
+        first, second, name="default", brokers={"default": RabbitBroker(own_rabbit.facts.url, transport=transport)}
+    )
     async with app.running():
         for number in range(50):
             await app.publish("a", number)
