@@ -21,7 +21,7 @@ from streamfw import App, subscriber
 @subscriber("orders", broker="other")
 async def ship(order: int) -> None: ...
 
-app = App(ship, brokers={{"default": {database.dsn!r}, "other": {other.dsn!r}}})
+app = App(ship, name="default", brokers={{"default": {database.dsn!r}, "other": {other.dsn!r}}})
 """)
     assert run("postgres", "migrate", "--app", f"{module}:app")[0] == 0
     for url in (database.dsn, other.dsn):

@@ -88,7 +88,7 @@ from streamfw import App, subscriber
 def ship(order: int) -> None: ...
 
 
-app = App(ship, broker="django://")
+app = App(ship, name="default", broker="django://")
 """
 USES_TASKS = "import django_tasks\n"
 

@@ -25,7 +25,7 @@ def purge(reason: str) -> None:
 
 
 jobs = Jobs("orders")
-app = App(ship, purge, components=[jobs], publishers=[Publisher("orders")])
+app = App(ship, purge, name="default", components=[jobs], publishers=[Publisher("orders")])
 app.build()
 events = SyncApp(app)
 """

@@ -86,7 +86,7 @@ async def answer(number: int) -> list[str]:
     return [YES]
 
 
-app = App(in_thread, in_child, answer)
+app = App(in_thread, in_child, answer, name="default")
 
 
 async def publish():

@@ -228,7 +228,7 @@ def test_an_ordinary_handler_is_waited_for(project: Project) -> None:
         def ship(order: int) -> None:
             time.sleep(2)
 
-        app = tasks.app(ship)
+        app = tasks.app(ship, name="default")
     """
     project.write({"shop/handlers.py": handlers})
     project.manage("streamfw", "publish", "orders", "1", "--app", "shop.handlers:app")

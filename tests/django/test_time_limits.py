@@ -320,7 +320,7 @@ def test_a_stop_after_a_pause_of_one_process_uses_no_attempt(project: Project) -
                 await app.pause("tasks_default")
                 print("the pause has returned;")
 
-        app = tasks.app(pause)
+        app = tasks.app(pause, name="default")
     """
     project.write({"shop/handlers.py": handlers})
     with project.running("streamfw", "run", "shop.handlers:app") as worker:

@@ -64,7 +64,7 @@ def fail(item):
 def hourly() -> None: ...
 
 
-app = tasks.app(hourly)
+app = tasks.app(hourly, name="default")
 """
 SLOW_TO_STORE = """
 import asyncio

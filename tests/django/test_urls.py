@@ -119,7 +119,7 @@ async def lifespan():
 
 
 brokers = {"default": "django://", "db": "django://"}
-app = App(ship, brokers=brokers, store="db", components=[Jobs("orders")], lifespan=lifespan)
+app = App(ship, name="default", brokers=brokers, store="db", components=[Jobs("orders")], lifespan=lifespan)
 events = SyncApp(app)
 """
 SEED = """

@@ -63,6 +63,7 @@ def note(value: int) -> None:
 
 app = App(
     *(plain, atomic, shared, once, child, awaiting, asked, note),
+    name="default",
     broker="django://",
     components=[Jobs("asked")],
 )

@@ -94,7 +94,7 @@ def test_a_subclass_is_served_and_no_alias_is_a_mistake():
 
 def test_tasks_stay_in_the_default_database():
     for options in {"broker": "memory://"}, {"brokers": {"default": "memory://"}}:
-        built = tasks.app(ship, **options).build()
+        built = tasks.app(ship, name="default", **options).build()
         assert {one.subscription.name: one.broker for one in built.subscribers}["orders"] == "default"
         assert {one.broker for one in built.subscribers if one.subscription.group == "tasks"} == {"tasks"}
         assert built.brokers["tasks"].describe().endswith("db.sqlite3")
