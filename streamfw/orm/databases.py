@@ -15,6 +15,7 @@ from typing import Final, TypeAlias
 from urllib.parse import parse_qs, unquote, urlsplit
 
 from streamfw.broker import Broker
+from streamfw.brokerkit.private.driver_addresses import address_of_driver
 from streamfw.contracts.store.simulated import SimulatedDatabase
 from streamfw.contracts.store.sql import SqlStore
 from streamfw.util.addresses import address_of_url
@@ -30,7 +31,7 @@ _SERVER_KINDS: Final = {
     "mariadb": ("mysql", "3306"),
 }
 # No host, the loopback addresses, and the usual directories of Postgres's Unix socket all count as localhost.
-_LOCAL_HOSTS: Final = frozenset({"", "127.0.0.1", "::1", "/run/postgresql", "/var/run/postgresql"})
+_LOCAL_HOSTS: Final = frozenset({"", "127.0.0.1", "::1", "/run/postgresql", "/var/run/postgresql", "/tmp"})
 
 
 def keys_of_broker(broker: Broker) -> DatabaseKeys:
@@ -51,6 +52,15 @@ def keys_of_address(address: str) -> DatabaseKeys:
     if scheme in ("memory", "postgres+embedded") and location:
         return frozenset({(scheme, location)})
     return keys_of_server(scheme, unquote(servers), "", unquote(name))
+
+
+def keys_of_driver(vendor: str, driver: object) -> DatabaseKeys | None:
+    """Return the keys of an open connection to a server, or None if its driver does not tell where it leads.
+
+    They count before those of a URL, which options such as SQLAlchemy's ``connect_args`` override.
+    """
+    address = address_of_driver(driver) if vendor in _SERVER_KINDS else None
+    return None if address is None else keys_of_server(vendor, *address)
 
 
 def keys_of_alias(alias: str) -> DatabaseKeys:

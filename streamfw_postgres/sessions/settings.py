@@ -24,6 +24,8 @@ from streamfw.brokerkit.failover import ConnectionState
 from streamfw.contracts.store.watch import StatementWatch
 from streamfw.deprecated.imports import keep_names
 from streamfw.errors import BrokerUnavailable
+from streamfw.orm.databases import keys_of_driver
+from streamfw.orm.escapes import is_database_of, is_handler_running, is_test_transaction, must_join, refuse_statement
 from streamfw.unit_of_work import CURRENT_UNIT
 from streamfw_postgres.private import pending_reply
 
@@ -120,6 +122,7 @@ class Session(asyncpg.Connection):
     # behind a pooler.
     prepared: set[str] | None = None
     watch: StatementWatch | None = None  # while a handler has it
+    is_borrowed = False  # whether a handler has taken it from a `Pool` parameter
 
     async def execute(self, query: str, *args: Any, timeout: float | None = None) -> str:
         """See `asyncpg.Connection.execute`."""
@@ -131,7 +134,7 @@ class Session(asyncpg.Connection):
         if self.watch is None or args:
             self.last_status = await super().execute(query, *args, timeout=timeout)
             return self.last_status
-        self._refuse_connection_lock(query)
+        self._check_statement(query)
         query = self.watch.cleaned(query, scripts=True)
         try:
             with self.watch.statement(query):
@@ -153,7 +156,7 @@ class Session(asyncpg.Connection):
         if LEAKS_CANCELLATIONS:
             await wait_for_cancellation(self)
         if self.watch is not None:
-            self._refuse_connection_lock(str(args[0]))
+            self._check_statement(str(args[0]))
         try:
             with nullcontext() if self.watch is None else self.watch.statement():
                 return await super()._do_execute(*args, **options)  # type: ignore[misc]
@@ -168,20 +171,33 @@ class Session(asyncpg.Connection):
         Explicitly prepared statements and copies of records pass only through this method.
         """
         if self.watch is not None:
-            self._refuse_connection_lock(query)
+            self._check_statement(query)
             self.watch.use()
         return await super()._prepare(query, *args, **options)  # type: ignore[misc]
 
     async def _copy_in(self, *args: object) -> object:
         if self.watch is not None:
+            self._check_statement(str(args[0]))
             self.watch.use()
         return await super()._copy_in(*args)  # type: ignore[misc]
 
-    def _refuse_connection_lock(self, query: str) -> None:
-        """Refuse an advisory lock that a handler takes in its transaction. Claims and other sessions may take one."""
+    async def copy_records_to_table(self, table_name: str, **options: Any) -> str:
+        """See `asyncpg.Connection.copy_records_to_table`."""
+        if self.watch is not None:
+            self._check_statement(f'copy "{table_name}" from stdin')
+        return await super().copy_records_to_table(table_name, **options)
+
+    def _check_statement(self, query: str) -> None:
+        """Refuse a connection's lock in a handler's transaction, and a write or lock past it through a `Pool`."""
         unit = CURRENT_UNIT.get(None)
-        if unit is not None and unit.watch is self.watch:
+        if unit is None:
+            return
+        if unit.watch is self.watch:
             refuse_connection_lock(query, "postgresql")
+        elif self.is_borrowed and must_join(query, "postgresql") and is_handler_running(unit):
+            keys = keys_of_driver("postgresql", self)
+            if keys and not is_test_transaction(unit) and is_database_of(unit, keys):
+                refuse_statement(unit, query, "postgresql", "a Pool", "Take a Transaction parameter instead")
 
     def terminate(self) -> None:
         """See `asyncpg.Connection.terminate`."""

@@ -10,7 +10,18 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
-from streamfw import Ack, App, Batch, Borrowed, Limit, SharedCommit, SyncPublisher, UnitConnection, subscriber
+from streamfw import (
+    Ack,
+    App,
+    Batch,
+    Borrowed,
+    Limit,
+    SharedCommit,
+    SyncPublisher,
+    UnitConnection,
+    outside_transaction,
+    subscriber,
+)
 from streamfw.errors import BrokerRefused
 from streamfw.inbox import Inbox
 from streamfw.orm.sqlalchemy import Sessions
@@ -175,7 +186,8 @@ async def test_any_handler_borrows_the_pool(shop):
 
     @subscriber("orders", transactional="db", attempts=1)
     async def audit(n: int, pool: Pool):
-        seen.append(await pool.fetchval("insert into sale (n) values ($1) returning n", n))
+        with outside_transaction():
+            seen.append(await pool.fetchval("insert into sale (n) values ($1) returning n", n))
         raise ValueError
 
     @subscriber("orders", group="other")
