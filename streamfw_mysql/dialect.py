@@ -36,6 +36,7 @@ class MySqlDialect(Dialect):
     for_update = "for update"
     skip_locked = "for update skip locked"
     read_latest = "lock in share mode"
+    read_uncommitted = "/* uncommitted */"  # for `MySqlSession`
     max_name_bytes = _MAX_NAME_BYTES
 
     def __init__(self, max_packet: int = 1 << 30) -> None:

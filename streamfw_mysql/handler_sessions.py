@@ -20,6 +20,7 @@ from .link import new_token
 from .login import Login
 from .pool import LinkPool
 from .reaper import Reaper
+from .session import ReadApart
 from .settings import Settings
 
 _IDLE_SECONDS: Final = 8 * 3600  # how long a handler's session may be idle
@@ -37,15 +38,19 @@ class HandlerSessions:
     engine, as its `Origin`.
 
     - `rows` runs a query on one of streamfw's own connections, so it also works while a handler's connection is busy.
+      So does `read_apart`, for the queries that would fix a handler's snapshot.
     - `setup_sql` is the first statement of each transaction. `has_xa` is the option `xa`.
     - `lender_levels` has the ORMs that are known to use the broker's database, with their sessions' isolation level.
     - `read_only`: the server has refused a handler's write. No handler starts until a write works again.
     """
 
-    def __init__(self, login: Login, settings: Settings, rows: _Query, reaper: Reaper, owner: Supervisor) -> None:
+    def __init__(
+        self, login: Login, settings: Settings, rows: _Query, read_apart: ReadApart, reaper: Reaper, owner: Supervisor
+    ) -> None:
         self.reaper = reaper  # kills the server sessions of abandoned transactions
         self.login = login  # opens connections
         self.rows = rows
+        self.read_apart = read_apart
         self.size = settings.pool_size
         self.timeout = settings.command_timeout  # seconds per statement
         self.pool = LinkPool(login, self.size, _IDLE_SECONDS, "autocommit = 0", for_handlers=True)

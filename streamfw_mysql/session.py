@@ -15,11 +15,13 @@ from typing import Final, TypeAlias
 
 from streamfw.brokerkit.sql.database import SECOND, ResultRow
 
-from .dialect import fill_placeholders
+from .dialect import MySqlDialect, fill_placeholders
 from .link import Link, Result
 
 Send: TypeAlias = Callable[[Sequence[str]], Awaitable[Result]]
 """Executes statements, and returns the result of the last."""
+ReadApart: TypeAlias = Callable[[str, bool], Awaitable[Result]]
+"""Executes a query on another connection. The second argument says whether it sees uncommitted rows."""
 NOW_MICROSECONDS: Final = "timestampdiff(microsecond, '1970-01-01', utc_timestamp(6))"
 _STRICT: Final = "'STRICT_ALL_TABLES'"
 REQUIRED_VARIABLES: Final = f"""sql_mode = concat_ws(',', {_STRICT}, nullif(replace(replace(replace(@@sql_mode,
@@ -33,6 +35,7 @@ from ``sql_mode``. The other modes stay, because the SQL of the user's service i
 _MAX_SCRIPT_LENGTH: Final = 256 * 1024  # characters of one round trip, unless a single row has more
 # The text before the row, the row's placeholders, and the text after it.
 _INSERT_PARTS: Final = re.compile(r"(insert .*? values )(\([^()]*\))(.*)", re.DOTALL)
+_TABLE_QUERY: Final = re.compile(r"\s*(select|with)\b.*?\bfrom\b", re.DOTALL)
 # The releases of MariaDB that brought ``innodb_snapshot_isolation`` to their series. All after the last one have it.
 _SNAPSHOT_RELEASES: Final = ((10, 6, 18), (10, 11, 8), (11, 0, 6), (11, 1, 5), (11, 2, 4), (11, 4, 2))
 
@@ -52,14 +55,22 @@ def has_snapshot_isolation(version: str) -> bool:
     return has_variable and "MariaDB" in version
 
 
+def _takes_snapshot(sql: str) -> bool:
+    """Return whether a statement of ours reads a table without locks."""
+    has_locks = MySqlDialect.for_update in sql or MySqlDialect.read_latest in sql
+    return not has_locks and _TABLE_QUERY.match(sql) is not None
+
+
 class MySqlSession:
     """The `Session` of MySQL. Its user must call `flush` at the end, or deferred statements are never sent.
 
-    `send` executes statements on the connection. The statements in `first` are sent before all others.
+    `send` executes statements on the connection. The statements in `first` are sent before all others. `read_apart`,
+    if given, gets the queries that would fix the snapshot of the transaction.
     """
 
-    def __init__(self, send: Send, *first: str) -> None:
+    def __init__(self, send: Send, *first: str, read_apart: ReadApart | None = None) -> None:
         self._send = send
+        self._read_apart = read_apart
         self._deferred = list(first)  # statements that are not sent yet
         self._deferred_length = 0
         # The server's time in microseconds, and our monotonic time at its arrival.
@@ -93,13 +104,21 @@ class MySqlSession:
         await self._enqueue(fill_placeholders(sql, values))
         return await self.flush()
 
+    async def _query(self, sql: str, values: Sequence[object]) -> Result:
+        if self._read_apart is None or not _takes_snapshot(sql):
+            return await self._execute(sql, values)
+        sees_uncommitted = sql.endswith(MySqlDialect.read_uncommitted)
+        if sees_uncommitted:
+            await self.flush()
+        return await self._read_apart(fill_placeholders(sql, values), sees_uncommitted)
+
     async def rows(self, sql: str, values: Sequence[object] = ()) -> Sequence[ResultRow]:
         """See `Session.rows`."""
-        return (await self._execute(sql, values)).rows
+        return (await self._query(sql, values)).rows
 
     async def named_rows(self, sql: str, values: Sequence[object] = ()) -> Sequence[Mapping[str, object]]:
         """See `Session.named_rows`."""
-        result = await self._execute(sql, values)
+        result = await self._query(sql, values)
         names = [column[0] for column in result.description or ()]
         return [dict(zip(names, row, strict=True)) for row in result.rows]
 

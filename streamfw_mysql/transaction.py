@@ -12,6 +12,10 @@ atomic. There are two defences:
 - The handler's part begins with a savepoint, which is released before the commit. If the transaction has ended
   meanwhile, the savepoint is gone, so the release fails and the message is not finished.
 
+Above read committed, the first read without locks fixes the snapshot of a transaction. If it were ours, a handler that
+locks a row afterwards would still read what was there before it got the lock. So until the handler has ended, such
+reads of ours run on another connection.
+
 *Work* is an async function that runs streamfw's statements on a session. A `Link` is one of our connections. A *lender*
 is the adapter of an ORM, and a *loan* is the connection that it supplies for one transaction (`LentLink`). The *reaper*
 kills the server sessions of abandoned transactions.
@@ -43,7 +47,7 @@ from .handler_sessions import HandlerSessions
 from .isolation import OWN_LEVEL, is_stricter, parse_level, select_level_sql, set_next_level_sql
 from .link import Link, new_token
 from .pool import LinkPool
-from .session import REQUIRED_VARIABLES, MySqlSession, has_snapshot_isolation
+from .session import REQUIRED_VARIABLES, MySqlSession, ReadApart, has_snapshot_isolation
 
 T = TypeVar("T")
 UTC_ZONE: Final = "time_zone = '+00:00'"
@@ -113,6 +117,7 @@ class LongTransaction:
         self._run_lock = asyncio.Lock()  # held while our own work runs
         self._on_link_closed: Callable[[object], None] | None = None
         self._is_committed = False
+        self._read_apart: ReadApart | None = None  # set while our reads must not fix the snapshot
         self._error: BrokerError | None = None  # of the first work that failed
         # The statements before and after each work, which switch the session's variables.
         self._surrounding_sql: tuple[tuple[str, ...], tuple[str, ...]] = (), ()
@@ -135,7 +140,8 @@ class LongTransaction:
             if self._link is None or self._error is not None:
                 raise self._error or BrokerUnavailable("MySQL: the transaction has ended")
             # Index 0: before the work.
-            session = MySqlSession(self._link.send, *self._opening, *first, *self._surrounding_sql[0])
+            before = (*self._opening, *first, *self._surrounding_sql[0])
+            session = MySqlSession(self._link.send, *before, read_apart=self._read_apart)
             self._opening = ()
             try:
                 result = await work(session)
@@ -147,6 +153,7 @@ class LongTransaction:
 
     async def commit(self, last: Work[None] | None, first: tuple[str, ...] = ()) -> None:
         """Run `last`, and commit."""
+        self._read_apart = None  # `last` reads its own writes, and no handler follows
         await self.run(last or no_work, first, (*self._commit_sql, *self._closing))
         self._is_committed = True
 
@@ -183,6 +190,7 @@ class HandlerTransaction(LongTransaction):
 
     connection: object = None  # what the handler gets
     loan: Loan | None = None  # the ORM's hold on the connection, if there is a lender
+    has_snapshot = False  # see `OpenTransaction`
 
     def __init__(self, handlers: HandlerSessions, lender: Lender | None, internal: bool = False) -> None:
         super().__init__(handlers.pool, (handlers.setup_sql,))
@@ -231,7 +239,14 @@ class HandlerTransaction(LongTransaction):
         """Acquire the connection, and create the handler's proxy for it; see `LongTransaction.connect`."""
         link = await super().connect(on_lost)
         self.connection = ConnectionProxy(link.driver, self.watch.refuse_if_over)
+        self._record_level(self._handlers.login.handler_level)
         return link
+
+    def _record_level(self, level: str) -> None:
+        """Record the isolation level of the handler."""
+        self.has_snapshot = not self._is_internal and is_stricter(level, OWN_LEVEL)
+        if self.has_snapshot:
+            self._read_apart = self._handlers.read_apart
 
     def _orm_watch(self) -> OrmWatch:
         """Return a context that aborts the ORM's connection if the server becomes unresponsive meanwhile."""
@@ -253,12 +268,15 @@ class HandlerTransaction(LongTransaction):
             broker_rows = await self._handlers.rows(f"select {DATABASE_IDENTITY}")
             if (await link.send([f"select {DATABASE_IDENTITY}"])).rows[0][0] != broker_rows[0][0]:
                 raise BrokerRefused("MySQL: the ORM's connection does not lead to the broker's database")
-            level = await link.send([select_level_sql(self._handlers.login.version)])
-            self._handlers.lender_levels[lender] = parse_level(level.rows[0][0])
+            result = await link.send([select_level_sql(self._handlers.login.version)])
+            self._handlers.lender_levels[lender] = parse_level(result.rows[0][0])
+        level = self._handlers.lender_levels[lender]
         stated = self._handlers.stated_level
-        if stated is not None and is_stricter(stated, self._handlers.lender_levels[lender]):
+        if stated is not None and is_stricter(stated, level):
+            level = stated
             setup, *start = self._opening
-            self._opening = (setup, set_next_level_sql(stated), *start)
+            self._opening = (setup, set_next_level_sql(level), *start)
+        self._record_level(level)
         # An event listener of the ORM's engine may have begun a transaction. Commit it, because ``xa start`` would fail
         # in it.
         self._opening = (*["commit"] * link.in_transaction, *self._opening)

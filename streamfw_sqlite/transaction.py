@@ -176,6 +176,8 @@ class SqliteTransaction:
     sqlite3.
     """
 
+    has_snapshot = False  # no other transaction writes meanwhile
+
     def __init__(self, write_lock: WriteLock, terms: Terms) -> None:
         self.write_lock = write_lock
         self._writer = write_lock.writer

@@ -57,8 +57,10 @@ class OpenTransaction(Protocol):
     - `connection`: what the handler gets.
     - `loan`: set if an ORM has lent its connection for this transaction.
     - `watch`: tracks the statements that run in it.
+    - `has_snapshot`: once it has begun, whether a read without locks may hide later commits of others from it.
     """
 
+    has_snapshot: bool
     connection: object
     loan: Loan | None
     watch: StatementWatch
@@ -93,6 +95,8 @@ class Dialect(ABC):
 
     - `for_update`, `skip_locked`, `read_latest`: the clauses at the end of a query that locks its rows, skips locked
       ones, or reads what is committed even in a transaction with an older snapshot.
+    - `read_uncommitted`: ends a query without locks that must see the writes of its own transaction. It may then see
+      those of other transactions too. In a handler's transaction, any other such query may see only committed rows.
     - `partial_indexes`: whether an index can have a ``where`` clause. `max_name_bytes`: the most bytes in the name of a
       queue, group or schedule.
     - `unpadding`: further assignments in the update of a claim, each with a comma after it. They remove the padding
@@ -103,6 +107,7 @@ class Dialect(ABC):
     for_update = ""
     skip_locked = ""
     read_latest = ""
+    read_uncommitted = ""
     unpadding = ""
     max_name_bytes: int | None = None
 

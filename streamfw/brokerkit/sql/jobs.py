@@ -111,15 +111,26 @@ def _explain_missing_details(run: _WorkRunner) -> _WorkRunner:
 
 
 class SqlRecords(Records):
-    """`Records` in plain SQL. `read` and `write` run a function with a session, maybe in a caller's transaction."""
+    """`Records` in plain SQL. `read` and `write` run a function with a session, maybe in a caller's transaction.
+
+    `in_handler`: they run it in a handler's transaction.
+    """
 
     seals = True  # it implements `seal` and `release`
 
-    def __init__(self, dialect: Dialect, read: _WorkRunner, write: _WorkRunner, has_details: bool = False) -> None:
+    def __init__(
+        self,
+        dialect: Dialect,
+        read: _WorkRunner,
+        write: _WorkRunner,
+        has_details: bool = False,
+        in_handler: bool = False,
+    ) -> None:
         self._dialect = dialect
         self._run_read = read
         self._run_write = write
         self._has_details = has_details
+        self._in_handler = in_handler
         self._by_id = dialect.indexed("streamfw_job")  # the table, with its index for statements by id
         self._by_tag = dialect.indexed("streamfw_job", "streamfw_job_tag")
 
@@ -130,11 +141,17 @@ class SqlRecords(Records):
             _explain_missing_details(self._run_read),
             _explain_missing_details(self._run_write),
             has_details=True,
+            in_handler=self._in_handler,
         )
 
     async def _read_records(
         self, session: Session, keys: Sequence[str], lock: str = "", with_input: bool = False
     ) -> dict[str, Record]:
+        if not lock and self._in_handler and self._dialect.read_uncommitted:
+            # Only a locking read sees exactly the committed records and the handler's own. It leaves out the missing
+            # keys, whose gaps it would lock.
+            keys = list(await self._read_records(session, keys, self._dialect.read_uncommitted))
+            lock = self._dialect.for_update
         by_key = {}
         now = await session.now()
         columns = _COLUMNS
@@ -248,7 +265,8 @@ class SqlRecords(Records):
                 count = await session.run(f"update {self._by_id} {set_cancelled} id = ?", [now, raw_key])
                 return bool(count + await session.run(f"update {self._by_tag} {set_cancelled} tag = ?", [now, raw_key]))
             sql = f"select id from {self._by_tag} where tag = ? and {_IS_OPEN} and id <> ? and created <= coalesce("
-            sql += f"(select created from {self._by_id} where id = ?), ?) order by created desc limit 1"
+            sql += f"(select created from {self._by_id} where id = ? {self._dialect.for_update}), ?) "
+            sql += "order by created desc limit 1"
             # If there is no record `but`, the time 2**62 lets every record count as earlier.
             previous = await session.rows(
                 f"{sql} {self._dialect.for_update}", [raw_key, but.encode(), but.encode(), 2**62]

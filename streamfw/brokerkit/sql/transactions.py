@@ -65,6 +65,9 @@ class SqlUnit(UnitOfWork):
         """See `UnitOfWork.was_ended`."""
         return self.open.was_ended()
 
+    def _can_be_shared(self) -> bool:
+        return not self.open.has_snapshot
+
     def _locks_file(self, path: str) -> bool:
         return self.open.holds_write_lock(path)
 

@@ -113,9 +113,11 @@ class UniqueKeys:
         sql = f"select message_id, listed, expires from streamfw_unique where id = ? {dialect.for_update}"
         ((last_message_id, raw_listed, expires),) = await session.rows(sql, [key])
         # Step 2: insert a row for each group, and find the ids of these rows.
-        ((last_row_id,),) = await session.rows("select coalesce(max(id), 0) from streamfw_message")
+        sql = f"select coalesce(max(id), 0) from streamfw_message {dialect.read_uncommitted}"
+        ((last_row_id,),) = await session.rows(sql)
         await insert()
-        sql = "select consumer, id from streamfw_message where id > ? and created = ? and message_id = ?"
+        sql = "select consumer, id from streamfw_message where id > ? and created = ? and message_id = ? "
+        sql += dialect.read_uncommitted
         # The new row id of each group.
         new_ids = {row[0]: row[1] for row in await session.rows(sql, [last_row_id, now, message.message_id])}
         # Step 3: lock the rows of the key's earlier message, and find those that still wait.
@@ -180,7 +182,8 @@ class UniqueKeys:
             return old_row.id
         if old_row.key is not None:
             sql = f"select message_key from {self._dialect.indexed('streamfw_message', 'streamfw_message_next')} "
-            sql += "where consumer = ? and due is null and priority = ? and id > ? and id < ? limit ?"
+            sql += "where consumer = ? and due is null and priority = ? and id > ? and id < ? limit ? "
+            sql += self._dialect.read_uncommitted
             behind = await self._session.rows(
                 sql, [old_row.consumer, old_row.priority, old_row.id, new_id, _MAX_SCANNED_ROWS]
             )
@@ -219,12 +222,13 @@ class UniqueKeys:
     async def _lock_waiting(self, message_id: str | None, key: str | None) -> list[_MessageRow]:
         """Lock and return the rows of a message that no subscriber has."""
         if key is not None:
-            sql = "select listed from streamfw_unique where id = ?"
+            sql = f"select listed from streamfw_unique where id = ? {self._dialect.read_uncommitted}"
             records = await self._session.rows(sql, [self._prefix + as_key(key)])
             listed = _LISTED_DECODER.decode(records[0][0]) if records else {}
         else:
             sql = "select m.id, m.message_id from streamfw_consumer c join streamfw_message m on m.consumer = c.id "
-            records = await self._session.rows(sql + "where queue = ? and message_id = ?", [self._name, message_id])
+            sql += f"where queue = ? and message_id = ? {self._dialect.read_uncommitted}"
+            records = await self._session.rows(sql, [self._name, message_id])
             listed = {row[0]: row[1] for row in records}
         rows = await self._read_listed(listed, self._dialect.skip_locked)
         now = await self._session.now()

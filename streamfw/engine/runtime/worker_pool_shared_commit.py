@@ -53,6 +53,7 @@ class SharedWorkerPool(BatchWorkerPool):
         # the source may deliver a message again.
         self._run_alone_ids: set[str] = set()
         self._contended_until = -math.inf  # no transaction is shared before this time
+        self._can_share = True  # False once the database has shown that it cannot share a transaction
 
     def _collect(self, messages: list[Delivery]) -> None:
         """Take a group of ready messages with their lanes, and leave idle workers their share.
@@ -65,7 +66,7 @@ class SharedWorkerPool(BatchWorkerPool):
         # Divide the ready messages among this worker, the idle workers, and the worker that is just waking, if any.
         free_workers = 1 + len(self.queue.idle_signals) + self.queue.is_spare_waking
         size = min(self._group_size, math.ceil(len(ready) / free_workers))
-        if self.queue.is_paused or self.clock() < self._contended_until:
+        if self.queue.is_paused or not self._can_share or self.clock() < self._contended_until:
             size = 1
         own_lanes = set()
         while ready and len(messages) < size:
@@ -177,6 +178,9 @@ class SharedWorkerPool(BatchWorkerPool):
         """
         worker = CURRENT_WORKER.get()
         messages = cast("list[Delivery]", group.messages)
+        if not group.unit._can_be_shared():
+            del messages[1:]
+            self._can_share = False
         started_at = self.clock()
         expirable = self._expiry.candidates(messages)
         worker.finish_shared_call()  # Clear the state of the group's own call before the first handler.
