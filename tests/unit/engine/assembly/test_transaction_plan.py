@@ -153,3 +153,32 @@ async def test_a_named_database_gets_the_writes_once(tmp_path):
         await eventually(lambda: app.snapshot().subscribers[0].counters["acked"] == 2)
     with closing(sqlite3.connect(tmp_path / "db.db")) as store:
         assert store.execute("select id from shipped").fetchall() == [(1,)]
+
+
+def event_of(message):
+    return message.headers.get("event")
+
+
+@pytest.mark.parametrize("option", ["db", True])
+def test_no_inbox_by_id_is_added_beside_one_with_a_key(option):
+    with pytest.raises(ExceptionGroup, match=r"add Inbox\('db', key=\)"):
+        build(transactional=option, middleware=[Inbox("other", key=event_of)])
+    for advised in Inbox("db", key=event_of), Inbox("db"):
+        built = build(transactional=option, middleware=[advised, Inbox("other", key=event_of)])
+        assert len(built.subscribers[0].using.middleware) == 2
+
+
+@pytest.mark.parametrize(
+    ("option", "store", "advised", "options"),
+    [(True, "db", "default", {}), (True, "db", "default", {"mode": "claim"}), ("db", "default", "db", {"key": str})],
+)
+def test_no_claim_waits_for_the_write_lock_of_its_own_handler(option, store, advised, options, tmp_path):
+    def build_with(inbox):
+        @subscriber("orders", transactional=option, middleware=[inbox])
+        async def ship(message: Message) -> None: ...
+
+        return App(ship, name="shop", brokers=dict.fromkeys(["default", "db"], f"sqlite:///{tmp_path}/db")).build()
+
+    with pytest.raises(ExceptionGroup, match=rf"write Inbox\('{advised}'\)"):
+        build_with(Inbox(store, **options))
+    build_with(Inbox(advised, **options))
