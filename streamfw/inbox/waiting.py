@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from streamfw.broker import Subscription
-from streamfw.errors import BrokerRefused
+from streamfw.errors import BrokerError, BrokerRefused
 from streamfw.outcome import Retry
 
 _RETRY_SECONDS: Final = 2.0
@@ -19,6 +19,14 @@ NO_ID: Final = (
     "a message has no id, so its writes could be stored twice, and it waits: add Inbox(key=) with a function that "
     "identifies such messages, or that returns None if their writes may repeat"
 )
+
+
+def describe_missing_right(error: BrokerError) -> str:
+    """Return why a role cannot use the inbox, with the remedy."""
+    return (
+        f"{error}; grant select, insert, update, delete on the inbox's table (`inbox` in streamfw's schema on "
+        "Postgres, `streamfw_mark` on MySQL)"
+    )
 
 
 def wait_for_remedy(subscription: Subscription, reason: str) -> Retry:

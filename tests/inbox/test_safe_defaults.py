@@ -4,6 +4,7 @@ import asyncio
 from contextlib import closing
 
 import kombu
+import psycopg
 import pytest
 
 from streamfw import App, Batch, QueueTable, Reject, SharedCommit, subscriber
@@ -160,3 +161,34 @@ async def test_a_relays_copy_inserts_nothing_into_a_table_without_headers(kind, 
         cursor = connection.cursor()
         cursor.execute("select body from mails order by id")
         assert [body for (body,) in cursor.fetchall()] == ["a1", "b1", "-", "-", "c2", "d1", "e1"]
+
+
+@pytest.mark.slow
+@pytest.mark.postgres
+@pytest.mark.parametrize("options", [{}, {"commit": SharedCommit()}], ids=str)
+@pytest.mark.parametrize("is_running", [False, True])
+async def test_messages_wait_while_the_role_may_not_write_the_added_inbox(is_running, options, database, migrated):
+    handled = []
+
+    @subscriber("payments", transactional="db", attempts=1, **options)
+    async def book(payment: int) -> None:
+        handled.append(payment)
+
+    def execute(sql):
+        with psycopg.connect(database.dsn, autocommit=True) as connection:
+            connection.execute(sql)
+
+    if not is_running:
+        execute("revoke all on streamfw.inbox from current_user")
+    app = App(book, name="shop", brokers={"default": "memory://", "db": database.dsn})
+    (inbox,) = app.build().subscribers[0].using.middleware
+    inbox.prunes_every = 0.1
+    async with app.running():
+        execute("revoke all on streamfw.inbox from current_user")
+        await app.publish_many("payments", range(4))
+        await eventually(lambda: count(app, "retried") >= 8 and not inbox.health().ok)
+        assert "grant select, insert, update, delete" in str(app.health())
+        assert (handled, count(app, "dead")) == ([], 0)
+        execute("grant all on streamfw.inbox to current_user")
+        await eventually(lambda: count(app, "acked") == 4 and inbox.health().ok)
+    assert sorted(handled) == [0, 1, 2, 3]

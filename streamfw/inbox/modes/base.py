@@ -32,7 +32,7 @@ from streamfw.inbox.following import Follower
 from streamfw.inbox.identifier import MessageIdentifier, MissingId
 from streamfw.inbox.locks import IdLock
 from streamfw.inbox.state import InboxState
-from streamfw.inbox.waiting import NO_ID, wait_for_remedy
+from streamfw.inbox.waiting import NO_ID, describe_missing_right, wait_for_remedy
 from streamfw.message import Message, MessageBatch
 from streamfw.message.delivery import Delivery
 from streamfw.outcome import ACK, Alone, Outcome, Retry
@@ -139,6 +139,8 @@ class BaseMode(ABC):
                 with untimed():  # The wait does not count towards the handler's timeout.
                     new_ids = await self.find_new(lock, unknown, messages[0], message_or_batch.unit)
             except BrokerError as error:
+                if error.of_rights:
+                    raise wait_for_remedy(self._subscription, describe_missing_right(error)) from error
                 if not error.transient:
                     raise
                 raise Retry(after=self.state.retry_after, counted=False) from error
