@@ -164,7 +164,7 @@ class Scenario:
         for name in names:
             command("pause", name)
             since.append(time.time())
-        wait_for("paused", self.living(), lambda worker: f"resume {names[-1]}`" in worker.log.read_text())
+        wait_for("paused", self.living(), lambda worker: f"resume {names[-1]} --group" in worker.log.read_text())
         held_back = [call for call in self.traffic(6) if call.queue == holder.queue]
         time.sleep(max(1, since[1] + 3 - time.time()))  # lets firings fall due
         if begun := runs_of(*held_back):

@@ -174,13 +174,14 @@ async def test_calls_that_overlap_have_their_effects_once(shop, failing):
     assert sorted(steps) == [0, 1, 2]
 
 
-async def test_a_write_to_a_database_gets_a_warning(shop, caplog):
+async def test_a_write_to_a_database_is_not_refused(shop):
     engine = sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.NullPool)
 
     async def handle(number: int) -> None:
         with engine.begin() as connection:
             connection.exec_driver_sql("create table orders (id int)")
-            connection.exec_driver_sql("insert into orders values (1)")
+            written.append(connection.exec_driver_sql("insert into orders values (1)").rowcount)
 
+    written = []
     await shop.committed(handle)
-    assert "a write with SQLAlchemy" in caplog.text
+    assert written == [1]
