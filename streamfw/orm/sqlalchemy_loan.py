@@ -168,7 +168,7 @@ class SessionLoan(Loan):
         return super()._covers(using) or self._connection in binds_in(using)
 
     def _database_keys(self) -> DatabaseKeys:
-        return keys_of_engine(self._connection.engine)
+        return keys_of_engine(self._connection.engine, self.driver)
 
     def call(self, handler: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> object:
         """See `Loan.call`. Each call has a session of its own, whose ``commit()`` only flushes."""
