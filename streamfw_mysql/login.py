@@ -82,7 +82,8 @@ class Login:
         self.watch = ServerWatch()  # notices that the server was restarted or replaced
         self._started_by = 0  # the latest time at which the server can have started, by its own clock
         self.version = ""  # the server's, set by the first login
-        self.handler_level: str = OWN_LEVEL  # the option `isolation`, or else the server's default at the last login
+        self.default_level: str = OWN_LEVEL  # the server's, at the last login
+        self.handler_level: str = OWN_LEVEL  # the option `isolation`, or else `default_level`
         self.in_utc = False  # whether new sessions have that time zone, set by the first login
         self.has_tokens = True  # whether the server allows the named locks that identify sessions; see `reaper`
         # The sessions that the reaper must kill. Each key is a token, and its value is the session's id, or 0 if
@@ -141,7 +142,8 @@ class Login:
         """Record the level of handlers, and give the session that level or our own."""
         timeout = self._settings.connect_timeout
         (default_level,) = await link.run(select_level_sql(self.version), doing, timeout)
-        self.handler_level = self._settings.isolation or parse_level(default_level.rows[0][0])
+        self.default_level = parse_level(default_level.rows[0][0])
+        self.handler_level = self._settings.isolation or self.default_level
         if for_handlers and self.handlers_have_snapshots:
             await link.run(set_session_level_sql(self.handler_level), doing, timeout)
             return

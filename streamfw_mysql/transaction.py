@@ -272,7 +272,9 @@ class HandlerTransaction(LongTransaction):
             self._handlers.lender_levels[lender] = parse_level(result.rows[0][0])
         level = self._handlers.lender_levels[lender]
         stated = self._handlers.stated_level
-        if stated is not None and is_stricter(stated, level):
+        # A stated level replaces the server's default. A level that the ORM has asked for is only raised.
+        is_default = not loan._sets_isolation and level == self._handlers.login.default_level
+        if stated is not None and (is_default or is_stricter(stated, level)):
             level = stated
             setup, *start = self._opening
             self._opening = (setup, set_next_level_sql(level), *start)

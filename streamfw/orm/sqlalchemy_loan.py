@@ -96,6 +96,7 @@ class SessionLoan(Loan):
         self.driver = connection.connection.driver_connection
         self._adapter = connection.connection.dbapi_connection
         self._cleanup.callback(self._discard_if_lost)
+        self._sets_isolation = private.sets_isolation(connection)
         self._on_asyncpg = connection.dialect.driver == "asyncpg"
         if self._on_asyncpg and not private.ASYNCPG_ADAPTER.problem:
             # With asyncpg, only SQLAlchemy's adapter knows the isolation level, and whether prepared statements last.

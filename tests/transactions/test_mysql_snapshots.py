@@ -95,3 +95,25 @@ async def test_a_message_inherits_no_snapshot_from_a_shared_commit(site, kind):
     async with site.subscriber(kind, work, commit=SharedCommit(5, within=60)) as (handler, components):
         await site.handled(App(handler, name="shop", broker=site.with_options(), components=components), range(8))
     assert balances == list(range(1, 9))
+
+
+@pytest.mark.parametrize("kind", ["async session", "session"])
+@pytest.mark.parametrize(
+    ("engine_options", "expected"),
+    [
+        ({}, [1, 2]),
+        ({"isolation_level": "REPEATABLE READ"}, [1, 1]),
+        ({"execution_options": {"isolation_level": "REPEATABLE READ"}}, [1, 1]),
+    ],
+)
+async def test_a_stated_level_replaces_the_default_but_not_a_stricter_engine(site, kind, engine_options, expected):
+    balances = []
+
+    async def work(number, db):
+        balances.append(await deposit_and_read(site, db, kind))
+        balances.append(await deposit_and_read(site, db, kind))
+
+    async with site.subscriber(kind, work, engine_options=engine_options) as (handler, components):
+        url = site.with_options(isolation="read_committed")
+        await site.handled(App(handler, name="shop", broker=url, components=components), [1])
+    assert balances == expected
