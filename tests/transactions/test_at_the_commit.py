@@ -201,10 +201,12 @@ async def test_the_rollback_of_a_shared_commit_restores_every_body(site, queue_i
         if len(bodies) == 3:
             raise ValueError
 
-    brokers = {"default": site.with_options()}
+    # MySQL shares a transaction only at this level.
+    url = site.with_options(isolation="read_committed") if site.name == "mysql" else site.with_options()
+    brokers = {"default": url}
     store = "default"
     if queue_in == "another broker":
-        brokers = {"default": f"memory://{uuid4().hex}", "db": site.with_options()}
+        brokers = {"default": f"memory://{uuid4().hex}", "db": url}
         store = "db"
     async with App(broker=brokers["default"]).running() as loading:
         await loading.publish_many("orders", [1, 2, 3])
