@@ -24,6 +24,7 @@ from streamfw.component import Component, ComponentUse
 from streamfw.contracts.store.jobs import JobStore
 from streamfw.errors import NotRunning
 from streamfw.errors.publishes import WHILE_RUNNING
+from streamfw.unit_of_work import CURRENT_UNIT
 from streamfw.util.conversions import enum_value, id_text, name_text
 from streamfw.vocabulary.declaration import declarations
 from streamfw.vocabulary.payloads import check_payloads
@@ -189,7 +190,9 @@ class Jobs(Component):
         commits, and a rollback undoes it.
         """
         keeper = self._keeper(allow_stopped=using is not None)
-        keeper.sender.paths[keeper.sender.store].note_write("a call of jobs.cancel", using)
+        # A handler may cancel at once, as when a member gives up its set. Repeating that changes nothing.
+        if using is not None or CURRENT_UNIT.get(None) is None:
+            keeper.sender.paths[keeper.sender.store].note_write("a call of jobs.cancel", using)
         if using is None:
             return await keeper.cancel(id_text(id))
         return await keeper.ledger_of(using, writes=True).cancel(id_text(id))

@@ -87,6 +87,7 @@ async def test_only_the_unpaid_order_gets_its_reminder_after_an_hour():
 @pytest.mark.virtual_time
 async def test_an_export_of_a_minute_finishes_in_the_drain(capsys):
     exports = module_of("operating/stopping", "exports")
+    exports.app.use("memory://")
     async with exports.app.running() as app:
         await app.publish("exports", 60)
         await asyncio.sleep(1)

@@ -145,7 +145,7 @@ async def test_publishes_and_cancellations(site):
                 lambda: second.publish_unique("sold", n, "a"),
                 lambda: second.cancel("deadlines", unique_key="a"),
                 lambda: app.reschedule("deadlines", 1, unique_key="a"),
-                lambda: jobs.cancel("b"),
+                lambda: jobs.cancel("b", using=session),
             ):
                 await session.get(Sale, -1)
                 with caught:
