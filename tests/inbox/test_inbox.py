@@ -102,7 +102,7 @@ async def test_a_connection_that_breaks_before_the_commit_leaves_no_mark(databas
             await sql.execute("select pg_terminate_backend($1, 60000)", db.get_server_pid())
 
     async with App(
-        handle, broker="memory://", brokers={"db": on(database)}, middleware=[Inbox(marks, mode)]
+        handle, name="default", broker="memory://", brokers={"db": on(database)}, middleware=[Inbox(marks, mode)]
     ).running() as app:
         for count in (1, 2):
             await app.publish("orders", 1, message_id="same", broker=source)

@@ -118,7 +118,7 @@ async def test_a_cancellation_that_the_handler_has_not_seen_rolls_it_back(site, 
         await go_on.wait()
 
     jobs, asking = Jobs("q", "effects"), Jobs()
-    app = App(work, components=[jobs], **site[0])
+    app = App(work, name="default", components=[jobs], **site[0])
     async with app.running(), App(components=[asking], **site[0]).running():
         first = await app.publish("q", 1)
         await eventually(lambda: published)

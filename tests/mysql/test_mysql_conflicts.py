@@ -54,7 +54,7 @@ async def test_a_request_with_an_old_snapshot_keeps_its_writes_and_its_switch(my
         with Session(engine) as session:
             session.execute(text("insert into sale values (1)"))
             session.execute(text("select * from sale"))  # the snapshot
-            async with App(handle, broker=url).running():
+            async with App(handle, name="default", broker=url).running():
                 await eventually(taken.is_set)
                 await web.publish_unique("a", 2, "other")
                 await web.publish("new", 1)
@@ -77,7 +77,7 @@ async def test_the_engine_of_a_handler_keeps_its_switch(mysql, url):
     def handle(number: int, session: Session):
         seen.append([value for _, value in session.execute(SWITCH)])
 
-    async with App(handle, broker=url, components=[Sessions(sessionmaker(engine))]).running() as app:
+    async with App(handle, name="default", broker=url, components=[Sessions(sessionmaker(engine))]).running() as app:
         await app.publish("a", 1)
         await app.publish("a", 2)
         await eventually(lambda: len(seen) == 2)
@@ -118,7 +118,7 @@ async def test_a_conflict_uses_no_attempt(mysql, kind):
         await access.write(n)
 
     async with site.subscriber(kind, work, attempts=1) as (handler, components):
-        await site.handled(App(handler, broker=site.with_options(), components=components), [1])
+        await site.handled(App(handler, name="default", broker=site.with_options(), components=components), [1])
     assert (site.sales(), len(calls)) == ([1], 4)
 
 
@@ -162,14 +162,14 @@ async def test_a_late_renewal_during_a_claim_keeps_the_order_of_its_key(mysql, u
     async def handle(number: int):
         seen.append(number)
 
-    async with App(handle, broker=url).running():
+    async with App(handle, name="default", broker=url).running():
         pass
     async with App(broker=url).running() as web:
         for number in (1, 2):
             await web.publish("a", number, key="key", message_id=str(number))
     mysql.sql(lease_of_the_first.format(1))
     monkeypatch.setattr(SqlRows, "_busy_keys", renewed_afterwards)
-    async with App(handle, broker=url).running():
+    async with App(handle, name="default", broker=url).running():
         await eventually(lambda: len(looks) > 2)
         mysql.sql(lease_of_the_first.format(1))
         await eventually(lambda: len(seen) == 2)

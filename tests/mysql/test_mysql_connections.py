@@ -78,7 +78,7 @@ def test_build_refuses(source, options, words):
     async def handle(row: dict): ...
 
     with pytest.raises(ExceptionGroup) as errors:
-        App(subscriber(source, **options)(handle), broker=NOWHERE).build()
+        App(subscriber(source, **options)(handle), name="default", broker=NOWHERE).build()
     assert any(words in str(error) for error in errors.value.exceptions), errors.value.exceptions
 
 

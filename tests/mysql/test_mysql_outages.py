@@ -32,7 +32,7 @@ def app_on(site, handler, components, place):
         return App(
             handler, brokers={"default": "memory://", "db": site.with_options()}, store="db", components=components
         )
-    return App(handler, broker=site.with_options(form=place), components=components)
+    return App(handler, name="default", broker=site.with_options(form=place), components=components)
 
 
 WAYS = [("raw", "lease"), ("raw", "rowlock"), ("raw", "store"), ("async session", "lease"), ("session", "store")]
@@ -93,7 +93,7 @@ async def test_an_orderly_restart_uses_no_attempt(server, site):
 
     async with (
         site.subscriber("raw", work, attempts=1) as (handler, _),
-        App(handler, broker=site.with_options(lease=600)).running() as app,
+        App(handler, name="default", broker=site.with_options(lease=600)).running() as app,
     ):
         await app.publish("orders", 1)
         await eventually(lambda: site.sql("select 1 from information_schema.processlist where state = 'User sleep'"))
@@ -131,7 +131,7 @@ async def test_only_its_job_suffers_from_a_result_beyond_the_packet_size(site, t
         return "x" * size
 
     jobs = Jobs("orders")
-    async with App(render, broker=site.with_options(), components=[jobs]).running() as app:
+    async with App(render, name="default", broker=site.with_options(), components=[jobs]).running() as app:
         await app.publish("orders", 700_000, message_id="large")
         await app.publish("orders", 500_000, message_id="fits")
         with pytest.raises(JobFailed, match="max_allowed_packet"):

@@ -50,7 +50,7 @@ async def test_rows_of_other_processes_shorten_the_pauses(mysql, url, polls, for
     @subscriber(table if is_own else "jobs")
     async def work(number: int): ...
 
-    async with App(work, broker=MySqlBroker(url, form=form)).running():
+    async with App(work, name="default", broker=MySqlBroker(url, form=form)).running():
         await eventually(lambda: polls["long"] >= 4)
         assert not polls["short"]
         mysql.sql("insert into job (body) values ('1')" if is_own else INSERT)
@@ -88,7 +88,7 @@ async def test_a_message_costs_one_claim_unless_others_wait_for_their_time(mysql
     async def work(number: int):
         handled.append(number)
 
-    async with App(work, broker=url.replace("poll=0.25", "poll=60")).running() as app:
+    async with App(work, name="default", broker=url.replace("poll=0.25", "poll=60")).running() as app:
         await eventually(lambda: "next_due" in calls)
         calls.clear()
         mysql.sql(INSERT)
@@ -113,7 +113,7 @@ async def test_a_long_poll_that_finds_a_message_learns_of_delayed_ones(mysql, ur
     @subscriber("jobs", workers=4)
     async def work(number: int): ...
 
-    async with App(work, broker=url.replace("poll=0.25", "poll=60")).running() as app:
+    async with App(work, name="default", broker=url.replace("poll=0.25", "poll=60")).running() as app:
         await eventually(lambda: answers)
         async with App(broker=url).running() as other:
             await other.publish("jobs", 1)
@@ -128,7 +128,7 @@ async def test_a_long_poll_is_shortened_too(mysql, url, polls, monkeypatch):
     @subscriber("jobs", workers=4)
     async def work(number: int): ...
 
-    async with App(work, broker=url).running():
+    async with App(work, name="default", broker=url).running():
         await eventually(lambda: polls["long"] >= 4)
         mysql.sql(INSERT)
         await eventually(lambda: polls["short"] >= 3)

@@ -48,7 +48,9 @@ async def test_the_settings_of_a_server_change_no_message(services_directory):
         database.sql(JOB)
         statement = f"{unusual(database)}, autocommit = 0, completion_type = 1, max_join_size = 1"
         server.facts.sql(f'set global init_connect = "{statement}"')
-        async with App(first, second, broker=MySqlBroker(database.url, routes={"job": table})).running() as app:
+        async with App(
+            first, second, name="default", broker=MySqlBroker(database.url, routes={"job": table})
+        ).running() as app:
             for note in ("é😀", "", "a "):
                 await app.publish("😀", note, key="😀")
             await eventually(lambda: len(seen) == 3)
@@ -120,7 +122,7 @@ async def test_errors_of_proxies_and_failovers_pass(mysql, url, caplog):
     mysql.sql("create table fault (n int)")
     for event in ("insert", "delete"):
         mysql.sql(f"create trigger on_{event} before {event} on streamfw_message for each row begin {signal}; end")
-    async with App(work, broker=url).running() as app:
+    async with App(work, name="default", broker=url).running() as app:
         for code in (3100, 3989, 9001, 9501, 7777):
             await app.publish("a", code)
             await eventually(lambda code=code: f"error {code}" in str(app.health()) and f"error {code}" in caplog.text)

@@ -44,7 +44,7 @@ async def test_an_app_runs_before_the_migration_and_can_be_paused_after_it(mysql
     await run("mysql", "migrate")
     mysql.sql("drop table streamfw_pause")
     mysql_server.sql(f"revoke create on {mysql.database}.* from {mysql.user}")
-    async with App(ship, broker=url).running() as app:
+    async with App(ship, name="default", broker=url).running() as app:
         code, said, error = await run("pause", "orders")
         assert (code, said, "streamfw mysql migrate" in error) == (1, "", True), error
         await app.publish("orders", 1)
@@ -65,7 +65,7 @@ async def test_a_blocking_handler_gets_a_session_of_the_broker(mysql, url):
         if item == 1:
             raise ValueError("no stock")
 
-    async with App(ship, broker=MySqlBroker(url, auto_migrate=True)).running() as app:
+    async with App(ship, name="default", broker=MySqlBroker(url, auto_migrate=True)).running() as app:
         await app.publish_many("orders", [1, 2])
         letters = await app.connection().dead_letters("orders.dead")
         await eventually(letters.list)

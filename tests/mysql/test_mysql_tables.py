@@ -132,7 +132,7 @@ async def test_published_messages_become_rows(mysql, url):
         tags: tuple[str, ...] = ("a",)
         raw: bytes = b"\xff"
 
-    app, seen = App(broker=url), []
+    app, seen = App(name="default", broker=url), []
 
     @app.subscriber(QueueTable("mail", id="id", due="due"))
     async def send(mail: Mail):

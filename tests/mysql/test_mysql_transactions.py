@@ -36,7 +36,7 @@ async def test_the_server_refuses_a_handlers_commit_because_the_transaction_is_x
                 refusals.append(error.args[0])
                 raise
 
-    async with App(handle, broker=url).running() as app:
+    async with App(handle, name="default", broker=url).running() as app:
         await app.publish("a", 7)
         await eventually(lambda: not mysql.sql(BODIES))
     assert refusals == [1399]  # XAER_RMFAIL
@@ -60,7 +60,7 @@ async def test_a_failed_attempt_leaves_nothing(mysql, url, form, fault):
             await db.cursor().execute("kill connection_id()" if fault == "is killed" else "rollback")  # as a deadlock
         await db.cursor().execute("insert into effect values ('after', @@time_zone)")
 
-    async with App(handle, broker=url).running() as app:
+    async with App(handle, name="default", broker=url).running() as app:
         await app.publish("a", 7)
         await eventually(lambda: mysql.sql(BODIES) == [(b"2",)])
     ((zone,),) = mysql.sql("select @@time_zone")
@@ -76,7 +76,7 @@ async def test_a_slow_handler_keeps_its_row_beyond_wait_timeout(mysql, url):
         attempts.append((message.attempt, *await cursor.fetchone()))
         await asyncio.sleep(1.5)
 
-    async with App(handle, broker=url).running() as app:
+    async with App(handle, name="default", broker=url).running() as app:
         await app.publish("a", 7)
         await eventually(lambda: not mysql.sql(BODIES))
     assert attempts == [(1, 8 * 3600)]
@@ -174,7 +174,7 @@ async def test_an_attempt_counts_although_its_row_lock_has_ended(mysql, url, fau
         await db.rollback()
         raise asyncmy.errors.OperationalError(1213, "Deadlock found")
 
-    async with App(handle, broker=url).running() as app:
+    async with App(handle, name="default", broker=url).running() as app:
         await app.publish("a", 7)
         await eventually((await app.connection().dead_letters("a.dead")).list)
     assert attempts == [1, 2]
@@ -187,7 +187,7 @@ async def test_a_publish_does_not_discard_the_rows_of_an_unbuffered_cursor(mysql
         while row := await cursor.fetchone():
             await app.publish("b", row[0])
 
-    async with App(handle, broker=url).running() as app:
+    async with App(handle, name="default", broker=url).running() as app:
         await app.publish("a", 7)
         await eventually((await app.connection().dead_letters("a.dead")).list)
     ((body, headers),) = mysql.sql("select body, headers from streamfw_message")

@@ -33,7 +33,7 @@ async def test_without_xa_only_ddl_keeps_the_writes_of_a_failed_attempt(mysql, u
             await db.cursor().execute("create table other (n int)" if fault == "ddl" else fault)
             await db.cursor().execute("insert into effect values ('after')")
 
-    async with App(handle, broker=f"{url}&xa=false").running() as app:
+    async with App(handle, name="default", broker=f"{url}&xa=false").running() as app:
         await app.publish("a", 7)
         await eventually(lambda: not mysql.sql(LEFT))
     assert mysql.sql("select * from effect") == [("ddl",), ("none",)]
@@ -49,7 +49,7 @@ async def test_the_binary_log_has_xa_only_on_mysql_and_with_the_option(services_
         is_mysql = "MariaDB" not in database.sql("create table effect (n int)", "select version()")[0][0]
         for xa in (False, True):
             file = server.facts.sql("flush binary logs", "show binary logs")[-1][0]
-            async with App(handle, broker=MySqlBroker(database.url, xa=xa)).running() as app:
+            async with App(handle, name="default", broker=MySqlBroker(database.url, xa=xa)).running() as app:
                 await app.publish("a", 7)
                 await eventually(lambda: not database.sql(LEFT))
             events = [f"{one[2]} {one[5]}" for one in server.facts.sql(f"show binlog events in '{file}'")]
@@ -69,7 +69,7 @@ async def test_without_xa_an_inbox_repeats_no_handler_that_has_committed_everyth
             await db.cursor().execute(ending)
             await db.cursor().execute("select * from effect")
 
-    async with App(handle, broker=f"{url}&xa=false", middleware=[Inbox()]).running() as app:
+    async with App(handle, name="default", broker=f"{url}&xa=false", middleware=[Inbox()]).running() as app:
         await app.publish("a", 7)
         await eventually(lambda: not mysql.sql(LEFT))
     assert mysql.sql("select * from effect") == [(2 if ending == "rollback" else 1,)]

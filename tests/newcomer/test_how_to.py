@@ -164,7 +164,7 @@ async def test_a_repeated_webhook_is_handled_once() -> None:
     once = module_of("how-to/duplicates", "once")
     sql("create table sale (id integer)")
     sales = module_of("databases/transactions", "sales")
-    app = App(sales.sell, once.mail, once.hook, broker="sqlite:///shop.db")
+    app = App(sales.sell, once.mail, once.hook, name="default", broker="sqlite:///shop.db")
     async with TestApp(app, live=True, timeout=60) as tb:
         await tb.publish("orders", 1)
         for _ in range(2):

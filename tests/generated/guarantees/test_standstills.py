@@ -121,7 +121,7 @@ async def test_another_publish_does_not_hide_a_full_queue(rabbit, monkeypatch):
     @subscriber("mails")
     async def mail(order: int) -> None: ...
 
-    async with App(ship, pack, mail, broker=rabbit.url).running() as app:
+    async with App(ship, pack, mail, name="default", broker=rabbit.url).running() as app:
         await app.pause(pack)
         await app.publish("parcels", 0)
         await app.publish_many("orders", range(20))

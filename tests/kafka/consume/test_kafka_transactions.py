@@ -87,7 +87,7 @@ async def test_every_way_to_publish_is_in_the_transaction(kafka: Kafka) -> None:
             raise LookupError(f"not yet, at {offset}")
         return order
 
-    app = App(handle, brokers={"default": broker_of(kafka)})
+    app = App(handle, name="default", brokers={"default": broker_of(kafka)})
     async with app.running():
         await filled(kafka, orders, 12)
         await all_committed(app, 12)
@@ -112,7 +112,7 @@ async def test_a_batch_is_one_transaction_of_one_partition(kafka: Kafka) -> None
         if len(batches) == 2:
             raise LookupError("the second one fails")
 
-    app = App(handle, brokers={"default": broker_of(kafka)})
+    app = App(handle, name="default", brokers={"default": broker_of(kafka)})
     async with app.running():
         await all_committed(app, 100)
     assert await seen(kafka, receipts) == list(range(100))
@@ -133,7 +133,7 @@ async def test_a_dead_letter_before_a_message_is_not_committed_past(kafka: Kafka
             raise DeadLetter("no")
         return order
 
-    app = App(handle, brokers={"default": broker_of(kafka)})
+    app = App(handle, name="default", brokers={"default": broker_of(kafka)})
     async with app.running():
         connection: Any = app.connection()
         publish = connection.publisher.publish
@@ -199,7 +199,7 @@ async def test_a_producer_that_was_fenced_repeats_nothing_that_is_seen(kafka: Ka
                 pass
         return order
 
-    app = App(handle, brokers={"default": broker_of(kafka)})
+    app = App(handle, name="default", brokers={"default": broker_of(kafka)})
     async with app.running():
         await eventually(lambda: len(handled) == 200)
         source: Any = pumps_of(app)[0].source
@@ -221,7 +221,7 @@ async def test_what_a_transaction_refuses_is_said_for_each_message(kafka: Kafka)
                 await app.publish(name, payload)
             answers.append(raised.value)
 
-    app = App(handle, brokers={"default": broker_of(kafka, max_body=1000, create_topics=False)})
+    app = App(handle, name="default", brokers={"default": broker_of(kafka, max_body=1000, create_topics=False)})
     async with app.running():
         await filled(kafka, orders, 1)
         await all_committed(app, 1)
@@ -244,7 +244,7 @@ async def test_a_record_that_the_server_refuses_spoils_no_later_transaction(kafk
             except PublishError as error:
                 refused.append(error)
 
-    app = App(handle, brokers={"default": broker_of(kafka)})
+    app = App(handle, name="default", brokers={"default": broker_of(kafka)})
     async with app.running():
         await filled(kafka, orders, 10)
         await all_committed(app, 10)
@@ -275,7 +275,7 @@ async def test_a_record_without_an_answer_ends_its_transaction_in_time(
         except PublishError as error:
             refused.append(error)
 
-    app = App(handle, brokers={"default": broker_of(kafka, publish_timeout=4.0)})
+    app = App(handle, name="default", brokers={"default": broker_of(kafka, publish_timeout=4.0)})
     async with app.running():
         await filled(kafka, orders, 1)
         await eventually(lambda: refused)
@@ -324,7 +324,7 @@ async def test_who_publishes_after_the_end_is_refused(kafka: Kafka) -> None:
     async def handle(order: Order) -> None:
         tasks.append(asyncio.ensure_future(later()))  # its context is the handler's
 
-    app = App(handle, brokers={"default": broker_of(kafka)})
+    app = App(handle, name="default", brokers={"default": broker_of(kafka)})
     async with app.running():
         await filled(kafka, orders, 1)
         await all_committed(app, 1)
@@ -530,7 +530,7 @@ async def test_a_live_test_sees_what_a_transaction_published(kafka: Kafka) -> No
             raise Retry(after=0)
         return order
 
-    app = App(handle, brokers={"default": broker_of(kafka)})
+    app = App(handle, name="default", brokers={"default": broker_of(kafka)})
     async with TestApp(app, live=True) as tb:
         await tb.publish(orders, Order(1))
         await tb.settle()
@@ -550,7 +550,7 @@ async def test_a_batch_commits_behind_a_message_that_cannot_be_decoded(kafka, ru
     async def handle(batch: list[Order]) -> None:
         handled.extend(order.id for order in batch)
 
-    app = App(handle, brokers={"default": broker_of(kafka)})
+    app = App(handle, name="default", brokers={"default": broker_of(kafka)})
     async with app.running():
         await all_committed(app, 5)
     assert handled == [1, 2]
@@ -578,7 +578,7 @@ async def test_a_commit_without_an_answer_is_repeated_only_if_it_had_no_effect(
         return order
 
     monkeypatch.setattr(AIOKafkaProducer, "commit_transaction", unanswered)
-    async with App(handle, broker=broker_of(kafka, session_timeout=45.0)).running() as app:
+    async with App(handle, name="default", broker=broker_of(kafka, session_timeout=45.0)).running() as app:
         group = kafka_apps.source_of(app).membership
         await app.publish_many(orders, [Order(0), Order(1)])
         await all_committed(app, 2)

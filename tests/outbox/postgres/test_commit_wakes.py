@@ -53,7 +53,7 @@ async def worker(url, *sources, schema=None, **options):
         return handle
 
     broker = PostgresBroker(url, poll=60, schema=schema, auto_migrate=True)
-    async with App(*map(handler_of, sources), broker=broker).running() as app:
+    async with App(*map(handler_of, sources), name="default", broker=broker).running() as app:
         await asleep(app)
         yield app, seen
 
