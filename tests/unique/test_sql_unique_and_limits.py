@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from streamfw import App, subscriber
+from streamfw import App, current_transaction, subscriber
 from streamfw.broker import Settlement, Subscription
 from streamfw.brokerkit.leases.rows import Claim
 from streamfw.brokerkit.sql.unique import sweep_keys
@@ -69,7 +69,7 @@ async def test_a_transactional_handler_requests_and_cancels(site):
     @subscriber("orders", transactional=True)
     async def order(number: int):
         answers.append((await app.publish_unique("q", number, "u", delay=3600)).how)
-        answers.append(await app.cancel("other", unique_key="u"))
+        answers.append(await app.cancel("other", unique_key="u", using=current_transaction()))
 
     async with site.app(order).running() as app:
         await app.publish_unique("other", 0, "u")
