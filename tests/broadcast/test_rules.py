@@ -150,7 +150,7 @@ def switch(source=PRICES, handler=ignore, otherwise=Drop, **options):
 )
 def test_a_mistake_gets_one_remedy_that_a_broadcast_allows(switches, words, tmp_path):
     with pytest.raises(ExceptionGroup) as refused:
-        App(*(switch(**options) for options in switches), broker=f"sqlite:///{tmp_path}/q.db").build()
+        App(*(switch(**options) for options in switches), name="default", broker=f"sqlite:///{tmp_path}/q.db").build()
     (mistake,) = refused.value.exceptions
     assert words in str(mistake)
 

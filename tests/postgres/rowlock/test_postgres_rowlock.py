@@ -596,7 +596,7 @@ def test_the_app_says_once_why_an_order_cannot_be_kept() -> None:
     broker = PostgresBroker("postgres://localhost/x")
     marked = subscriber(Queue("q", form="rowlock"), ordered_by="key")(handle)
     with pytest.raises(ExceptionGroup) as caught:
-        App(marked, brokers={"default": broker}).build()
+        App(marked, name="default", brokers={"default": broker}).build()
     (error,) = caught.value.exceptions
     assert "form='lease'" in str(error)
 

@@ -204,7 +204,7 @@ async def test_memory_has_no_connection_for_a_handler():
 def test_check_shows_the_store_and_the_inbox(capsys):
     router = Router()
     router.subscriber("orders", transactional="db")(nothing)
-    _show_all_guarantees(App(router, brokers=DB, middleware=[Inbox("db")]).build())
+    _show_all_guarantees(App(router, broker="memory://", brokers=DB, middleware=[Inbox("db")]).build())
     shown = " ".join(capsys.readouterr().out.split())
     assert "transactions in 'db'" in shown
     assert "inbox mode transactional, in 'db', kept for 7 days" in shown

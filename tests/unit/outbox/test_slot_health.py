@@ -22,7 +22,7 @@ def server(states, read=()):
 
 
 async def begun(log_host, states, needed=(), read_on_primary=()):
-    slots = EmitSlots(Mock(log_host=log_host, dsn="postgres://db/shop", schema="streamfw"))
+    slots = EmitSlots(Mock(log_host=log_host, address="postgres://db/shop"))
     slots.needed.update(needed)
     slots.new_standby_connection = Mock(return_value=server(states))
     primary = server({} if log_host else states, read_on_primary)

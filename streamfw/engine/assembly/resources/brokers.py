@@ -30,6 +30,7 @@ def make_brokers(
     """
     brokers: dict[str, Broker] = {}
     definitions: dict[str, Any] = {**settings.brokers, **from_arguments}
+    has_default_url = "default" in definitions
     definitions.setdefault("default", "memory://")
     for name, definition in definitions.items():
         try:
@@ -44,7 +45,7 @@ def make_brokers(
             errors.extend(
                 ConfigError(f"brokers.{name}", text) for text in placeholder_warnings(definition, "brokers", name)
             )
-    if "default" not in settings.brokers and "default" not in from_arguments:
+    if "default" in brokers and not has_default_url:
         brokers["default"]._lacks_url = True
     return brokers
 

@@ -102,7 +102,7 @@ def test_all_mistakes_come_together(monkeypatch: pytest.MonkeyPatch) -> None:
 
     app = App(
         misspelt, wrong_type, not_honoured, unknown_broker, stateful, plain, unmarked,
-        brokers={"bare": BareBroker("bare://"), "typo": "memry://user:hidden@host"},
+        name="default", brokers={"bare": BareBroker("bare://"), "typo": "memry://user:hidden@host"},
     )  # fmt: skip
     found = mistakes(app)
     where = "test_all_mistakes_come_together.<locals>."
@@ -446,7 +446,7 @@ def test_a_broker_that_cannot_is_asked_for_nothing_more() -> None:
         def mistakes(self, subscription: Any) -> Sequence[str]:
             return ["not on a Monday"]
 
-    found = mistakes(App(marked(ordered_by="key"), brokers={"default": Fussy("fussy://")}))
+    found = mistakes(App(marked(ordered_by="key"), name="default", brokers={"default": Fussy("fussy://")}))
     assert len(found) == 2
     assert found[1].endswith("not on a Monday")
 

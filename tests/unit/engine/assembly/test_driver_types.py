@@ -35,7 +35,7 @@ def test_wherever_the_parameter_stands(kind, transactional, advice, tmp_path):
 
     for handler, batch in ((last, None), (first, None), (alone, None), (of_batch, Batch(2))):
         mark = subscriber("orders", transactional=transactional, batch=batch)
-        text = mistakes(App(mark(handler), broker=f"sqlite:///{tmp_path}/db"))
+        text = mistakes(App(mark(handler), name="default", broker=f"sqlite:///{tmp_path}/db"))
         assert advice in text
         assert "body" not in text.replace(str(tmp_path), "")
 
@@ -44,4 +44,6 @@ def test_a_thread_is_advised_a_session(tmp_path):
     @subscriber("orders", transactional=True)
     def ship(order: int, sql: sqlite3.Connection): ...
 
-    assert "transaction, take a Session of SQLAlchemy" in mistakes(App(ship, broker=f"sqlite:///{tmp_path}/db"))
+    assert "transaction, take a Session of SQLAlchemy" in mistakes(
+        App(ship, name="default", broker=f"sqlite:///{tmp_path}/db")
+    )

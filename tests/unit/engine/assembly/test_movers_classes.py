@@ -24,7 +24,7 @@ def test_a_foreign_class_is_named_with_its_package(source, url, advice):
     async def ship(number: int) -> None: ...
 
     with pytest.raises(ExceptionGroup) as refused:
-        App(subscriber(source)(ship), broker=url).build()
+        App(subscriber(source)(ship), name="default", broker=url).build()
     (error,) = refused.value.exceptions
     assert "is the class of faststream" in str(error)
     assert advice in str(error)

@@ -326,7 +326,7 @@ def test_routers_and_the_configuration_apply(monkeypatch):
     ],
 )
 def test_mistakes_of_a_switch(options, words):
-    mistake = mistake_of(App(switch(**options), broker="postgres://127.0.0.1:1/shop"))
+    mistake = mistake_of(App(switch(**options), name="default", broker="postgres://127.0.0.1:1/shop"))
     assert words in str(mistake)
     assert mistake.location.endswith(f"test_switch.py:{switch.__code__.co_firstlineno + 1}")
 
@@ -348,10 +348,11 @@ def test_mistakes_of_a_switch(options, words):
 )
 def test_mistakes_of_a_case(value, options, words):
     orders = switch()
-    orders.case(value, **options)(reserve)
+    handler = process_id if "publishes" in options else reserve
+    orders.case(value, **options)(handler)
     mistake = mistake_of(App(orders))
     assert words in str(mistake)
-    assert mistake.location.endswith(f"test_switch.py:{reserve.__code__.co_firstlineno}")
+    assert mistake.location.endswith(f"test_switch.py:{handler.__code__.co_firstlineno}")
 
 
 @pytest.mark.parametrize("value", ["*", "order.*", "order.#", "order.>"])

@@ -96,7 +96,7 @@ def test_mistakes(source, options, said):
     async def work(number: int) -> None: ...
 
     with pytest.raises(ExceptionGroup, match=re.escape(said)):
-        App(work, brokers=BROKERS).build()
+        App(work, name="default", brokers=BROKERS).build()
 
 
 async def test_a_seek_to_either_end_or_a_time():
