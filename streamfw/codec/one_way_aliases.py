@@ -210,12 +210,19 @@ def _with_declared_names(node: _Node, original: _Node, config: _Node, definition
             return node
     fields = _fields_of(inner, config)
     copied = [field for field in fields if field.unread and not _reads_a_neighbour(field, fields)]
-    copied = [field for field in copied if len(field.read[0]) == 1]  # a plain name
+    # Only a plain name, and no value that a serializer has changed, because the function may convert that back.
+    copied = [field for field in copied if len(field.read[0]) == 1 and not _has_serializer(field.node)]
     if not copied:
         return node
     if is_last_validator:  # The second name must not count as an extra field.
         node["schema"] = _behind(partial(_drop_written_names, copied), node["schema"])
     return _behind(partial(_add_declared_names, copied), node)
+
+
+def _has_serializer(node: _Node) -> bool:
+    if "serialization" in node:
+        return True
+    return node["type"] != "model" and "schema" in node and _has_serializer(node["schema"])
 
 
 def _add_declared_names(fields: Sequence[_Field], value: object) -> object:

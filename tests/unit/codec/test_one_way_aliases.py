@@ -5,7 +5,16 @@ from typing import Annotated
 
 import msgspec
 import pytest
-from pydantic import AliasChoices, AliasPath, BaseModel, ConfigDict, Field, ValidationError, model_validator
+from pydantic import (
+    AliasChoices,
+    AliasPath,
+    BaseModel,
+    ConfigDict,
+    Field,
+    PlainSerializer,
+    ValidationError,
+    model_validator,
+)
 from pydantic.alias_generators import to_camel
 from pydantic.dataclasses import dataclass
 from typing_extensions import TypedDict
@@ -248,3 +257,16 @@ async def test_handlers_batches_and_replies_get_the_value():
         seen.append(await app.request("one", DRY, reply=Cleanup))
     assert seen == [DRY, DRY]
     assert app.build().warnings == []
+
+
+@READS_WRITTEN_NAMES
+def test_a_validator_converts_back_what_a_serializer_has_changed():
+    class Price(BaseModel):
+        cents: Annotated[int, PlainSerializer(lambda cents: cents / 100), Field(serialization_alias="euros")]
+
+        @model_validator(mode="before")
+        @classmethod
+        def from_euros(cls, data):
+            return data if "cents" in data else {"cents": round(data["euros"] * 100)}
+
+    assert JsonCodec().decoder(Price)(b'{"euros": 5.0}').cents == 500

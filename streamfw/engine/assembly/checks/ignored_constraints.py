@@ -35,7 +35,8 @@ def ignored_constraints(handler: Callable[..., object], compiled: Compiled) -> I
     for model, name, part in metadata_in_models(compiled.body):
         if (isinstance(part, msgspec.Meta) or _is_field_of_v1(part)) and _is_constraint(part):
             library = "msgspec.Meta" if isinstance(part, msgspec.Meta) else "pydantic.v1.Field"
-            yield f"field {name!r} of {model.__name__}: pydantic does not check {library}(..): write pydantic.Field(..)"
+            advice = "remove it, and write pydantic.Field(..)"
+            yield f"field {name!r} of {model.__name__}: pydantic does not check {library}(..): {advice}"
 
 
 def _check_default(subject: str, name: str, default: object, is_passed: bool, marker: str = "Field") -> Iterator[str]:
