@@ -24,5 +24,18 @@ def without_passwords(text: str) -> str:
     A last resort for the texts of other libraries. streamfw's own contain no passwords.
     """
     if "://" in text:
-        text = _URL.sub(lambda url: redact(url[0]) if "@" in url[0] else url[0], text)
+        text = _URL.sub(_redact_login, text)
     return _SECRET.sub(r"\1\2***", text)
+
+
+def _redact_login(match: re.Match[str]) -> str:
+    """Return a URL without its password and its query, if it has a login.
+
+    A printed command keeps its query. Without an option such as ``schema``, it would act on another broker.
+    """
+    url = match[0]
+    login, at_sign, _ = url.partition("://")[2].rpartition("@")
+    is_in_command = match.string.endswith(("--broker ", "--broker '"), 0, match.start())
+    if not at_sign or (is_in_command and ":" not in login):
+        return url
+    return redact(url)

@@ -14,6 +14,7 @@ from streamfw.app.suggested_commands import suggesting_options
 from streamfw.config import make_broker
 from streamfw.config.command_urls import broker_named_by, command_url, naming_broker_in_errors, with_broker
 from streamfw.errors import BrokerRefused
+from streamfw.errors.passwords import without_passwords
 from streamfw.message import Outgoing
 from tests.helpers import eventually
 from tests.local_brokers import waiting
@@ -199,3 +200,10 @@ def test_an_error_of_a_broker_names_it_once():
     assert (
         str(refusal.value) == f"run `streamfw forget jobs --group g --broker {OLD}`, and then `streamfw run shop:app`"
     )
+
+
+def test_a_logged_command_keeps_the_options_of_its_broker():
+    command = "`streamfw forget orders --group old --broker 'postgres://shop@db/shop?schema=staging'`"
+    assert without_passwords(command) == command
+    assert "s3cr3t" not in without_passwords(command.replace("shop@", "shop:s3cr3t@"))
+    assert "s3cr3t" not in without_passwords(command.replace("staging", "staging&password=s3cr3t"))
