@@ -171,11 +171,12 @@ def test_kafka_to_postgres(folder: Path, kafka: Kafka, database: Postgres, start
 
 
 @pytest.mark.parametrize("folder", ["deploy"], indirect=True)
-def test_the_container_runs_and_is_healthy(folder: Path, start: Start) -> None:
+def test_the_container_runs_and_is_healthy(folder: Path, start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     """No container runs here. What it would run does, without it."""
     text = (folder / "Dockerfile").read_text()
     command, check = (json.loads(found) for found in re.findall(r"^(?:  )?CMD (\[.*\])$", text, re.MULTILINE))
     port = free_port()
+    monkeypatch.setenv(URL, "memory://")  # as a compose file sets it
     assert command[:2] == ["streamfw", "run"]
     start(folder, "-m", "streamfw.cli", *(word.replace("0.0.0.0:8080", f"127.0.0.1:{port}") for word in command[1:]))
     assert check[:2] == ["python", "-c"]

@@ -102,7 +102,7 @@ async def test_an_unknown_error_of_a_real_server_passes(database):
         seen.append(number)
 
     broker = PostgresBroker(database.dsn, auto_migrate=True, poll=0.05)
-    async with App(work, broker=broker).running() as app:
+    async with App(work, name="default", broker=broker).running() as app:
         await sql.execute("""create function odd() returns trigger language plpgsql as
           $$ begin raise 'odd' using errcode = 'ZZ999'; end $$;
         create trigger odd before update on streamfw.message for each row execute function odd()""")

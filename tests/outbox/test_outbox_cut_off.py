@@ -146,7 +146,7 @@ async def test_a_replica_that_is_cut_off_from_a_real_broker(site, server, hangs,
     async with Proxy.to_tcp("127.0.0.1", facts.port) as proxy:
         urls = [facts.url.replace(f":{facts.port}", f":{proxy.port}"), facts.url]
         cut, other = (site.app(url, name="shop", aliases=urls, backoff=Outbox().backoff) for url in urls)
-        async with App(note, broker=facts.url).running(), cut.running(), other.running():
+        async with App(note, name="default", broker=facts.url).running(), cut.running(), other.running():
             if hangs:
                 proxy.black_hole()
             else:

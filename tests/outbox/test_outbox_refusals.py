@@ -469,7 +469,7 @@ async def test_a_handler_without_a_right_outlasts_its_attempts(returns):
         runs.append(message.attempt)
         return 1 if returns else await app.publish("sold", 1) and None
 
-    async with App(sell, brokers={"default": login, "source": "memory://"}).running() as app:
+    async with App(sell, name="default", brokers={"default": login, "source": "memory://"}).running() as app:
         await app.publish("orders", 1, broker="source")
         await eventually(lambda: len(runs) > 3)
         login.refuses.clear()
@@ -558,7 +558,7 @@ async def test_neighbours_with_their_own_logins(server, logins, sqlite_site):
 
     sources = tables().values() if server in ("postgres", "mysql") else "ab"
     async with AsyncExitStack() as stack:
-        await stack.enter_async_context(App(*map(reader, sources), broker=reading).running())
+        await stack.enter_async_context(App(*map(reader, sources), name="default", broker=reading).running())
         apps = [await stack.enter_async_context(sqlite_site.app(one).running()) for one in brokers]
         for number in range(40):
             await apps[number % 2].publish("ab"[number % 2], number, key=str(number % 7))
@@ -589,13 +589,13 @@ async def test_orders_ship_although_nobody_reads_their_event(server, sqlite_site
     async def note(number: int) -> None:
         placed.append(number)
 
-    async with App(ship, broker=broker(True)).running() as shipping:
+    async with App(ship, name="default", broker=broker(True)).running() as shipping:
         if server == "kafka":
             await request.getfixturevalue(server).create_topic(orders, partitions=1)
         async with sqlite_site.app(broker(False), order, name="shop").running() as app:
             await shipping.publish_many(orders, range(30))
             await eventually(lambda: len(shipped) == 30 and event in problem(app), 60)
-            async with App(note, broker=broker(True)).running():
+            async with App(note, name="default", broker=broker(True)).running():
                 await eventually(lambda: len(placed) == 30 and app.health().ok, 60)
 
 

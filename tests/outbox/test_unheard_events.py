@@ -128,9 +128,10 @@ def test_the_remedy_of_a_first_publish_works(rabbit, monkeypatch):
     async def ship(number: int) -> None: ...
 
     monkeypatch.setitem(sys.modules, "unheard_shop", SimpleNamespace(app=App(ship, name="shop")))
-    publish = ["publish", "orders", "1", "--app", "unheard_shop:app", "--broker", rabbit.url]
+    monkeypatch.setenv("STREAMFW_BROKERS__DEFAULT__URL", rabbit.url)  # A printed command has no password.
+    publish = ["publish", "orders", "1", "--app", "unheard_shop:app"]
     (remedy,) = re.findall("`streamfw (.*?)`", runner()(*publish)[2])
-    assert runner()(*shlex.split(remedy.replace("MODULE:APP", "unheard_shop:app").replace("URL", rabbit.url)))[0] == 0
+    assert runner()(*shlex.split(remedy))[0] == 0
     assert runner()(*publish)[0] == 0
 
 

@@ -110,7 +110,7 @@ def test_routes_that_would_hide_messages_are_build_errors(broker):
 
     brokers = {"default": broker(routes={"r.*": JOBS, "job": JOBS}), "m": "memory://"}
     with pytest.raises(ExceptionGroup) as raised:
-        App(plain, elsewhere, brokers=brokers, publishers=[Publisher(JOBS, broker="m")]).build()
+        App(plain, elsewhere, name="default", brokers=brokers, publishers=[Publisher(JOBS, broker="m")]).build()
     for text in ("subscribe to that QueueTable", "tables 'job' and 'other'", "change dead_letter=", "has no tables"):
         assert text in str(raised.value)
     with pytest.raises(ValueError, match="routes: names or patterns"):

@@ -122,7 +122,7 @@ async def test_results_parameters_and_replies_follow_routes_in_the_transaction(d
 async def test_the_relay_of_an_outbox_follows_routes(db, tmp_path):
     store = Sqlite(tmp_path / "store.db")
     brokers = {"default": store.broker(), "jobs": db.broker(routes={"job": JOBS})}
-    app = App(brokers=brokers, outbox="default", codec=MsgpackCodec())
+    app = App(name="default", brokers=brokers, outbox="default", codec=MsgpackCodec())
 
     @app.subscriber("orders", transactional=True)
     async def take(n: int, more: Annotated[Publisher[NewJob], Publisher("job", broker="jobs")]) -> None:

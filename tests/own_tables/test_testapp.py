@@ -29,7 +29,7 @@ async def test_rows_are_messages_with_any_codec(db, form, live):
         if job.n == 3:
             raise DeadLetter("three")
 
-    app = App(take, handle, broker=db.broker(routes={"mail.*": table}), codec=MsgpackCodec())
+    app = App(take, handle, name="default", broker=db.broker(routes={"mail.*": table}), codec=MsgpackCodec())
     async with TestApp(app, live=live, timeout=60) as tb:
         await tb.publish("orders", 1)
         await tb.settle()

@@ -39,7 +39,10 @@ async def test_an_idle_relay_and_a_users_queue_never_wait(url, sql, monkeypatch)
     @subscriber("orders")
     async def take(number: int): ...
 
-    async with app_of(url, target, "shop").running() as relaying, App(take, broker=url).running() as plain:
+    async with (
+        app_of(url, target, "shop").running() as relaying,
+        App(take, name="default", broker=url).running() as plain,
+    ):
         for number in range(4):
             await store(relaying, sql, [number])
             await store(plain, sql, range(3), name="orders")

@@ -17,7 +17,7 @@ async def test_it_is_reported_and_stops_no_other(url, sql):
     async def free() -> None:
         fired.append(1)
 
-    async with App(locked, free, broker=url).running() as app:
+    async with App(locked, free, name="default", broker=url).running() as app:
         async with sql.transaction():
             await sql.execute("select from streamfw.schedule where name like '%.locked' for update")
             await eventually(lambda: not app.health().ok)

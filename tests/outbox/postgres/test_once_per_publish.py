@@ -67,7 +67,7 @@ async def test_a_publish_with_the_id_and_headers_of_its_message_is_no_copy(url, 
         if left:
             await again.publish(left - 1, message_id=message.message_id, headers=message.headers)
 
-    async with App(put_off, broker=other.dsn).running(), sender(url, other.dsn).running() as shop:
+    async with App(put_off, name="default", broker=other.dsn).running(), sender(url, other.dsn).running() as shop:
         await shop.publish("payments", 2)
         await eventually(lambda: seen == [2, 1, 0])
 

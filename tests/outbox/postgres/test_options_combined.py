@@ -23,7 +23,7 @@ async def test_strict_names_hold_for_unique_messages(broker):
     @subscriber("q")
     async def handle(number: int) -> None: ...
 
-    async with App(handle, broker=broker, strict_names=True).running() as app:
+    async with App(handle, name="default", broker=broker, strict_names=True).running() as app:
         assert (await app.publish_unique("q", 1, "a")).how == "new"
         with pytest.raises(Unroutable):
             await app.publish_unique("typo", 1, "a")

@@ -205,7 +205,7 @@ async def test_a_delayed_message_does_not_overtake_across_a_restart(monkeypatch,
 async def test_an_overdue_message_stays_behind_a_delayed_one(url, sql, monkeypatch):
     monkeypatch.setattr(delays, "_LEAD_SECONDS", 0.0)
     seen = []
-    worker = App(broker=PostgresBroker(url, auto_migrate=True))
+    worker = App(name="default", broker=PostgresBroker(url, auto_migrate=True))
 
     @worker.subscriber(Queue("sold", fair=True), ordered_by="key")
     async def see(number: int):

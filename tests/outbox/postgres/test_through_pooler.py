@@ -79,7 +79,9 @@ async def test_stored_features_work_without_a_session(pooled, sql):
             seen.append(number)
 
         brokers = {"default": "memory://", "db": PostgresBroker(pooled, poll=0.1)}
-        return (app := App(tick, work, ship, brokers=brokers, outbox="db", publish_middleware=[tracked]))
+        return (
+            app := App(tick, work, ship, name="default", brokers=brokers, outbox="db", publish_middleware=[tracked])
+        )
 
     async with replica().running() as app, replica().running():
         await app.publish("sold", 1)
@@ -101,7 +103,7 @@ async def test_a_handler_registers_a_queue_while_the_pooler_is_full(url, databas
             await app.publish("new", order)
 
     with pgbouncer(database, "transaction", default_pool_size=2) as pooler:
-        async with App(sell, broker=pooler.dsn).running() as app:
+        async with App(sell, name="default", broker=pooler.dsn).running() as app:
             await app.publish("orders", 1)
             queue = "select nullif(c.queue, 'orders') from streamfw.message join streamfw.consumer c on c.id = consumer"
             assert await eventually(lambda: sql.fetchval(queue)) == "new"

@@ -31,7 +31,7 @@ async def test_a_row_outlives_a_commit_that_fails(url, sql):
         if len(rows) < 3:
             await db.execute("insert into public.once values (1), (1)")
 
-    async with App(handle, brokers=brokers(url, None), publish_middleware=[tracked]).running() as app:
+    async with App(handle, brokers=brokers(url, "memory://"), publish_middleware=[tracked]).running() as app:
         await app.publish("orders", 1)
         await eventually(empty(sql, "tracked"))
     assert rows == [1, 1, 1]
@@ -50,7 +50,7 @@ async def test_a_publish_in_a_transaction_is_tracked_with_the_commit(url, sql, b
 
     target = Target("a")
     every = {"default": target, "db": {"url": url, "form": form}, "events": "memory://"}
-    app = App(sell, brokers=every, publish_middleware=[Tracked("db", ["sold"])])
+    app = App(sell, name="default", brokers=every, publish_middleware=[Tracked("db", ["sold"])])
     async with app.running():
         await app.publish_many("orders", [1, 2], broker=broker)
         await eventually(lambda: 2 in target.numbers)
@@ -65,7 +65,7 @@ async def test_one_id_for_two_names_and_a_duplicate_behind_an_inbox(url, sql):
     async def handle(order: int) -> None:
         seen.append(order)
 
-    async with App(handle, brokers=brokers(url, None), publish_middleware=[tracked]).running() as app:
+    async with App(handle, brokers=brokers(url, "memory://"), publish_middleware=[tracked]).running() as app:
         await app.publish("b", 2, message_id="same")
         for _ in range(2):
             await app.publish("a", 1, message_id="same")
@@ -99,7 +99,7 @@ async def test_rows_of_the_first_version_are_sent_and_ended(database, sql):
     async def handle(order: int) -> None:
         seen.append(order)
 
-    async with App(handle, brokers=brokers(database.dsn, None), publish_middleware=[tracked]).running():
+    async with App(handle, brokers=brokers(database.dsn, "memory://"), publish_middleware=[tracked]).running():
         await eventually(empty(sql, "tracked"))
     assert seen == [7]
 
@@ -108,7 +108,7 @@ async def test_a_store_that_is_away_is_unhealthy_and_logged_once(url, database, 
     tracked = Tracked("db", ["sold"], again=1)
     async with Proxy.to_tcp("127.0.0.1", database.port) as proxy:
         there = database.at("localhost", proxy.port).dsn
-        async with App(brokers=brokers(there, None), publish_middleware=[tracked]).running() as app:
+        async with App(brokers=brokers(there, "memory://"), publish_middleware=[tracked]).running() as app:
             await proxy.refuse()
             proxy.cut()
             await eventually(lambda: not app.health().components["tracked"].ok)
@@ -127,10 +127,10 @@ async def test_the_app_starts_and_stores_while_the_target_is_away(url, other, wa
 
     options = {"outbox": Outbox("db", always=True, backoff=QUICK)}
     if way == "tracked":
-        options = {"publish_middleware": [Tracked("db", ["sold"])]}
+        options = {"publish_middleware": [Tracked("db", ["sold"], acknowledged_elsewhere=["sold"])]}
     async with Proxy.to_tcp("127.0.0.1", other.port) as proxy:
         await proxy.refuse()
-        app = App(ship, brokers=brokers(url, other.at("localhost", proxy.port).dsn), **options)
+        app = App(ship, name="default", brokers=brokers(url, other.at("localhost", proxy.port).dsn), **options)
         async with app.running():
             pass  # it also stops without the target
         async with app.running():
@@ -168,7 +168,7 @@ async def test_a_late_broker_gets_the_backlog_when_the_new_group_exists(url, oth
 
     options = {"outbox": Outbox("db", always=True, backoff=QUICK)}
     if way == "tracked":
-        options = {"publish_middleware": [Tracked("db", ["sold"])]}
+        options = {"publish_middleware": [Tracked("db", ["sold"], acknowledged_elsewhere=["sold"])]}
     there = await other.connect()
     await there.execute("select streamfw.register_group('sold', 'old')")
     async with Proxy.to_tcp("127.0.0.1", other.port) as proxy:

@@ -207,7 +207,7 @@ async def test_the_metrics_have_the_depth_of_a_queue(database: Postgres, monkeyp
     async def slow(number: int) -> None:
         await go.wait()
 
-    async with App(slow, broker=PostgresBroker(database.dsn, auto_migrate=True)).running() as app:
+    async with App(slow, name="default", broker=PostgresBroker(database.dsn, auto_migrate=True)).running() as app:
         for number in range(5):
             await app.publish("q", number)
         await app.publish("q", 6, delay=60)

@@ -81,7 +81,7 @@ async def test_a_running_unique_message_does_not_count_as_waiting(database, orde
         seen.append(number)
         await go_on.wait()
 
-    async with App(handle, broker=PostgresBroker(database.dsn)).running() as app:
+    async with App(handle, name="default", broker=PostgresBroker(database.dsn)).running() as app:
         await app.publish_unique("q", 1, "u", key="k", if_waiting=if_waiting)
         await eventually(lambda: seen)
         assert await app.cancel("q", unique_key="u") == 0
@@ -100,7 +100,7 @@ async def test_failing_keys_leave_room_for_others(database, monkeypatch):
         if number < 100:
             raise Retry(3600)
 
-    app = App(handle, broker=PostgresBroker(database.dsn, poll=0.1))
+    app = App(handle, name="default", broker=PostgresBroker(database.dsn, poll=0.1))
     async with app.running():
         for number in range(105):
             await app.publish("q", number, key=f"bad {number % 20}" if number < 100 else "good")
@@ -114,7 +114,9 @@ async def test_a_pooler_of_transactions_is_refused(database):
     async def handle(number: int) -> None: ...
 
     with pytest.RaisesGroup(pytest.RaisesExc(BuildError, match="form='advisory' needs a session")):
-        App(handle, broker=PostgresBroker(database.dsn, form="advisory", pool_mode="transaction")).build()
+        App(
+            handle, name="default", broker=PostgresBroker(database.dsn, form="advisory", pool_mode="transaction")
+        ).build()
     with pgbouncer(database, "transaction", server_round_robin=1, min_pool_size=2) as pooled:
         async with kit(database, url=pooled.dsn, form="advisory") as on:
             with pytest.raises(BrokerRefused, match=r"advisory locks of 'q'.*direct_url"):
@@ -131,10 +133,10 @@ async def test_a_hold_that_is_over_leaves_no_row(database):
             raise Retry(3600)
 
     async with kit(database) as on:
-        async with App(handle, broker=PostgresBroker(database.dsn)).running() as app:
+        async with App(handle, name="default", broker=PostgresBroker(database.dsn)).running() as app:
             await app.publish("q", 1, key="k")
             await eventually(lambda: seen)
         assert len(await on.sql.fetch("update streamfw.held_key set until = now() returning 1")) == 1
-        async with App(handle, broker=PostgresBroker(database.dsn)).running():
+        async with App(handle, name="default", broker=PostgresBroker(database.dsn)).running():
             await eventually(lambda: seen == [1, 1])
         assert await on.sql.fetchval("select count(*) from streamfw.held_key") == 0

@@ -86,7 +86,7 @@ def test_groups_that_nobody_reads(run: Run, database: Postgres) -> None:
     assert run("publish", "orders", "{}")[0] == 0
     out = run("status")[1]
     assert "orders (old) is stopped" in out and "last seen 40 d" in out
-    assert "`streamfw forget orders --group old --broker " in out and "(shop)" not in out
+    assert "`streamfw forget orders --group old --broker " in out and "--group shop" not in out
     assert "every group was read" in run("forget", "--unread", "60")[1]
     code, out, _ = run("forget", "--unread", "30", "--yes")
     assert code == 0 and "Forgotten: group old of orders" in out and "1 message deleted" in out

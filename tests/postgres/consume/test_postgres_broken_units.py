@@ -27,7 +27,7 @@ async def test_a_handler_that_closes_its_connection_comes_to_an_end(database: Po
             db.terminate()
 
     broker = PostgresBroker(database.dsn, auto_migrate=True, form=form, poll=0.1, lease=2.0)
-    async with App(handle, brokers={"default": broker}).running() as app:
+    async with App(handle, name="default", brokers={"default": broker}).running() as app:
         await app.publish("orders", 1)
         await app.publish("orders", 2)
         await eventually(lambda: pumps_of(app)[0].counters.dead == 1 and 2 in seen, deadline=60)
@@ -42,7 +42,7 @@ async def test_a_transactional_batch_may_return_an_outcomes_class(database: Post
         return outcome
 
     broker = PostgresBroker(database.dsn, auto_migrate=True)
-    async with App(handle, brokers={"default": broker}).running() as app:
+    async with App(handle, name="default", brokers={"default": broker}).running() as app:
         await app.publish("orders", 1)
         await eventually(lambda: pumps_of(app)[0].counters.dead == 1)
         assert app.health().ok

@@ -35,7 +35,7 @@ async def test_a_delayed_message_that_was_published_together_with_others(broker:
     async def ship(order: int) -> None:
         handled.append(order)
 
-    app = App(ship, broker=broker)
+    app = App(ship, name="default", broker=broker)
     async with app.running():
         delays = (0.0, 0.0, 0.4, 0.0, 0.8)
         await asyncio.gather(*(app.publish("orders", n, delay=delay) for n, delay in enumerate(delays)))
@@ -55,7 +55,7 @@ async def test_retries_with_different_pauses_that_are_settled_together(broker: P
         handled.append(order)
         return None
 
-    app = App(ship, broker=broker)
+    app = App(ship, name="default", broker=broker)
     async with app.running():
         await asyncio.gather(*(app.publish("orders", n) for n in range(3)))
         await eventually(lambda: handled == [0, 1, 2], WITHIN)
@@ -71,7 +71,7 @@ async def test_a_pause_that_is_over_before_the_outcome_is_written(broker: Postgr
         attempts.append(message.attempt)
         return Retry(after=0.0005 * message.attempt) if message.attempt < 30 else None
 
-    app = App(ship, broker=broker)
+    app = App(ship, name="default", broker=broker)
     async with app.running():
         await app.publish("orders", 1)
         await eventually(lambda: len(attempts) == 30, WITHIN)

@@ -106,7 +106,9 @@ async def test_a_rate_over_several_apps(database: Postgres) -> None:
     async def call(number: int) -> None:
         begun.append(time.monotonic())
 
-    apps = [App(call, broker=PostgresBroker(database.dsn, auto_migrate=True, poll=0.1)) for _ in range(3)]
+    apps = [
+        App(call, name="default", broker=PostgresBroker(database.dsn, auto_migrate=True, poll=0.1)) for _ in range(3)
+    ]
     async with apps[0].running(), apps[1].running():
         await apps[0].publish_many("calls", range(60))
         await eventually(lambda: len(begun) >= 20)

@@ -63,7 +63,10 @@ async def test_a_process_does_not_begin_again_what_it_still_handles(database, mo
                 await on.publish("q", other, key="b")
                 await eventually(lambda other=other: other in runs)
 
-    async with kit(database) as on, App(handle, broker=PostgresBroker(database.dsn, poll=0.05)).running():
+    async with (
+        kit(database) as on,
+        App(handle, name="default", broker=PostgresBroker(database.dsn, poll=0.05)).running(),
+    ):
         await on.publish("q", b"slow", key="a")
         await eventually(lambda: b"3" in runs)
         await eventually(lambda: on.sql.fetchval("select count(*) = 0 from streamfw.message"))
@@ -93,7 +96,7 @@ async def test_the_time_limit_of_a_role_adds_no_attempt_to_row_locks(database):
     async with kit(database) as on:
         await on.publish("q", b"x")
         await on.sql.execute(f"alter database \"{database.database}\" set transaction_timeout = '700ms'")
-        async with App(handle, broker=PostgresBroker(database.dsn, poll=0.05)).running():
+        async with App(handle, name="default", broker=PostgresBroker(database.dsn, poll=0.05)).running():
             dead = (
                 "select count(*) from streamfw.message m join streamfw.consumer c on c.id = m.consumer and queue = $1"
             )

@@ -69,7 +69,7 @@ async def test_days_that_are_over_are_dropped(database: Postgres) -> None:
     @subscriber(Queue("jobs", history=timedelta(days=1)))
     async def work(what: str) -> None: ...
 
-    async with App(work, broker=PostgresBroker(database.dsn, auto_migrate=True)).running() as app:
+    async with App(work, name="default", broker=PostgresBroker(database.dsn, auto_migrate=True)).running() as app:
         await app.publish("jobs", "one")
         sql = await database.connect()
         count = "select count(*) from streamfw.history"
@@ -98,7 +98,7 @@ async def test_it_is_not_written_without_being_asked_for(database: Postgres) -> 
     @subscriber("jobs")
     async def work(what: str) -> None: ...
 
-    async with App(work, broker=PostgresBroker(database.dsn, auto_migrate=True)).running() as app:
+    async with App(work, name="default", broker=PostgresBroker(database.dsn, auto_migrate=True)).running() as app:
         await app.publish("jobs", "one")
         await asyncio.sleep(0.1)
         sql = await database.connect()

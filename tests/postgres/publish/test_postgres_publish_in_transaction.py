@@ -45,7 +45,7 @@ async def test_it_is_seen_with_the_commit_or_never(broker: PostgresBroker) -> No
     async def receive(number: int, message: Message) -> None:
         receipts.append((number, message.key or ""))
 
-    app = App(ship, receive, broker=broker)
+    app = App(ship, receive, name="default", broker=broker)
     async with app.running():
         await app.publish("orders", 1)
         await eventually(lambda: len(receipts) >= 5)
@@ -75,7 +75,7 @@ async def test_a_refused_message_leaves_the_transaction_usable(broker: PostgresB
     async def receive(number: int) -> None:
         receipts.append(number)
 
-    app = App(ship, receive, broker=broker)
+    app = App(ship, receive, name="default", broker=broker)
     async with app.running():
         await app.publish("orders", 7)
         await eventually(lambda: receipts == [7])
@@ -86,7 +86,7 @@ async def test_a_refused_message_leaves_the_transaction_usable(broker: PostgresB
     async def later(number: int) -> None:
         kept.append(number)
 
-    async with App(later, broker=broker).running():
+    async with App(later, name="default", broker=broker).running():
         await eventually(lambda: kept == [7])
 
 
@@ -110,7 +110,7 @@ async def test_a_delay_begins_when_it_is_published_and_a_request_is_answered(bro
     async def later(order: int) -> None:
         times["handled"] = loop.time()
 
-    app = App(ship, later, price, broker=broker)
+    app = App(ship, later, price, name="default", broker=broker)
     async with app.running():
         await app.publish("orders", 2)
         await eventually(lambda: "handled" in times)
@@ -129,7 +129,7 @@ async def test_another_broker_gets_it_at_once(broker: PostgresBroker) -> None:
     async def event(order: int) -> None:
         received.append(order)
 
-    app = App(ship, event, brokers={"default": broker, "other": "memory://"})
+    app = App(ship, event, name="default", brokers={"default": broker, "other": "memory://"})
     async with app.running():
         await app.publish("orders", 1)
         await eventually(lambda: received == [1])

@@ -35,7 +35,9 @@ async def test_a_handler_whose_snapshot_is_older_than_the_queue_is_told_to_try_a
             errors.append(str(error))
             raise
 
-    async with App(ship, broker=PostgresBroker(database.dsn, isolation="repeatable_read")).running() as app:
+    async with App(
+        ship, name="default", broker=PostgresBroker(database.dsn, isolation="repeatable_read")
+    ).running() as app:
         await app.publish("orders", 1)
         await eventually(lambda: app.connection().peek(Subscription("shipped", ""), 10))
     assert len(errors) == 1 and "try the transaction again" in errors[0]
@@ -51,7 +53,7 @@ async def test_values_that_do_not_fit_a_table_of_the_service(database, sql):
     @subscriber(QueueTable("note", id="id", where="false", payload="body"))
     async def work(row: dict) -> None: ...
 
-    async with App(work, broker=PostgresBroker(database.dsn)).running() as app, sql.transaction():
+    async with App(work, name="default", broker=PostgresBroker(database.dsn)).running() as app, sql.transaction():
         with pytest.raises(Rejected, match="bytes are needed"):
             await app.publish("job", {"raw": 1}, using=sql)
         with pytest.raises(Rejected, match="not UTF-8: make the column bytea"):

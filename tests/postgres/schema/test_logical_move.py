@@ -49,7 +49,7 @@ async def test_a_key_keeps_its_order_through_the_steps_of_the_manual(own_postgre
             await app.publish_many("orders", orders, key="anna")
 
     async def handle(server, count):
-        async with App(ship, broker=server.dsn).running():
+        async with App(ship, name="default", broker=server.dsn).running():
             await eventually(lambda: len(handled) == count)
 
     def shell(command):

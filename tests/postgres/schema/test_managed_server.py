@@ -47,12 +47,12 @@ async def test_a_history_is_kept_and_expires(database, sql, service, options):
     @subscriber(Queue("jobs", history=timedelta(days=1), **options), ordered_by=None if options else "key")
     async def work(what: str) -> None: ...
 
-    async with App(work, broker=service.dsn).running() as app:
+    async with App(work, name="default", broker=service.dsn).running() as app:
         await database.administer(PUBLISH)
         await app.publish("jobs", "one", key="a", message_id="new")
         await eventually(lambda: app.connection().history("jobs"), 60)
     await sql.execute(OLD_DAYS)
-    async with App(work, broker=service.dsn).running() as app:
+    async with App(work, name="default", broker=service.dsn).running() as app:
         assert await sql.fetchval("select array_agg(message_id) from streamfw.history") == ["new"]
         assert (await app.connection().status()).queues
     assert await sql.fetchval("select to_regclass('streamfw.history_20200101')") is None

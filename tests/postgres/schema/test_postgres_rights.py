@@ -49,7 +49,7 @@ async def test_a_role_that_may_only_publish(database: Postgres) -> None:
         async def take(number: int) -> None: ...
 
         with pytest.raises(BrokerRefused, match="the user lacks a right"):
-            async with App(take, broker=web.dsn).running():
+            async with App(take, name="default", broker=web.dsn).running():
                 pass
     finally:
         await admin.execute("drop owned by web; drop role web")

@@ -29,7 +29,7 @@ def app_of(url, handled, *more):
         await db.execute("select pg_current_xact_id()")
         handled.add(name)
 
-    return App(handle, write, *more, broker=PostgresBroker(url, auto_migrate=True, poll=0.1))
+    return App(handle, write, *more, name="default", broker=PostgresBroker(url, auto_migrate=True, poll=0.1))
 
 
 async def works(app, handled):

@@ -97,8 +97,8 @@ async def test_the_warning_names_its_own_slot_and_no_setting(caplog):
         await former.set(primary_conninfo=facts.dsn)
         await servers.configure(sync_slots=True, hold_back=True)
 
-        async with App(changed, broker=PostgresBroker(servers.url, auto_migrate=True)).running():
+        async with App(changed, name="default", broker=PostgresBroker(servers.url, auto_migrate=True)).running():
             assert "has a slot 'sales' of its own" in caplog.text
             assert "sync_replication_slots" not in caplog.text
-        async with App(changed, broker=facts.dsn).running():
+        async with App(changed, name="default", broker=facts.dsn).running():
             assert "if a standby was the primary before, drop its own failover slots" in caplog.text

@@ -96,7 +96,9 @@ async def test_a_blocking_session_verifies_like_the_broker(database15, tmp_path,
     def handle(number: int, session: Session):
         seen.update(session.connection().connection.driver_connection.info.get_parameters())
 
-    async with App(handle, broker=f"{database15.dsn.partition('?')[0]}?{query}&auto_migrate=true").running() as app:
+    async with App(
+        handle, name="default", broker=f"{database15.dsn.partition('?')[0]}?{query}&auto_migrate=true"
+    ).running() as app:
         await app.publish("orders", 1)
         await eventually(lambda: seen, 60)
     assert (seen["sslmode"], seen["keepalives_idle"]) == ("verify-full", "17")
@@ -127,7 +129,7 @@ async def test_an_own_engine_leaves_a_standby(pair, driver):
         engine = (create_engine if blocking else create_async_engine)(url)
         sessions = Sessions((sessionmaker if blocking else async_sessionmaker)(engine))
         broker = PostgresBroker(primary.dsn, auto_migrate=True)
-        async with App(handler, broker=broker, components=[sessions]).running() as app:
+        async with App(handler, name="default", broker=broker, components=[sessions]).running() as app:
             port = standby.port
             proxy.cut()
             await app.publish(driver, 1)

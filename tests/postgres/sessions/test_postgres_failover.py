@@ -34,7 +34,7 @@ async def test_an_app_continues_on_the_promoted_standby() -> None:
             lambda: admin.fetchval("select count(*) = 1 from pg_stat_replication where sync_state = 'sync'")
         )
         broker = PostgresBroker(servers.url, auto_migrate=True, poll=0.2)
-        app = App(handle, keyed, broker=broker)
+        app = App(handle, keyed, name="default", broker=broker)
         async with app.running():
             accepted = await _publish(app, range(100))
             await eventually(lambda: accepted <= handled)
@@ -63,7 +63,7 @@ async def test_changes_keep_their_ids_on_the_promoted_standby() -> None:
         await servers.primary.execute("create table orders (id int primary key)")
         await servers.configure(sync_slots=True)
         broker = PostgresBroker(servers.url, auto_migrate=True)
-        async with App(handle, broker=broker).running():
+        async with App(handle, name="default", broker=broker).running():
             await servers.slots_synced()
             await servers.primary.execute("insert into orders select generate_series(1, 3)")
             await eventually(lambda: len(seen) == 3)

@@ -256,7 +256,7 @@ async def test_a_configured_app_outlives_its_password(role, tmp_path, monkeypatc
     secret = str(file) if option == "password_file" else f"{__name__}:current_password"
     for name, value in {"url": role.url(f"{BOUND}&auto_migrate=yes", ""), option: secret}.items():
         monkeypatch.setenv(f"STREAMFW_BROKERS__DEFAULT__{name.upper()}", value)
-    async with App(store, follow).running():
+    async with App(store, follow, name="default").running():
         for number in (1, 2):
             async with (publisher := App()).running():
                 await publisher.publish("orders", number)

@@ -62,7 +62,7 @@ async def test_an_outage_counts_no_attempt_of_a_transactional_handler(
         attempts.append(attempt)
 
     broker = PostgresBroker(own_postgres.facts.dsn, auto_migrate=True, form=form, poll=0.1, lease=1.0)
-    async with App(handle, brokers={"default": broker}).running() as app:
+    async with App(handle, name="default", brokers={"default": broker}).running() as app:
         await asyncio.gather(*(app.publish("orders", number, key=f"{number % 7}") for number in range(60)))
         await eventually(lambda: len(handled) >= 5)
         await asyncio.to_thread(own_postgres.stop)
@@ -85,7 +85,7 @@ def test_transactional_workers_are_compared_with_the_pool_at_build() -> None:
 
     broker = PostgresBroker("postgres://localhost/x", pool_size=10)
     with pytest.raises(ExceptionGroup) as caught:
-        App(handler("a"), handler("b"), brokers={"default": broker}).build()
+        App(handler("a"), handler("b"), name="default", brokers={"default": broker}).build()
     (error,) = caught.value.exceptions
     assert isinstance(error, BuildError)
     assert "need 12 connections: set pool_size=12" in str(error)
@@ -167,7 +167,7 @@ async def test_a_handler_that_blocks_the_loop_for_longer_than_its_lease_is_done_
         thief.join()  # blocks the loop until the lease, or the session, has ended
 
     broker = PostgresBroker(database.dsn, auto_migrate=True, form=form, lease=1.0, poll=0.1)
-    async with App(handle, brokers={"default": broker}, watchdog=None).running() as app:
+    async with App(handle, name="default", brokers={"default": broker}, watchdog=None).running() as app:
         await app.publish("orders", 1)
         connection = await database.connect()
         try:

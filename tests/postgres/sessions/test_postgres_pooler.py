@@ -109,7 +109,7 @@ def test_an_app_leaves_nothing_on_server_processes(request, server, caplog):
     async def main(pooled):
         before = await states(pooled, 6)
         async with App(
-            *dict.fromkeys(subscribers), broker=PostgresBroker(pooled.dsn, auto_migrate=True)
+            *dict.fromkeys(subscribers), name="default", broker=PostgresBroker(pooled.dsn, auto_migrate=True)
         ).running() as app:
             await asyncio.gather(*(app.publish(name, n) for name in "aaaaaabcde" for n in range(20)))
             await eventually(lambda: len(handled) == 200, 60)
@@ -163,7 +163,7 @@ async def test_a_missing_or_wrong_direct_url_is_named(database):
         ):
             with pytest.raises(BrokerRefused, match=words):
                 async with App(
-                    changed, broker=PostgresBroker(pooled.dsn, direct_url=direct, auto_migrate=True)
+                    changed, name="default", broker=PostgresBroker(pooled.dsn, direct_url=direct, auto_migrate=True)
                 ).running():
                     pass
 
@@ -176,6 +176,6 @@ async def test_a_pool_of_sessions_works(database: Postgres) -> None:
         handled.append(order)
 
     with pgbouncer(database, "session") as pooled:
-        async with App(ship, broker=PostgresBroker(pooled.dsn, auto_migrate=True)).running() as app:
+        async with App(ship, name="default", broker=PostgresBroker(pooled.dsn, auto_migrate=True)).running() as app:
             await app.publish("orders", 1)
             await eventually(lambda: handled == [1])

@@ -120,7 +120,7 @@ async def test_functions_of_a_hostile_schema_are_never_called(database: Postgres
             raise RuntimeError("once")
 
     broker = PostgresBroker(database.dsn, auto_migrate=True, form=form, poll=0.1)
-    async with App(handle, brokers={"default": broker}).running() as app:
+    async with App(handle, name="default", brokers={"default": broker}).running() as app:
         for number in range(5):
             await app.publish("orders", number)
         await eventually(lambda: pumps_of(app)[0].counters.acked == 5)
@@ -195,7 +195,7 @@ async def test_a_transaction_that_the_server_ended_is_a_failed_attempt(
         await asyncio.sleep(0.6)
 
     broker = PostgresBroker(database.dsn, auto_migrate=True, form=form, poll=0.1)
-    async with App(handle, brokers={"default": broker}).running() as app:
+    async with App(handle, name="default", brokers={"default": broker}).running() as app:
         await app.publish("orders", 1)
         await eventually(lambda: _dead(database))
     assert len(began) <= 3, "a row lock that dies with its connection may cost one delivery more"
@@ -219,7 +219,7 @@ async def test_too_few_connections_are_told_once_at_the_start(
     handlers = [handler(number) for number in range(4)]
     broker = PostgresBroker(database.dsn, auto_migrate=True, pool_size=400)
     assert broker.connections([Subscription("q"), Subscription("r", transactional=True, workers=3)]) == 8 + 3
-    async with App(*handlers, brokers={"default": broker}).running():
+    async with App(*handlers, name="default", brokers={"default": broker}).running():
         pass
     told = [record.getMessage() for record in caplog.records if "max_connections=" in record.getMessage()]
     assert len(told) == 1

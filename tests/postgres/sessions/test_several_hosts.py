@@ -67,7 +67,7 @@ async def test_queues_and_the_log_follow_from_one_silent_host_to_the_other(datab
     await database.administer(f"create table item (id int primary key); alter table item owner to {database.user}")
     broker = PostgresBroker(url_of(database, hosts, PRIMARY), auto_migrate=True, connect_timeout=2, poll=0.1)
     hosts[0].hang()
-    async with App(handle, broker=broker).running(), App(broker=database.dsn).running() as sender:
+    async with App(handle, name="default", broker=broker).running(), App(broker=database.dsn).running() as sender:
         hosts[0].resume()
         hosts[1].hang()
         hosts[1].cut()

@@ -47,7 +47,9 @@ async def test_subscribers_of_every_kind_share_eight_connections(database, count
         seen.add(await sql.fetchval(OURS))
         return len(handled) == count
 
-    async with App(*handlers(count, handled), broker=PostgresBroker(database.dsn, auto_migrate=True)).running() as app:
+    async with App(
+        *handlers(count, handled), name="default", broker=PostgresBroker(database.dsn, auto_migrate=True)
+    ).running() as app:
         await asyncio.gather(*(app.publish(f"q{n}", n) for n in range(count)))
         await eventually(done, 120)
     assert await sql.fetchval("select count(*) from streamfw.member") == 0

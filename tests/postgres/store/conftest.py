@@ -14,7 +14,11 @@ class Shop:
         self.database, self.sql = database, sql
 
     def app(self, *handlers, url=None, options=None, **more):
-        return App(*handlers, broker=PostgresBroker(url or self.database.dsn, poll=0.05, **options or {}), **more)
+        return App(
+            *handlers,
+            broker=PostgresBroker(url or self.database.dsn, poll=0.05, **options or {}),
+            **{"name": "default", **more},
+        )
 
     async def load(self, numbers, identity=lambda n: f"m{n}", key=lambda n: None):
         async with self.app().running() as app:

@@ -78,7 +78,7 @@ async def test_a_message_costs_two_round_trips(shop, kind, source, options, ours
     subscriber(source, **{"transactional": True, "middleware": [passing, Inbox()], "prefetch": 50, **options})(handler)
     async with Counting.to_tcp("127.0.0.1", shop.database.port) as proxy:
         brokers = {"default": shop.database.at(proxy.host, proxy.port).dsn, "other": "memory://"}
-        async with App(handler, brokers=brokers).running() as app:
+        async with App(handler, name="default", brokers=brokers).running() as app:
             await app.publish_many("orders", range(25), broker=options.get("broker", "default"))
             await eventually(lambda: len(seen) == 25)
     assert seen[20] - seen[10] == 10 * (1 + ours)

@@ -243,4 +243,4 @@ def test_what_cannot_be_supplied_is_a_build_error(place, hint, options, words):
     handler = subscriber("orders", **{"transactional": True, **options})(in_thread if place == "def" else in_loop)
     brokers = {"default": "postgres://127.0.0.1/x?pool_size=2", "kafka": "kafka://127.0.0.1", "memory": "memory://"}
     with pytest.raises(ExceptionGroup, match=words):
-        App(handler, brokers=brokers, components=[Sessions(async_sessionmaker())]).build()
+        App(handler, name="default", brokers=brokers, components=[Sessions(async_sessionmaker())]).build()

@@ -17,7 +17,7 @@ async def test_its_methods_work_only_in_the_thread(database, migrated):
         numbers = [row["n"] for row in pool.fetch("select n from numbers where n > $1 order by n", 1)]
         return [status, *numbers, pool.fetchrow("select sum(n) from numbers")["sum"]]
 
-    async with App(count, broker=PostgresBroker(database.dsn)).running() as app:
+    async with App(count, name="default", broker=PostgresBroker(database.dsn)).running() as app:
         assert await app.request("count", 3, list[str | int], timeout=600) == ["CREATE TABLE", 2, 3, 6]
         with pytest.raises(RuntimeError, match="would block the event loop"):
             pools[0].execute("select")

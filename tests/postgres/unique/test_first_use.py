@@ -16,7 +16,7 @@ async def test_a_transactional_handler_publishes_the_first_unique_message(databa
     async def invoice(order: int) -> None:
         invoiced.append(order)
 
-    app = App(ship, invoice, broker=PostgresBroker(database.dsn, auto_migrate=True))
+    app = App(ship, invoice, name="default", broker=PostgresBroker(database.dsn, auto_migrate=True))
     async with app.running():
         await app.publish("orders", 7)
         await eventually(lambda: invoiced == [7])

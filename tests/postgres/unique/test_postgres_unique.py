@@ -57,7 +57,7 @@ async def test_a_message_that_is_handled_does_not_wait(broker: PostgresBroker) -
         began.append(number)
         await go.wait()
 
-    async with App(slow, broker=broker).running() as app:
+    async with App(slow, name="default", broker=broker).running() as app:
         await app.publish_unique("q", 1, "key")
         await eventually(lambda: began == [1])
         assert not await app.cancel("q", unique_key="key")
@@ -100,7 +100,7 @@ async def test_keys_of_finished_messages_are_removed(
     @subscriber("q", workers=10)
     async def done(number: int) -> None: ...
 
-    async with App(done, broker=broker).running() as app:
+    async with App(done, name="default", broker=broker).running() as app:
         for number in range(30):
             await app.publish_unique("q", number, f"key-{number}")
         await eventually(lambda: app.snapshot().subscribers[0].counters["acked"] == 30)
@@ -150,7 +150,7 @@ async def test_a_message_behind_a_retry_does_not_move_its_hold(broker: PostgresB
     sql = await database.connect()
     holds = "select until from streamfw.held_key where until > now()"
     try:
-        async with App(fail, broker=broker).running() as app:
+        async with App(fail, name="default", broker=broker).running() as app:
             first, second, third = [await app.publish("q", number, key="a") for number in range(3)]
             await eventually(lambda: sql.fetchval(holds))
         async with App(broker=broker).running() as app:

@@ -45,7 +45,7 @@ async def test_messages_are_sent_after_the_commit(server: Postgres, sql: asyncpg
     async def placed(message: Message) -> None:
         received.append(message)
 
-    app = App(handle, placed, brokers=_brokers(server), outbox=_outbox(server))
+    app = App(handle, placed, name="default", brokers=_brokers(server), outbox=_outbox(server))
     async with app.running():
         for order in range(50):
             await app.publish("orders", order, broker="db")

@@ -309,7 +309,7 @@ async def test_the_commands(server, sql, tmp_path):
     (tmp_path / "shop.py").write_text(
         "from streamfw import App, subscriber\nfrom streamfw_postgres import Change, Wal\n"
         f"@subscriber(Wal('orders', slot={slot!r}, shards=2))\nasync def handle(change: Change): ...\n"
-        f"app = App(handle, broker={server.dsn!r})"
+        f"app = App(handle, name='default', broker={server.dsn!r})"
     )
     await run("postgres", "migrate", "--app", "shop:app")
     assert "executed alter publication" in await run("postgres", "reshard", "--app", "shop:app")
