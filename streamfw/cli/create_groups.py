@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 
 from .app_loading import app_name_or_default, load_app
-from .brokers import not_memory
+from .brokers import not_memory, use_broker
 from .output import BrokerUrl, reporting, say
 from .run import AppName
 
@@ -25,7 +25,7 @@ def create_groups(app: AppName = None, broker: BrokerUrl = None) -> None:
     app = app_name_or_default(app)
     loaded_app = load_app(app)
     if broker is not None:
-        loaded_app.use(broker)
+        use_broker(loaded_app, broker)
     built = loaded_app.build()
     # If any subscriber uses the default broker, refuse an in-memory one, whose groups would end with this command.
     # `built.left_out` has the subscribers that would not run in this process.

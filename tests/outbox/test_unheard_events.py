@@ -131,7 +131,7 @@ def test_the_remedy_of_a_first_publish_works(rabbit, monkeypatch):
     monkeypatch.setenv("STREAMFW_BROKERS__DEFAULT__URL", rabbit.url)  # A printed command has no password.
     publish = ["publish", "orders", "1", "--app", "unheard_shop:app"]
     (remedy,) = re.findall("`streamfw (.*?)`", runner()(*publish)[2])
-    assert runner()(*shlex.split(remedy))[0] == 0
+    assert runner()(*shlex.split(remedy.replace("MODULE:APP", "unheard_shop:app")))[0] == 0
     assert runner()(*publish)[0] == 0
 
 

@@ -60,7 +60,7 @@ async def test_an_answer_after_the_deadline_is_counted_and_not_delivered(broker:
         await go.wait()
         return 1
 
-    async with App(slow, brokers={"default": broker}).running() as app:
+    async with App(slow, name="default", brokers={"default": broker}).running() as app:
         with pytest.raises(ReplyTimeout, match=r"'slow' was not answered within 0\.05 s"):
             await app.request("slow", Query(1), int, timeout=0.05)
         go.set()
@@ -78,14 +78,14 @@ async def test_nothing_is_a_reply_too_and_an_outcome_is_none(broker: Broker) -> 
         attempts.append(message.attempt)
         return Retry(after=0.01) if query.number == 2 and message.attempt == 1 else None
 
-    async with App(find, brokers={"default": broker}).running() as app:
+    async with App(find, name="default", brokers={"default": broker}).running() as app:
         assert await app.request("find", Query(1), int | None, timeout=PATIENCE) is None  # type: ignore[arg-type]
         assert await app.request("find", Query(2), int | None, timeout=PATIENCE) is None  # type: ignore[arg-type]
     assert attempts == [1, 1, 2]
 
 
 async def test_a_reply_that_is_something_else(broker: Broker) -> None:
-    async with App(double, brokers={"default": broker}).running() as app:
+    async with App(double, name="default", brokers={"default": broker}).running() as app:
         with pytest.raises(DecodeError, match="the reply to the request to 'double'"):
             await app.request("double", Query(1), str, timeout=PATIENCE)
 
@@ -105,7 +105,7 @@ async def test_a_reply_goes_only_where_the_handler_allows(broker: Broker) -> Non
     async def payments(message: Message) -> None:
         seen.append(b"payment")
 
-    async with App(careful, mine, payments, brokers={"default": broker}).running() as app:
+    async with App(careful, mine, payments, name="default", brokers={"default": broker}).running() as app:
         await app.publish("double", Query(1), reply_to="payments")
         await app.publish("double", Query(2), reply_to="answers.mine", correlation_id="c")
         await eventually(lambda: seen)
@@ -135,7 +135,7 @@ async def test_kept_and_unkept_messages_in_one_publish(broker: Broker) -> None:
     @subscriber("known")
     async def known(message: Message) -> None: ...
 
-    async with App(known, brokers={"default": broker}).running() as app:
+    async with App(known, name="default", brokers={"default": broker}).running() as app:
         answers = await app.connection().publish(
             [message("known", False), message("nobody", True), message("nobody", False), message("known", True)]
         )
@@ -173,7 +173,7 @@ async def test_the_app_ends_while_a_request_waits(broker: Broker) -> None:
         await asyncio.Event().wait()
         return 1
 
-    app = App(never, brokers={"default": broker}, drain_timeout=0.1)
+    app = App(never, name="default", brokers={"default": broker}, drain_timeout=0.1)
     async with app.running():
         asked = asyncio.ensure_future(app.request("never", Query(1), int, timeout=60))
         await eventually(lambda: reply_inboxes_of(app) and reply_inboxes_of(app)[0].pending_count)

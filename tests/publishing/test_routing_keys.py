@@ -53,7 +53,7 @@ async def test_another_broker_refuses_a_routing_key(tmp_path):
 async def test_a_publisher_declares_its_exchange(kind, way, rabbit, tmp_path):
     events = Publisher(Exchange("events", kind))
     settings = stored(rabbit.url, tmp_path) if way == "delayed" else {"broker": rabbit.url}
-    app = App(publishers=[] if way == "handler" else [events], **settings)
+    app = App(name="default", publishers=[] if way == "handler" else [events], **settings)
     if way == "handler":
 
         @app.subscriber("signups")

@@ -99,7 +99,7 @@ async def test_a_message_with_many_headers_is_retried_and_requeued(provider, cli
 @pytest.mark.parametrize(("size", "ordered_by"), [(500, None), (1000, "key")])
 async def test_a_large_batch_fails_once(provider, client, size, ordered_by):
     fill(client, 3000)
-    app = App(broker=broker_of(provider))
+    app = App(name="default", broker=broker_of(provider))
     tried = set()
     handled = set()
 

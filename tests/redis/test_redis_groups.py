@@ -31,4 +31,4 @@ async def test_a_channel_has_no_group_and_nothing_to_purge(own_redis):
         with pytest.raises(Unsupported, match="on the channel 'news': it stores nothing"):
             await discarding.purge(app.connection(), app.build().subscribers[0].subscription)
         with pytest.raises(BrokerRefused, match=r"is a channel at .*, so it has no groups"):
-            await App(work, broker=RedisBroker(own_redis.url)).create_groups()
+            await App(work, name="default", broker=RedisBroker(own_redis.url)).create_groups()

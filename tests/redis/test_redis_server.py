@@ -320,7 +320,7 @@ async def test_handlers_that_publish_drain_a_full_server(own_redis, client, thre
     for number in range(180):
         client.xadd("orders", {"body": number})
     client.config_set("maxmemory", 1)
-    async with App(handler, broker=broker_of(own_redis)).running() as app:
+    async with App(handler, name="default", broker=broker_of(own_redis)).running() as app:
         await eventually(lambda: client.xlen("orders") == 0)
         with pytest.raises(Blocked):
             await app.publish("copies", 0)
@@ -340,7 +340,7 @@ async def test_handlers_cannot_fill_a_full_server_without_end(own_redis, client)
 
     client.xadd("orders", {"body": 1})
     client.config_set("maxmemory", 1)
-    async with App(multiply, broker=broker_of(own_redis)).running():
+    async with App(multiply, name="default", broker=broker_of(own_redis)).running():
         await eventually(lambda: client.xlen("orders") == 0)
     assert refused and 1 <= len(accepted) <= 17
 

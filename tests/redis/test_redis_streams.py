@@ -247,7 +247,10 @@ async def test_returned_entries_need_no_poll(own_redis):
 
 
 async def test_many_subscribers_share_a_few_connections(own_redis, client):
-    app, names = App(broker=broker_of(own_redis, poll=600)), [f"orders{number}" for number in range(158)]
+    app, names = (
+        App(name="default", broker=broker_of(own_redis, poll=600)),
+        [f"orders{number}" for number in range(158)],
+    )
     handled, go_on = asyncio.Queue(), asyncio.Event()
 
     async def ship(number: int) -> None:
@@ -370,7 +373,7 @@ async def test_a_source_that_stands_by_takes_what_the_others_leave(own_redis, cl
 
 @pytest.mark.parametrize("alone", [False, True])
 async def test_a_busy_process_fetches_ahead_only_if_it_is_alone(own_redis, client, alone):
-    app, begun, released = App(broker=broker_of(own_redis, poll=600)), [], asyncio.Event()
+    app, begun, released = App(name="default", broker=broker_of(own_redis, poll=600)), [], asyncio.Event()
 
     @app.subscriber("orders", prefetch=4)
     async def sell(number: int):

@@ -72,9 +72,9 @@ def test_commands_name_the_tasks_of_both_releases(release, make_project, kind):
         "peek tasks.default.default --task shop.tasks.send --json",
         "peek tasks.default.default --limit 1",
     ]
-    every, greeted, sent, queued, letters, no_letters, waiting, first = json.loads(
-        project.script(COMMANDS % lines, env={"COLUMNS": "200"})
-    )
+    how_far, outputs = project.script(COMMANDS % lines, env={"COLUMNS": "200"}).splitlines()
+    assert "3" in how_far  # The search of `peek` says on stderr how far it has read.
+    every, greeted, sent, queued, letters, no_letters, waiting, first = json.loads(outputs)
     assert (every.count("shop.tasks."), every.count("tasks.default")) == (12, 0)
     assert [one["task"] for one in json.loads(greeted)["jobs"]] == ["shop.tasks.привет"] * 3
     assert [one["task"] for one in json.loads(sent)["jobs"]] == ["shop.tasks.send"] * 3

@@ -16,7 +16,7 @@ async def ship(order: int) -> None: ...
 
 process_report.CHECK_INTERVAL_SECONDS = 0.05
 process_report._REMOVE_TIMEOUT_SECONDS = 20
-SyncApp(App(ship, broker="sqlite:///q.db")).publish("orders", 1)
+SyncApp(App(ship, name="default", broker="sqlite:///q.db")).publish("orders", 1)
 while not glob.glob("q.db-process-*"):
     time.sleep(0.05)
 """

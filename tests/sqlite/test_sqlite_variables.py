@@ -48,7 +48,7 @@ async def test_an_ordered_subscriber_with_many_workers(file):
 
     async with App(broker=file.url).running() as loading:
         await asyncio.gather(*[loading.publish("a", number, key=f"k{number % MANY}") for number in range(2 * MANY)])
-    async with App(handle, broker=file.url).running():
+    async with App(handle, name="default", broker=file.url).running():
         await worked_off(lambda: len(file.bodies()))
 
 

@@ -162,7 +162,7 @@ def locked_write():
             refusals.put_nowait(error)
 
     async def main():
-        async with asyncio.timeout(60), App(audit, broker=URL).running() as app:
+        async with asyncio.timeout(60), App(audit, name="default", broker=URL).running() as app:
             await app.publish("orders", 1)
             print(await refusals.get())
 

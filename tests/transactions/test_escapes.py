@@ -80,7 +80,7 @@ async def test_in_a_transaction_of_sqlalchemy(site, block, caller, caplog):
                 await app.publish("sold", 1)  # escapes
         await app.publish("sold", 0)
 
-    app = App(subscriber("orders")(request), broker=site.with_options())
+    app = App(subscriber("orders")(request), name="default", broker=site.with_options())
     async with maker_of(site) as maker:
         if caller == "request":
             async with app.running():
@@ -163,7 +163,7 @@ async def test_a_handlers_other_connection_gets_only_its_own_statements(site):
             sent.append(session.scalar(text("select abs(0)")))
 
     async with maker_of(site, blocking=True) as maker:
-        await site.handled(App(handler, broker=site.with_options()), [1])
+        await site.handled(App(handler, name="default", broker=site.with_options()), [1])
     assert sent == ["cursor", 0]
 
 

@@ -170,7 +170,9 @@ async def test_all_sessions_leave_a_frozen_primary_together(monkeypatch):
         broker = PostgresBroker(servers.url, auto_migrate=True, poll=0.1, connect_timeout=5, command_timeout=600)
         bookmark = PostgresOffsets(servers.url).open(Place("/", "stream", "group"))
         callers = await old.facts.connect()
-        async with App(plain, raw, borrowed, session, job, changed, tick, broker=broker).running() as app:
+        async with App(
+            plain, raw, borrowed, session, job, changed, tick, name="default", broker=broker
+        ).running() as app:
             await bookmark.take()
             await all_work_on(old, "before")
             await servers.slots_synced()
@@ -301,7 +303,9 @@ async def test_a_handlers_connection_is_ended_if_it_is_silent_and_not_if_it_is_s
         far = by_way_of(site, site.server.at(proxy.host, proxy.port))
         async with handler_of(far, kind, work) as (handler, components):
             near = site if components else far
-            async with App(handler, broker=near.with_options(command_timeout=1), components=components).running():
+            async with App(
+                handler, name="default", broker=near.with_options(command_timeout=1), components=components
+            ).running():
                 try:
                     await send_order(site)
                     await eventually(lambda: len(calls) > 1, BEFORE_TIMERS)  # asyncio gives up on TLS after 30 s

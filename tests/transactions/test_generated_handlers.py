@@ -60,7 +60,7 @@ async def check(site, way, kind, count):
                     await worked_off(left)
         else:
             url = site.with_options(**{"form": "rowlock"} if way == "rowlock" else {})
-            await site.handled(App(handler, broker=url, components=components), range(count))
+            await site.handled(App(handler, name="default", broker=url, components=components), range(count))
             events, dead = site.waiting("sold"), site.waiting("orders.dead")
 
     found, letters = defaultdict(list), Counter(dead)

@@ -85,7 +85,7 @@ async def on_async_connection(app, maker, count):
 
 async def events_and_letters(site, way, kind, maker, handler, count):
     components = [Sessions(maker, join=True)]
-    app = App(handler, broker=site.with_options(), components=components)
+    app = App(handler, name="default", broker=site.with_options(), components=components)
     if way == "outbox":
         brokers = {"default": "memory://", "db": site.with_options()}
         tb = await in_test_app(App(handler, brokers=brokers, outbox="db", components=components), count, live=True)

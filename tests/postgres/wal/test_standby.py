@@ -28,7 +28,7 @@ async def test_changes_arrive_from_the_standby() -> None:
         await admin.execute("create table orders (id int primary key, item text not null)")
         await admin.execute("insert into orders select g, 'old' from generate_series(1, 2000) g")
         broker = PostgresBroker(admin.facts.dsn, auto_migrate=True, log_host=servers.log_host)
-        app = App(handle, broker=broker)
+        app = App(handle, name="default", broker=broker)
         with pytest.raises(BrokerRefused, match="hot_standby_feedback = on"):
             async with app.running():
                 pass

@@ -235,7 +235,7 @@ async def test_names_of_tables(server, sql):
     ],
 )
 def test_mistakes(sources, said):
-    app = App(broker="postgres://localhost/x")
+    app = App(name="default", broker="postgres://localhost/x")
     for source in sources:
 
         @app.subscriber(source)

@@ -59,7 +59,7 @@ async def test_id_key_and_headers_reach_each_attempt_and_the_dead_letter(rabbit,
         "late": Properties(raw_headers=common, timestamp=MICROSECONDS),
         "text": Properties(raw_headers=common, correlation_id="bad-id", app_id="bad-id"),
     }
-    app = App(handle, broker=RabbitBroker(rabbit.url, transport=transport))
+    app = App(handle, name="default", broker=RabbitBroker(rabbit.url, transport=transport))
     async with rig(rabbit, "fast") as r, app.running():
         writer, receipts = await r.channel(confirms=True), Receipts(len(sent))
         for place, (what, properties) in enumerate(sent.items()):

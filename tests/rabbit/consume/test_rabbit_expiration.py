@@ -27,7 +27,7 @@ async def test_the_expiration_outlasts_a_retry_and_not_a_requeue(
         if message.body.startswith(b"short") and not requeued:
             raise Retry(after=2.5)
 
-    app = App(handle, broker=RabbitBroker(rabbit.url))
+    app = App(handle, name="default", broker=RabbitBroker(rabbit.url))
     async with app.running():
         await other.publish(name, name, b"short", expiration="1500")
         await other.publish(name, name, b"short, stamped", expiration="1500", timestamp=datetime.now(UTC))

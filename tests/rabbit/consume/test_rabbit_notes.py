@@ -37,7 +37,7 @@ def notebook(connection: RabbitConnection, queue: str) -> AttemptLog:
 
 
 def app_of(rabbit: Rabbit, handler: Any) -> App:
-    return App(handler, brokers={"default": RabbitBroker(rabbit.url)}, drain_timeout=0.1)
+    return App(handler, name="default", brokers={"default": RabbitBroker(rabbit.url)}, drain_timeout=0.1)
 
 
 def prefetch_of(app: App) -> float:

@@ -302,7 +302,7 @@ async def test_a_reader_of_a_stream_without_room_ends_when_its_permission_is_gon
         await asyncio.Event().wait()
 
     async def serve():
-        async with App(handle, broker=RabbitBroker(rabbit.url), drain_timeout=1).running() as app:
+        async with App(handle, name="default", broker=RabbitBroker(rabbit.url), drain_timeout=1).running() as app:
             await app.publish_many(name, range(9))
             await begun.wait()
             await asyncio.to_thread(rabbit.permit, "", "", "")

@@ -56,7 +56,7 @@ async def test_a_late_answer_is_counted_and_goes_to_nobody(broker: RabbitBroker)
         await go.wait()
         return 1
 
-    async with App(slow, brokers={"default": broker}).running() as app:
+    async with App(slow, name="default", brokers={"default": broker}).running() as app:
         with pytest.raises(ReplyTimeout, match=r"'slow' was not answered within 0\.05 s"):
             await app.request("slow", Query(1), int, timeout=0.05)
         go.set()
@@ -73,7 +73,7 @@ async def test_nothing_is_a_reply_too_and_an_outcome_is_none(broker: RabbitBroke
         attempts.append(query.number)
         return Retry(after=0.01) if query.number == 2 and attempts.count(2) == 1 else None
 
-    async with App(find, brokers={"default": broker}).running() as app:
+    async with App(find, name="default", brokers={"default": broker}).running() as app:
         assert await app.request("find", Query(1), int | None, timeout=PATIENCE) is None  # type: ignore[arg-type]
         assert await app.request("find", Query(2), int | None, timeout=PATIENCE) is None  # type: ignore[arg-type]
     assert attempts == [1, 2, 2]
@@ -88,13 +88,13 @@ async def test_a_request_that_waited_on_the_server_is_answered(broker: RabbitBro
         attempts.append(query.number)
         return Retry(after=1.0) if len(attempts) == 1 else 7
 
-    async with App(find, brokers={"default": broker}).running() as app:
+    async with App(find, name="default", brokers={"default": broker}).running() as app:
         assert await app.request("find", Query(1), int, timeout=PATIENCE) == 7
     assert attempts == [1, 1]
 
 
 async def test_a_request_that_nobody_takes(broker: RabbitBroker) -> None:
-    async with App(double, brokers={"default": broker}).running() as app:
+    async with App(double, name="default", brokers={"default": broker}).running() as app:
         with pytest.raises(Unroutable):
             await app.request(new_name("nobody"), Query(1), int, timeout=PATIENCE)
         assert await app.request("double", Query(1), int, timeout=PATIENCE) == 2
@@ -111,7 +111,7 @@ async def test_a_lost_connection_fails_what_waits_and_the_next_request_works(
             await go.wait()
         return query.number
 
-    async with App(slow, brokers={"default": broker}).running() as app:
+    async with App(slow, name="default", brokers={"default": broker}).running() as app:
         waiting = [asyncio.ensure_future(app.request("slow", Query(1), int, timeout=60)) for _ in range(3)]
         await eventually(lambda: reply_inboxes_of(app) and reply_inboxes_of(app)[0].pending_count == 3)
         connection = app.connection()
@@ -143,7 +143,7 @@ async def test_the_app_ends_while_a_request_waits(broker: RabbitBroker) -> None:
         await asyncio.Event().wait()
         return 1
 
-    app = App(never, brokers={"default": broker}, drain_timeout=0.1)
+    app = App(never, name="default", brokers={"default": broker}, drain_timeout=0.1)
     async with app.running():
         asked = asyncio.ensure_future(app.request("never", Query(1), int, timeout=60))
         await begun.wait()
@@ -156,7 +156,7 @@ async def test_the_app_ends_while_a_request_waits(broker: RabbitBroker) -> None:
 
 async def test_other_programs_ask_and_answer(broker: RabbitBroker, rabbit: Rabbit) -> None:
     """As any client of RabbitMQ does: with the pseudo-queue, and with correlation ids."""
-    async with App(double, brokers={"default": broker}).running() as app, raw(rabbit) as other:
+    async with App(double, name="default", brokers={"default": broker}).running() as app, raw(rabbit) as other:
         channel = await other.channel()
         got: list[Any] = []
 
@@ -188,7 +188,7 @@ async def test_a_reply_to_somebody_who_is_gone_is_dropped(broker: RabbitBroker, 
         addresses.append(message.reply_to or "")
         return 1
 
-    async with App(double, note, brokers={"default": broker}).running() as app:
+    async with App(double, note, name="default", brokers={"default": broker}).running() as app:
         async with App(name="asker", brokers={"default": broker}).running() as asker:
             assert await asker.request("note", Query(1), int, timeout=PATIENCE) == 1
         gone = Outgoing(name=addresses[0], body=b"1", message_id=new_message_id())
@@ -210,7 +210,7 @@ async def test_a_reply_to_somebody_who_is_gone_is_dropped(broker: RabbitBroker, 
 )
 async def test_a_forged_reply_address_harms_nobody(broker: RabbitBroker, forged: str) -> None:
     """Some of them end the connection that publishes to them (541). Nothing else is under way on that."""
-    async with App(double, brokers={"default": broker}).running() as app:
+    async with App(double, name="default", brokers={"default": broker}).running() as app:
         connection = app.connection()
         assert isinstance(connection, RabbitConnection)
         assert await app.request("double", Query(1), int, timeout=PATIENCE) == 2

@@ -325,7 +325,7 @@ async def test_the_state_keeps_a_retry_whose_copy_is_still_on_its_way(rabbit, mo
     def states():
         return [one.labels["state"] for one in app.metrics() if one.name == "streamfw_subscriber_state"]
 
-    async with App(later, broker=RabbitBroker(rabbit.url)).running() as app:
+    async with App(later, name="default", broker=RabbitBroker(rabbit.url)).running() as app:
         await app.publish(name, 1)
         await sending.wait()
         await eventually(lambda: states() == ["idle"] or len(counts) > 1)

@@ -237,7 +237,9 @@ async def test_a_batch_gets_what_it_asks_for(rabbit: Rabbit, transport: Transpor
     async def handle(numbers: list[int]) -> None:
         sizes.append(len(numbers))
 
-    async with App(handle, brokers={"default": RabbitBroker(rabbit.url, transport=transport)}).running() as app:
+    async with App(
+        handle, name="default", brokers={"default": RabbitBroker(rabbit.url, transport=transport)}
+    ).running() as app:
         await asyncio.gather(*(app.publish(name, number) for number in range(400)))
         await eventually(lambda: sum(sizes) == 400)
     assert sizes == [200, 200]

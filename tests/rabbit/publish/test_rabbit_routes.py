@@ -47,7 +47,7 @@ def bound() -> list[tuple[object, str]]:
     queues: list[object] = [RabbitQueue(f"t{n}", exchange=TOPIC, bind=one) for n, one in enumerate(PATTERNS)]
     queues += [RabbitQueue(f"h{n}", bind=[(HEADERS, "", one)]) for n, one in enumerate(TABLES)]
     queues += [
-        RabbitQueue("direct", exchange=DIRECT, bind=["a", "b.*", "directs"]),
+        RabbitQueue("direct", exchange=DIRECT, bind=["a", "b*", "directs"]),
         RabbitQueue("fanout", exchange=FANOUT),
         RabbitQueue("fanout-too", exchange=FANOUT, bind="only this"),
         RabbitQueue("several", bind=[(TOPIC, "user.*"), (TOPIC, "#.created"), (FANOUT, ""), (DIRECT, "a")]),
@@ -67,7 +67,7 @@ async def got(app: App, live: bool) -> Counter[tuple[str, str]]:
     messages: list[tuple[str, Mapping[str, Any]]] = [("topics", {"key": key}) for key in KEYS]
     messages += [("tables", {"headers": headers}) for headers in GIVEN]
     messages += [("tables", {"correlation_id": "c", "reply_to": "r"}), ("tables", {"key": "a"})]
-    messages += [("directs", {"key": key}) for key in (None, "a", "b.*", "b.c", "A")]
+    messages += [("directs", {"key": key}) for key in (None, "a", "b*", "bc", "A")]
     messages += [("fanouts", {}), ("fanouts", {"key": "x"}), ("orders", {}), ("orders", {"key": "k"})]
     messages += [("alone", {}), ("alone", {"key": "k"}), ("several", {}), ("log", {}), ("t1", {"key": "user.x"})]
     messages += [("amq.direct", {"key": "a"}), ("amq.direct", {"key": "a.b"}), ("amq.topic", {"key": "a.b"})]

@@ -364,7 +364,7 @@ async def test_one_of_several_hosts(rabbit: Rabbit, transport: TransportName) ->
     @subscriber("orders")
     async def handle(number: int) -> None: ...
 
-    app = App(handle, brokers={"default": RabbitBroker(both, transport=transport)})
+    app = App(handle, name="default", brokers={"default": RabbitBroker(both, transport=transport)})
     async with asyncio.timeout(BEFORE_TIMERS), app.running():
         await app.publish("orders", 1)
         assert app.health().ok
