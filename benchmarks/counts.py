@@ -184,7 +184,7 @@ async def _read(
     count: int, counted: AbstractContextManager[object], handler: Any = noop, **options: Any
 ) -> PreparedConsumer:
     broker = prepared("orders", count, BODY)
-    app = App(subscriber("orders", **options)(fresh(handler)), brokers={"default": broker})
+    app = App(subscriber("orders", **options)(fresh(handler)), name="default", brokers={"default": broker})
     stop_the_clock(app)
     with counted:
         async with app.running():

@@ -23,7 +23,7 @@ async def results(site, service, kind, components, **options):
     numbers = range(len(service.programs))
     open_accounts(site, [n * 100 + row for n in numbers for row in (0, 1)])
     handler = subscriber("orders", backoff=AT_ONCE, attempts=2, **options)(service.handler(kind))
-    app = App(handler, broker=site.with_options(), components=components)
+    app = App(handler, name="default", broker=site.with_options(), components=components)
     setup_dishka(service.container(), app)
     await site.handled(app, numbers)
     await service.close()

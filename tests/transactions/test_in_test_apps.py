@@ -93,7 +93,7 @@ def factory(way, orm):
 
 
 async def published(site, way, handler, orm, numbers):
-    app = App(handler, broker=site.url, components=[orm])
+    app = App(handler, name="default", broker=site.url, components=[orm])
     if way == "production":
         await site.handled(app, numbers)
         return site.waiting("sold")

@@ -56,7 +56,7 @@ async def test_the_order_of_listeners_is_chosen(site, blocking_maker, delays):
     event.listen(blocking_maker, "after_commit", keep_files)
     event.listen(blocking_maker, "after_rollback", lambda _: heard.append("rollback"))
     components = [Sessions(blocking_maker, join=True, delay_listeners=delays)]
-    await site.handled(App(handler, broker=site.url, components=components), [1, 2])
+    await site.handled(App(handler, name="default", broker=site.url, components=components), [1, 2])
     assert heard == (["commit", "rollback"] if delays is False else ["rollback", "commit"]) * 2
 
 

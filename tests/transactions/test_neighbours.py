@@ -50,7 +50,9 @@ async def test_the_first_publish_of_a_slow_handler_to_a_name_holds_up_no_other(s
 
     async with (
         site.subscriber(kind, work) as (handler, components),
-        App(handler, broker=site.with_options(command_timeout=5), components=components).running() as app,
+        App(
+            handler, name="default", broker=site.with_options(command_timeout=5), components=components
+        ).running() as app,
     ):
         await app.publish("orders", 1)
         await eventually(published.is_set)

@@ -465,5 +465,5 @@ async def test_a_silent_connection_is_an_outage_and_a_long_statement_is_not(site
         plain = f"{far.url}?ssl_mode=disabled" if site.name == "mysql" else far.dsn
         url = f"{plain}{'&' if '?' in plain else '?'}command_timeout=1&form={form}"
         async with site.subscriber(kind, work, own_engine=False, attempts=3) as (handler, _):
-            await site.handled(App(handler, broker=url), [1])
+            await site.handled(App(handler, name="default", broker=url), [1])
     assert (site.sales(), calls) == ([1], [1, 1])

@@ -19,7 +19,7 @@ async def test_an_invalid_request_fails_its_message(site, kind, caplog):
         raise InvalidRequestError("not persisted")
 
     async with site.subscriber(kind, work, attempts=1) as (handler, components):
-        await site.handled(App(handler, broker=site.url, components=components), [1])
+        await site.handled(App(handler, name="default", broker=site.url, components=components), [1])
     assert (site.sales(), site.waiting("orders.dead")) == ([], [1])
     assert "not persisted" in caplog.text
 

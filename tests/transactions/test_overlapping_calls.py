@@ -72,7 +72,7 @@ async def test_each_part_has_its_effects_once(middleware, failing, tmp_path):
     async def ship(number: int) -> None:
         shipped.append(number)
 
-    app = App(pack, ship, broker=f"sqlite:///{tmp_path}/q.db")
+    app = App(pack, ship, name="default", broker=f"sqlite:///{tmp_path}/q.db")
     async with app.running():
         await app.publish_many("orders", [0, 1, 2])
         await eventually(lambda: len(committed) == 3)

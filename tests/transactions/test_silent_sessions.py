@@ -46,7 +46,7 @@ async def test_an_abandoned_transaction_is_ended_on_the_server(site, kind, form)
         far(site, f"command_timeout=1&lease=3&form={form}") as (proxy, url),
         site.subscriber(kind, work, own_engine=False) as (handler, _),
     ):
-        await site.handled(App(handler, broker=url), range(3))
+        await site.handled(App(handler, name="default", broker=url), range(3))
     assert site.sales() == [0, 1, 2]
 
 
@@ -61,7 +61,7 @@ async def test_it_is_also_ended_if_the_server_is_away_at_first(site, caplog):
     async with (
         far(site, "command_timeout=1&lease=3") as (proxy, url),
         site.subscriber("raw", work) as (handler, _),
-        App(handler, broker=url).running(),
+        App(handler, name="default", broker=url).running(),
     ):
         await send_order(site)
         await eventually(lambda: "broke" in caplog.text)
@@ -123,10 +123,10 @@ async def test_a_silent_transaction_of_ours_repeats_no_message(site, statement, 
             proxy.forget(at=is_its_commit)
             await asyncio.sleep(5 if b"leased" in statement else 0)
 
-    async with far(site, "lease=3") as (proxy, url), App(handle, broker=url).running() as app:
+    async with far(site, "lease=3") as (proxy, url), App(handle, name="default", broker=url).running() as app:
         await app.publish("orders", 1, key="a")
         await eventually(lambda: proxy.has_forgotten)
-        async with App(handle, broker=site.with_options(lease=3)).running():
+        async with App(handle, name="default", broker=site.with_options(lease=3)).running():
             await eventually(lambda: not site.waiting("orders"))
     assert calls == [1]
     assert "in work has ended" not in caplog.text
@@ -154,7 +154,10 @@ async def test_health_names_a_session_that_cannot_be_ended(site, mysql_server, m
             )
         engine = create_async_engine(url)
         app = App(
-            handler, broker=site.with_options(command_timeout=1), components=[Sessions(async_sessionmaker(engine))]
+            handler,
+            name="default",
+            broker=site.with_options(command_timeout=1),
+            components=[Sessions(async_sessionmaker(engine))],
         )
         try:
             async with app.running():
@@ -250,5 +253,5 @@ async def test_a_killed_session_uses_no_attempt(site, in_group):
             await access.execute(kill)
 
     async with site.subscriber("raw", work, attempts=1) as (handler, _):
-        await site.handled(App(handler, broker=site.with_options()), [1])
+        await site.handled(App(handler, name="default", broker=site.with_options()), [1])
     assert site.sales() == [1]

@@ -38,7 +38,7 @@ async def assert_fails_twice(site, kind, in_store, limit, seconds, **options):
         brokers = {"default": site.with_options()}
     async with site.subscriber(kind, work, attempts=2, workers=3, **options) as (handler, components):
         numbers = [0, 1] if in_store else [0, 1, 2]
-        async with App(handler, brokers=brokers, components=components).running() as app:
+        async with App(handler, name="default", brokers=brokers, components=components).running() as app:
             await app.publish_many("orders", numbers)
             dead = await app.connection().dead_letters("orders.dead")
 
@@ -91,7 +91,7 @@ async def test_a_shutdown_after_that_time_uses_no_attempt(site, kind):
         return site.sales() or await dead.list()
 
     async with site.subscriber(kind, work, attempts=1) as (handler, components):
-        app = App(handler, broker=site.with_options(), components=components)
+        app = App(handler, name="default", broker=site.with_options(), components=components)
         async with app.running():
             await app.publish("orders", 1)
             dead = await app.connection().dead_letters("orders.dead")

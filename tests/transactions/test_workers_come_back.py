@@ -32,7 +32,7 @@ async def proxied(site):
 @asynccontextmanager
 async def running(site, handler, components, proxy):
     broker = site.with_options(command_timeout=2, lease=6)
-    async with App(handler, broker=broker, components=components).running() as app:
+    async with App(handler, name="default", broker=broker, components=components).running() as app:
         try:
             yield app
         finally:
@@ -239,7 +239,7 @@ async def test_a_start_leaves_a_thread_alone_that_is_connecting(site):
         event.listen(engine, "do_connect", fetch_token)
         answer = asyncio.create_task(asyncio.to_thread(request))
         await eventually(is_inside.is_set)
-        await site.handled(App(handler, broker=site.with_options(), components=components), [1])
+        await site.handled(App(handler, name="default", broker=site.with_options(), components=components), [1])
         has_handled.set()
         assert await answer == 1
 
@@ -249,7 +249,7 @@ async def test_the_wait_for_a_full_pool_is_as_long_as_the_engine_says(site, capl
     options = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 600, "pool_pre_ping": True}
     async with (
         site.subscriber("async session", write, engine_options=options) as (handler, components),
-        App(handler, broker=site.with_options(command_timeout=1), components=components).running(),
+        App(handler, name="default", broker=site.with_options(command_timeout=1), components=components).running(),
     ):
         async with components[0]._maker.kw["bind"].connect():
             await send_order(site)
@@ -352,7 +352,7 @@ async def test_handlers_leave_a_connection_that_has_become_read_only(site, kind,
     brokers = {"default": "memory://", "db": url} if way == "store" else {"default": url}
     async with (
         site.subscriber(kind, work, attempts=1, workers=1, **options) as (handler, components),
-        App(handler, brokers=brokers, components=components).running() as app,
+        App(handler, name="default", brokers=brokers, components=components).running() as app,
     ):
         await app.publish("orders", 1)
         await eventually(site.sales)
@@ -367,5 +367,5 @@ async def test_a_handler_that_makes_its_own_transaction_read_only_fails(site):
         await write(n, access)
 
     async with site.subscriber("raw", work, attempts=1) as (handler, _):
-        await site.handled(App(handler, broker=site.with_options()), [1])
+        await site.handled(App(handler, name="default", broker=site.with_options()), [1])
     assert site.sales() == []

@@ -90,7 +90,7 @@ async def test_a_retry_does_not_stand_for_a_new_request(broker):
     async def fail(number: int):
         raise OSError
 
-    async with App(fail, broker=broker).running() as app:
+    async with App(fail, name="default", broker=broker).running() as app:
         await app.publish_unique("q", 1, "u")
         await eventually(lambda: app.snapshot().subscribers[0].counters["retried"])
         await app.pause(fail)
@@ -114,7 +114,7 @@ async def test_an_open_transaction_stops_nothing_and_loses_nothing(on_postgres, 
     async def see(number: int):
         seen.append(number)
 
-    async with App(see, broker=on_postgres).running() as app:
+    async with App(see, name="default", broker=on_postgres).running() as app:
         await app.pause(see)
         await app.publish_unique("q", 1, "u", key="k")
         async with sql.transaction(isolation=isolation):

@@ -587,7 +587,7 @@ async def test_an_attempt_that_never_answers_is_bounded_too() -> None:
 @pytest.mark.slow
 async def test_the_last_reason_is_told_when_the_time_is_over() -> None:
     broker = FakeBroker(away("no such host"), hang=True)
-    app = App(ordering(), brokers={"default": broker})
+    app = App(ordering(), name="default", brokers={"default": broker})
     app.settings.wait = 2
     with pytest.raises(BrokerUnavailable, match=r"no answer within wait=2 s; before that: no such host"):
         async with app.running():

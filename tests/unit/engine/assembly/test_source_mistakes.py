@@ -28,7 +28,7 @@ def built(broker: Broker, source: object, **options: Any) -> bool:
     async def take(body: str) -> None: ...
 
     try:
-        App(subscriber(source, **options)(take), brokers={"default": broker}).build()
+        App(subscriber(source, **options)(take), name="default", brokers={"default": broker}).build()
     except ExceptionGroup:
         return False
     return True

@@ -49,7 +49,7 @@ async def test_a_pause_in_all_processes_saves_up_no_firings(kind, request):
     async def clean(at: datetime) -> None:
         due.append(at.timestamp())
 
-    async with App(clean, broker=store_url(kind, request)).running() as app:
+    async with App(clean, name="default", broker=store_url(kind, request)).running() as app:
         [one] = app.build().subscribers
         groups = {pause_of(one.subscription, "default", app.broker()): one.subscription}
         await pause_groups(app.connection(), groups)

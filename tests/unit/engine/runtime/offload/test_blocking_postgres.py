@@ -40,7 +40,7 @@ async def test_a_thread_that_is_overdue_keeps_its_lease(database: Postgres) -> N
     def broker() -> PostgresBroker:
         return PostgresBroker(database.dsn, auto_migrate=True, lease=LEASE)
 
-    apps = [App(handle, brokers={"default": broker()}) for _ in range(2)]
+    apps = [App(handle, name="default", brokers={"default": broker()}) for _ in range(2)]
     sql = await database.connect()
     try:
         async with apps[0].running(), apps[1].running():
