@@ -354,7 +354,7 @@ def test_each_worker_has_a_row_and_a_frozen_one_falls_silent(url, tmp_path, monk
         return runner()("status", "--broker", url)[1]
 
     with starting(tmp_path) as start:
-        running = start("service:app", "--workers", "2", STREAMFW_BROKERS__DEFAULT__URL=url)
+        running = start("service:app", "--workers", "2", STREAMFW_NAME="default", STREAMFW_BROKERS__DEFAULT__URL=url)
         frozen, other = running.until_noted("ran", 2)
         running.until(lambda: shown().count("ready") == 2, "both are listed")
         monkeypatch.setattr(stored_reports, "SILENT_AFTER_SECONDS", 3)

@@ -39,7 +39,7 @@ async def check(site, way, kind, count):
     async with site.subscriber(kind, work, own_engine=way in ("lease", "outbox"), **options) as (handler, components):
         if way == "outbox":
             brokers = {"default": "memory://", "db": site.with_options()}
-            app = App(handler, brokers=brokers, outbox="db", components=components)
+            app = App(handler, name="default", brokers=brokers, outbox="db", components=components)
 
             @app.subscriber("sold")
             async def sold(n: int):

@@ -222,7 +222,7 @@ async def test_the_savepoints_of_a_connection_of_asyncpg_are_followed(database):
 
     async with asyncpg.create_pool(database.dsn, min_size=1) as pool:
         await pool.execute("create table call (number int)")
-        async with TestApp(App(sell, broker=database.dsn), transaction=begin) as tb:
+        async with TestApp(App(sell, name="default", broker=database.dsn), transaction=begin) as tb:
             await tb.publish("orders", 1)
             await tb.settle()
             assert [entry.value for entry in tb.published("sold")] == [2]

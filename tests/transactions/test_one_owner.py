@@ -352,16 +352,17 @@ async def test_a_handler_may_set_a_role(site, kind, form, commit):
 
 @on("postgres")
 @pytest.mark.parametrize("mode", ["isolation level serializable", "deferrable"])
-async def test_a_handler_on_another_broker_may_set_its_isolation(site, mode):
+async def test_a_handler_on_another_broker_cannot_set_its_isolation_behind_the_mark(site, mode, caplog):
     async def work(n, access):
         await access.execute(f"set transaction {mode}")
         await access.write(n)
 
     async with site.subscriber("raw", work, transactional="db", attempts=1) as (handler, _):
-        app = App(handler, brokers={"default": "memory://", "db": site.url})
+        app = App(handler, name="default", brokers={"default": "memory://", "db": site.url})
         async with app.running():
             await app.publish("orders", 1)
-            await eventually(site.sales)
+            await eventually(lambda: "must be called before any query" in caplog.text)
+    assert site.sales() == []
 
 
 @on("postgres")

@@ -87,12 +87,12 @@ async def test_a_long_handler_goes_on_until_its_machine_vanishes(site, kind, for
     async with (
         far(site, f"lease=3&form={form}") as (proxy, url),
         site.subscriber(kind, work, own_engine=False) as (handler, _),
-        App(handler, broker=url).running() as vanishing,
+        App(handler, name="default", broker=url).running() as vanishing,
     ):
         await vanishing.publish("orders", 1)
         await eventually(lambda: calls)
         try:
-            async with App(handler, broker=site.with_options(lease=3, form=form)).running():
+            async with App(handler, name="default", broker=site.with_options(lease=3, form=form)).running():
                 await asyncio.sleep(6)
                 assert calls == [1]
                 proxy.forget()
@@ -190,7 +190,7 @@ async def test_a_backlog_outlasts_two_silent_seconds_with_the_default_options(si
     async with (
         far(site, "form=lease") as (proxy, url),
         site.subscriber("raw", work, ordered_by=order, workers=4) as (handler, _),
-        App(handler if transactional else plain, broker=url).running() as app,
+        App(handler if transactional else plain, name="default", broker=url).running() as app,
     ):
         await app.publish_many("orders", range(120), key_of=lambda n: str(n % 4))
         await eventually(lambda: len(calls) >= 20)
@@ -208,7 +208,7 @@ async def test_a_refused_search_for_abandoned_sessions_is_logged(site, monkeypat
     monkeypatch.setattr("streamfw_mysql.reaper._SELECT_UNLEASED", "select 1 from mysql.user")
     async with (
         site.subscriber("raw", lambda n, access: access.write(n)) as (handler, _),
-        App(handler, broker=site.with_options()).running() as app,
+        App(handler, name="default", broker=site.with_options()).running() as app,
     ):
         await app.publish("orders", 1)
         await eventually(site.sales)
@@ -227,7 +227,7 @@ async def test_an_unexpected_error_in_a_check_for_silence_fails_health(site, mon
     monkeypatch.setattr("streamfw_postgres.sessions.pool.HandlerPool.probe", probe)
     async with (
         site.subscriber("raw", work) as (handler, _),
-        App(handler, broker=site.with_options(command_timeout=1), drain_timeout=0.1).running() as app,
+        App(handler, name="default", broker=site.with_options(command_timeout=1), drain_timeout=0.1).running() as app,
     ):
         await send_order(site)
         await eventually(lambda: "planted" in app.snapshot().brokers[0].health.detail)

@@ -49,7 +49,7 @@ async def lifespan(app):
     yield None
     note("ended")
 
-app = App(work, name="default", lifespan=lifespan, drain_timeout=float(os.environ.get("DRAIN", "30")))
+app = App(work, lifespan=lifespan, drain_timeout=float(os.environ.get("DRAIN", "30")))
 streamfw.cli.supervisor.lifeline.CLOSE_GRACE_SECONDS = 1.0
 
 async def only_first(app):

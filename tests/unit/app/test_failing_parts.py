@@ -118,7 +118,7 @@ async def test_handlers_that_ignore_their_cancellation_are_left_behind(caplog):
             except asyncio.CancelledError:
                 continue
 
-    async with App(ship, drain_timeout=0).running() as app:
+    async with App(ship, broker="memory://", drain_timeout=0).running() as app:
         await app.publish("orders", 1)
         await begun.wait()
     may_end.set()

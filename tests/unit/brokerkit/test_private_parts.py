@@ -196,14 +196,14 @@ from streamfw import App, subscriber
 @subscriber("orders", transactional=True)
 async def sell(order: int, session: AsyncSession) -> None: ...
 
-App(sell, broker={url!r}).build()
+App(sell, name="default", broker={url!r}).build()
 """
 BLOCKING_SESSION = SESSION.replace("ext.asyncio", "orm").replace("AsyncSession", "Session").replace("async def", "def")
 CALLER = """
 import asyncio, aiosqlite
 from streamfw import App
 
-app = App(broker="sqlite:///shop.db")
+app = App(name="default", broker="sqlite:///shop.db")
 
 async def main():
     async with app.running(), aiosqlite.connect("shop.db") as connection:

@@ -326,7 +326,7 @@ async def with_async(word: str) -> Drop | None:
 def without(word: str) -> Drop | None:
     return model(word.replace("lost", "early")) or Drop()
 
-app = App(with_django, with_session, with_async, without, broker="sqlite:///queue.db")
+app = App(with_django, with_session, with_async, without, name="default", broker="sqlite:///queue.db")
 own, other = SyncApp(app), SyncApp(App(broker="sqlite:///queue.db"))
 
 def views():

@@ -248,7 +248,7 @@ def test_status_says_that_guarantees_are_unknown(run, arguments):
 SPELLERS = (
     # Other programs and standards have their own names for the servers.
     *("asyncapi/", "observe/otel.py", "integrations/", "orm/", "brokerkit/private/", "brokerkit/store/conflicts.py"),
-    *("contracts/store/sql.py", "testing/"),
+    *("contracts/store/sql.py", "brokerkit/statement_code.py", "brokerkit/connection_locks.py", "testing/"),
     # Advice on what to install, import or write.
     *("config/brokers.py", "config/command_urls.py", "cli/commands.py"),
     *("engine/assembly/parameters/driver_types.py", "engine/assembly/checks/source_advice.py"),

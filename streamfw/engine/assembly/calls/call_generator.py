@@ -97,7 +97,7 @@ def _header_lines(reader: ParameterReader) -> list[str]:
         "    try:",
         "        _headers = message.raw_headers",
         "        if type(_headers) is not _Headers:",  # not parsed yet; the property does that
-        "            _headers = message.headers",
+        "            _headers = message._unmarked_headers",
         *(f"        {variable} = {getter}(_headers)" for variable, getter in reader.headers.items()),
         "    except Exception as error:",
         "        raise _argument(error) from error",

@@ -78,7 +78,7 @@ def type_reader(by: By, codec: Codec) -> TypeReader:
     """Return a function that gives the type of a message, or None if it has none. Raises what the codec raises."""
     if isinstance(by, Header):
         get_header = header_getter(by.name, str, optional=True, default=None, if_binary="a type is text")
-        return lambda message: get_header(message.headers)
+        return lambda message: get_header(message._unmarked_headers)
     if isinstance(by, str):
         return _field_reader(by, codec)
     return _function_reader(by)

@@ -39,7 +39,7 @@ async def test_every_kind_of_handler_reads_json_with_a_bom():
     async def raw(order: bytes) -> None:
         seen.put_nowait(("raw", order))
 
-    app, body = App(plain, batch, raw, twice), BOM + b'{"id": 1}'
+    app, body = App(plain, batch, raw, twice, broker="memory://"), BOM + b'{"id": 1}'
     async with app.running():
         await app.publish("orders", body)
         assert dict([await seen.get() for _ in range(3)]) == {"plain": {"id": 1}, "batch": [Order(id=1)], "raw": body}

@@ -80,7 +80,7 @@ async def test_once_for_each_block(caplog: pytest.LogCaptureFixture, reports: Si
         time.sleep(1.5 * THRESHOLD)  # noqa: ASYNC251, long enough for a second report
         await asyncio.sleep(THRESHOLD / 2)
 
-    async with App(blocks, watchdog=THRESHOLD).running() as app:
+    async with App(blocks, broker="memory://", watchdog=THRESHOLD).running() as app:
         for number in range(3):
             await app.publish("orders", Order(number), message_id=f"m{number}")
             await eventually(lambda: pumps_of(app)[0].counters.acked == number + 1)  # noqa: B023
@@ -113,7 +113,7 @@ async def test_what_is_no_worker_is_named_as_what_it_is(
     async def waits(order: Order) -> None:
         await release.wait()
 
-    async with App(waits, watchdog=THRESHOLD).running() as app:
+    async with App(waits, broker="memory://", watchdog=THRESHOLD).running() as app:
         await app.publish("orders", Order(1), message_id="m1")
         await eventually(lambda: pumps_of(app)[0].worker_pool.busy_workers == 1)
 
@@ -143,7 +143,7 @@ async def test_who_keeps_the_interpreter_is_told_afterwards(caplog: pytest.LogCa
         keeps(int(3 * THRESHOLD * 1e6))
         await release.wait()
 
-    async with App(blocks, watchdog=THRESHOLD).running() as app:
+    async with App(blocks, broker="memory://", watchdog=THRESHOLD).running() as app:
         await app.publish("orders", Order(1), message_id="m1")
         await eventually(lambda: said(caplog))
         release.set()

@@ -71,7 +71,8 @@ def handle(number: int) -> None:
         time.sleep(600)
 
 if __name__ == "__main__":
-    App(handle, drain_timeout=0.1, brokers={"default": {"url": sys.argv[1], "auto_migrate": True}}).run()
+    url = {"url": sys.argv[1], "auto_migrate": True}
+    App(handle, name="default", drain_timeout=0.1, brokers={"default": url}).run()
 """
 
 

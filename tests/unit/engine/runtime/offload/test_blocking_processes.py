@@ -88,7 +88,7 @@ async def letters(app: App, name: str, count: int = 1) -> list[str]:
 
 async def test_it_takes_what_a_handler_takes_in_children_that_start_once() -> None:
     done = Finished()
-    async with App(handlers.everything, done.handler).running() as app:
+    async with App(handlers.everything, done.handler, broker="memory://").running() as app:
         pids = set(pool(app).pids)
         for number in range(40):
             await app.publish("all", Order(number), key="k", headers={"tenant": "acme"}, message_id=f"m{number}")
@@ -104,7 +104,7 @@ async def test_it_takes_what_a_handler_takes_in_children_that_start_once() -> No
 
 async def test_a_body_by_keyword_and_a_codec_with_a_state_of_its_own() -> None:
     done = Finished()
-    app = App(handlers.by_keyword, handlers.strictly, done.handler, processes=1)
+    app = App(handlers.by_keyword, handlers.strictly, done.handler, broker="memory://", processes=1)
     async with app.running():
         assert len(pool(app).pids) == 1
         await app.publish("by-keyword", Order(1))
@@ -116,7 +116,7 @@ async def test_a_body_by_keyword_and_a_codec_with_a_state_of_its_own() -> None:
 
 
 async def test_outcomes_and_errors_come_back_as_what_they_are() -> None:
-    async with App(handlers.outcomes).running() as app:
+    async with App(handlers.outcomes, broker="memory://").running() as app:
         for number in range(7):
             await app.publish("outcomes", Order(number))
         await app.publish("outcomes", b"{}")
@@ -137,7 +137,7 @@ async def test_outcomes_and_errors_come_back_as_what_they_are() -> None:
 
 async def test_a_batch_a_bad_element_and_a_partial_failure() -> None:
     handler = as_declared(handlers.batched, "list", batch=Batch(4, wait=5), attempts=1)
-    async with App(handler).running() as app:
+    async with App(handler, broker="memory://").running() as app:
         for body in (Order(1), Order(-2), b"{", Order(3)):
             await app.publish("list", body)
         counters = pumps_of(app)[0].counters
@@ -148,7 +148,7 @@ async def test_a_batch_a_bad_element_and_a_partial_failure() -> None:
 
 async def test_a_batch_of_messages() -> None:
     handler = as_declared(handlers.of_messages, "messages", batch=Batch(2, wait=5))
-    async with App(handler).running() as app:
+    async with App(handler, broker="memory://").running() as app:
         for number in range(2):
             await app.publish("messages", Order(number), message_id=f"m{number}")
         await eventually(lambda: pumps_of(app)[0].counters.dead == 2, PATIENCE)
@@ -169,7 +169,7 @@ async def test_context_variables_stay_here() -> None:
         handlers.VARIABLE.set(5)
         return await call_next(message)
 
-    async with App(handlers.variables, done.handler, middleware=[around]).running() as app:
+    async with App(handlers.variables, done.handler, broker="memory://", middleware=[around]).running() as app:
         await app.publish("variables", Order(0))
         (one,) = await done.wait(1)
     assert one.pid == 0
@@ -179,7 +179,7 @@ async def test_context_variables_stay_here() -> None:
 
 
 async def test_a_child_that_is_killed_fails_its_message_alone(tmp_path: Path) -> None:
-    async with App(handlers.stops).running() as app:
+    async with App(handlers.stops, broker="memory://").running() as app:
         for number in (1, 2):
             await app.publish("stops", Order(number, str(tmp_path)))
         victim, other = await pid_in(tmp_path / "runs1-1"), await pid_in(tmp_path / "runs1-2")
@@ -198,7 +198,7 @@ async def test_a_child_that_is_killed_fails_its_message_alone(tmp_path: Path) ->
 
 
 async def test_a_message_that_kills_its_child_each_time_goes_by_the_policy() -> None:
-    async with App(handlers.kills_itself).running() as app:
+    async with App(handlers.kills_itself, broker="memory://").running() as app:
         await app.publish("poison", Order(1), message_id="m1")
         counters = pumps_of(app)[0].counters
         await eventually(lambda: counters.dead == 1, PATIENCE)
@@ -211,7 +211,7 @@ async def test_a_message_that_kills_its_child_each_time_goes_by_the_policy() -> 
 
 async def test_children_that_die_with_nothing_to_do_cost_no_message_anything() -> None:
     done = Finished()
-    async with App(handlers.everything, done.handler).running() as app:
+    async with App(handlers.everything, done.handler, broker="memory://").running() as app:
         before = set(pool(app).pids)
         for pid in before:
             os.kill(pid, signal.SIGKILL)
@@ -224,7 +224,7 @@ async def test_children_that_die_with_nothing_to_do_cost_no_message_anything() -
 
 async def test_a_timeout_kills_the_child_and_all_that_it_started(tmp_path: Path) -> None:
     handler = as_declared(handlers.overdue, "overdue", attempts=1, timeout=2.0)
-    async with App(handler).running() as app:
+    async with App(handler, broker="memory://").running() as app:
         await app.publish("overdue", Order(1, str(tmp_path)))
         child = await pid_in(tmp_path / "runs1-1")
         grandchild = int((tmp_path / "grandchild-1").read_text())
@@ -254,7 +254,7 @@ async def test_a_drain_kills_what_does_not_end_and_gives_it_back(tmp_path: Path)
 
 
 async def test_a_drain_lets_a_child_finish(tmp_path: Path) -> None:
-    app = App(handlers.stops, drain_timeout=PATIENCE)
+    app = App(handlers.stops, broker="memory://", drain_timeout=PATIENCE)
     async with app.running():
         await app.publish("stops", Order(1, str(tmp_path)))
         child = await pid_in(tmp_path / "runs1-1")
@@ -265,7 +265,7 @@ async def test_a_drain_lets_a_child_finish(tmp_path: Path) -> None:
 
 
 async def test_the_signals_of_a_terminal_and_of_a_service_manager_do_not_reach_a_handler(tmp_path: Path) -> None:
-    async with App(handlers.signalled).running() as app:
+    async with App(handlers.signalled, broker="memory://").running() as app:
         (child,) = pool(app).pids
         assert os.getpgid(child) == child, "it has a group of its own"
         await app.publish("signalled", Order(1, str(tmp_path)))
@@ -279,7 +279,7 @@ async def test_the_signals_of_a_terminal_and_of_a_service_manager_do_not_reach_a
 async def test_a_child_that_cannot_import_its_handler_fails_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("REFUSE_TO_BE_IMPORTED", "1")
     with pytest.raises(ExceptionGroup) as caught:
-        async with App(handlers.everything).running():
+        async with App(handlers.everything, broker="memory://").running():
             pass
     (error,) = caught.value.exceptions
     assert isinstance(error, BuildError)
@@ -290,7 +290,7 @@ async def test_a_child_that_cannot_import_its_handler_fails_the_start(monkeypatc
 async def test_a_child_that_ends_while_it_starts_fails_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "executable", "/bin/false")
     with pytest.raises(ExceptionGroup) as caught:
-        async with App(handlers.everything).running():
+        async with App(handlers.everything, broker="memory://").running():
             pass
     (error,) = caught.value.exceptions
     assert "ended with exit code" in str(error)
@@ -319,7 +319,7 @@ async def publishing(app: App):
     yield
     await task
 
-app = App(work, done, lifespan=publishing)
+app = App(work, done, broker="memory://", lifespan=publishing)
 """
 
 
@@ -349,7 +349,7 @@ from streamfw import App
 from tests.unit import blocking_handlers as handlers
 
 async def main() -> None:
-    async with App(handlers.hog, handlers.stops).running() as app:
+    async with App(handlers.hog, handlers.stops, broker="memory://").running() as app:
         await app.publish("hog", handlers.Order(1, sys.argv[1]))
         print(*app.build().offload.processes.pids, flush=True)
         await asyncio.sleep(60)
@@ -374,7 +374,7 @@ def test_no_child_outlives_its_parent_however_that_ends(tmp_path: Path) -> None:
 async def test_a_large_body_and_a_large_result_go_both_ways() -> None:
     done = Finished()
     text = "x" * 5_000_000
-    async with App(handlers.everything, done.handler).running() as app:
+    async with App(handlers.everything, done.handler, broker="memory://").running() as app:
         await app.publish("all", Order(1, text))
         (one,) = await done.wait(1)
     assert len(one.body) > 5_000_000
@@ -382,7 +382,7 @@ async def test_a_large_body_and_a_large_result_go_both_ways() -> None:
 
 async def test_a_child_whose_socket_somebody_else_holds_is_found_dead(tmp_path: Path) -> None:
     """A process that a handler forked keeps the socket open, so nothing hangs up when the child dies."""
-    async with App(handlers.forks, processes=1).running() as app:
+    async with App(handlers.forks, broker="memory://", processes=1).running() as app:
         await app.publish("forks", Order(1, str(tmp_path)))
         child = await pid_in(tmp_path / "runs1-1")
         fork = int((tmp_path / "fork-1").read_text())
@@ -406,7 +406,7 @@ async def test_a_child_that_cannot_be_replaced_at_once_is_replaced_later(
         monkeypatch.undo()
         raise OSError(errno.ENOMEM, "Cannot allocate memory")
 
-    async with App(handlers.variables, done.handler).running() as app:
+    async with App(handlers.variables, done.handler, broker="memory://").running() as app:
         monkeypatch.setattr(subprocess, "Popen", without_memory)
         for child in list(pool(app)._children):
             child.process.kill()
@@ -416,7 +416,7 @@ async def test_a_child_that_cannot_be_replaced_at_once_is_replaced_later(
 
 
 async def test_an_error_in_the_check_of_children_shows_in_health(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with App(handlers.variables, Finished().handler).running() as app:
+    async with App(handlers.variables, Finished().handler, broker="memory://").running() as app:
         for child in pool(app)._children:
             monkeypatch.setattr(child, "check_alive", lambda: 1 / 0)
         await eventually(lambda: "checking child processes failed" in str(app.health()))

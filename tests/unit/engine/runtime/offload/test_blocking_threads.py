@@ -471,7 +471,7 @@ async def lifespan(app: App):
     yield
     print("the lifespan was closed")
 
-app = App(stuck, drain_timeout=0.1, lifespan=lifespan)
+app = App(stuck, broker="memory://", drain_timeout=0.1, lifespan=lifespan)
 
 if __name__ == "__main__":
     import asyncio, threading
@@ -519,7 +519,7 @@ def test_no_thread_is_left_behind() -> None:
         done.append(order.id)
 
     async def main() -> None:
-        async with App(handle).running() as app:
+        async with App(handle, broker="memory://").running() as app:
             for number in range(20):
                 await app.publish("orders", Order(number))
             await eventually(lambda: len(done) == 20)
