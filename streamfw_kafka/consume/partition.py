@@ -399,8 +399,8 @@ class KafkaDelivery(Delivery, gc=False):
         return partition
 
     @property
-    def headers(self) -> Headers:
-        """See `Message.headers`. Leaves out streamfw's own headers."""
+    def _unmarked_headers(self) -> Headers:
+        """See `Message._unmarked_headers`. Leaves out streamfw's own headers."""
         raw = self.raw_headers
         if type(raw) is not Headers:
             self.cached_id = self.message_id  # the id is among the headers that are removed now

@@ -255,7 +255,7 @@ SPELLERS = (
     # The list of our own packages.
     "engine/assembly/own_classes.py",
     # What earlier releases have offered or stored.
-    *("deprecated/", "engine/assembly/enum_names.py"),
+    *("deprecated/", "engine/assembly/enum_names.py", "engine/assembly/checks/stored_enum_names.py"),
 )
 
 

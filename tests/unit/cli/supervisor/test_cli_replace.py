@@ -178,7 +178,8 @@ def test_a_terminal_that_is_closed_drains(start: Start, tmp_path: Path, option: 
     terminal, line = pty.openpty()
     log = tmp_path / "log"
     log.touch()
-    command = f"exec {sys.executable} -m streamfw.cli run service:app --broker memory:// {option} < {os.ttyname(line)} > {log} 2>&1"
+    run = f"{sys.executable} -m streamfw.cli run service:app --broker memory:// {option}"
+    command = f"exec {run} < {os.ttyname(line)} > {log} 2>&1"
     # The shell leads a session of its own, and the terminal it opens becomes that session's.
     process = subprocess.Popen(["sh", "-c", command], cwd=tmp_path, start_new_session=True)
     try:
