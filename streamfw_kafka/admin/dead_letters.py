@@ -282,8 +282,7 @@ class KafkaDeadLetters(DeadLetters):
             reasons = [f"\n  {number}.{reason}" for number, reason in enumerate(reasons, 1)]
         return NotPutBack(
             f"Kafka: {requeued} of {requeued + sum(count for count, _ in staying.values())} letters of {self._name!r} "
-            "were put "
-            f"back. What stays:{''.join(reasons)}",
+            f"were retried. What stays:{''.join(reasons)}",
             requeued,
         )
 
