@@ -138,6 +138,7 @@ async def _consume(
         await fill(broker, count)
         app = App(
             subscriber("orders", prefetch=100, **options)(fresh(handler)),
+            name="default",
             brokers={"default": broker},
             lifespan=lifespan,
             middleware=[around] * middleware,
@@ -209,6 +210,7 @@ async def _publish(count: int, counted: AbstractContextManager[object]) -> None:
 async def _rabbit(count: int, counted: AbstractContextManager[object], handler: Any = noop, **options: Any) -> None:
     app = App(
         subscriber(RabbitQueue("orders", prefetch=1000), **options)(fresh(handler)),
+        name="default",
         brokers={"default": PreparedRabbit(count, BODY)},
     )
     stop_the_clock(app)
@@ -258,6 +260,7 @@ def block_slope(waves: int = 40, size: int = 500) -> float:
         broker, blocks = MemoryBroker(), []
         app = App(
             subscriber("orders", workers=8, ordered_by="key", prefetch=100)(fresh(four)),
+            name="default",
             brokers={"default": broker},
             lifespan=lifespan,
             middleware=[around],

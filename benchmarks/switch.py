@@ -54,7 +54,7 @@ async def consume(subscriber: Callable[[], Router], count: int, measured: Abstra
     broker = MemoryBroker()
     async with broker.connect():
         await fill(broker, count)
-        app = App(subscriber(), brokers={"default": broker})
+        app = App(subscriber(), name="default", brokers={"default": broker})
         stop_the_clock(app)
         with measured:
             async with app.running():

@@ -48,7 +48,7 @@ class Backlog(ABC):
 
     def app(self, tally: Tally) -> App:
         mark = subscriber(self.source, group=self.group, workers=tally.workers)
-        return App(mark(tally.one), broker=self.broker())
+        return App(mark(tally.one), name="default", broker=self.broker())
 
     async def by_hand(self, workers: int, rows: int) -> Sample:
         tally = await self._filled(workers, rows)

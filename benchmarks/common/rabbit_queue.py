@@ -74,7 +74,9 @@ def _process(running: OwnRabbit) -> int:
 
 async def prepare(node: Node) -> str:
     """Declare what is there; return the server's version. The queue to read is as an app declares it, for everybody."""
-    async with App(subscriber(source())(fresh(noop)), brokers={"default": RabbitBroker(node.url)}).running():
+    async with App(
+        subscriber(source())(fresh(noop)), name="default", brokers={"default": RabbitBroker(node.url)}
+    ).running():
         pass
     async with channel(node) as asking:
         await asking.queue_declare(OUT, durable=True, arguments={"x-queue-type": "quorum"})

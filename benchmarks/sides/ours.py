@@ -13,7 +13,7 @@ from .work import AT_ONCE, PREFETCH, Plan, Work
 async def fill(work: Work, components: Callable[[], Sequence[Component]] = tuple) -> None:
     plan = work.plan
     logging.disable(logging.WARNING)  # Redis's lack of persistence is meant
-    async with App(subscribed(work), broker=plan.url, components=components()).running():
+    async with App(subscribed(work), name="default", broker=plan.url, components=components()).running():
         pass  # creates the group
     async with App(broker=plan.url, components=components()).running() as app:
         for chunk in work.chunks():
@@ -43,4 +43,4 @@ def _source(plan: Plan) -> object:
 def run(plan: Plan, handler: Callable[..., object], *components: Component) -> None:
     os.environ["STREAMFW_UVLOOP"] = str(plan.loop == "uvloop").lower()
     os.environ["STREAMFW_LOG_LEVEL"] = "error"
-    App(handler, broker=plan.url, components=components).run()
+    App(handler, name="default", broker=plan.url, components=components).run()

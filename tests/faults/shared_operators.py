@@ -81,7 +81,7 @@ class Operator:
             self.failed.add(number)
             return DeadLetter("once")
 
-        return App(handle, brokers=self.brokers())
+        return App(handle, name="default", brokers=self.brokers())
 
     async def start(self, group):
         if group not in self.apps:

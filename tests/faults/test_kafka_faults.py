@@ -343,7 +343,7 @@ async def test_two_subscribers_of_one_process_share_a_group_by_topic(kafka: Kafk
 
         return note
 
-    app = App(*map(handler, topics), brokers={"default": broker(kafka)}, watchdog=None)
+    app = App(*map(handler, topics), name="default", brokers={"default": broker(kafka)}, watchdog=None)
 
     def parts(number: int) -> int:
         source: Any = pumps_of(app)[number].source

@@ -112,7 +112,10 @@ class Reader(logging.Handler):
             self.messages[message.message_id] = message.key, body
 
         try:
-            async with App(note, broker=target).running(), capture(source, target, ["t"], **self.options).running():
+            async with (
+                App(note, name="default", broker=target).running(),
+                capture(source, target, ["t"], **self.options).running(),
+            ):
                 begun.set()
                 await self._ending.wait()
         except BrokerRefused as error:

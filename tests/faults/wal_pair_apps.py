@@ -125,7 +125,7 @@ class Service:
             self._note(body["operation"], body["after"], message)
 
         async with AsyncExitStack() as stack:
-            await stack.enter_async_context(App(consume, broker=self._target).running())
+            await stack.enter_async_context(App(consume, name="default", broker=self._target).running())
             stack.push_async_callback(self.stop, publisher=True)
             yield
 

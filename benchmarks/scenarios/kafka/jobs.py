@@ -52,7 +52,11 @@ async def by_hand(bootstrap: str, pid: int, count: int) -> Sample:
 
 async def app(bootstrap: str, pid: int, count: int, handler: Any = noop, **options: Any) -> Sample:
     async with new_group(bootstrap, count) as (group, count):
-        made = App(subscriber(NAME, group=group, **options)(fresh(handler)), broker=KafkaBroker(f"kafka://{bootstrap}"))
+        made = App(
+            subscriber(NAME, group=group, **options)(fresh(handler)),
+            name="default",
+            broker=KafkaBroker(f"kafka://{bootstrap}"),
+        )
         async with made.running():
             (pump,) = pumps_of(made)
             source = pump.source

@@ -87,7 +87,7 @@ class Replying(OwnTable):
             await tally.one(job)
             return job
 
-        return App(answer, broker=self.broker())
+        return App(answer, name="default", broker=self.broker())
 
     async def loop(self, tally: Tally) -> None:
         async def answer(job: Job) -> None:

@@ -120,7 +120,11 @@ async def source_alone(node: Node, count: int) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def app(node: Node, count: int, transport: TransportOption) -> AsyncIterator[None]:
-    made = App(subscriber(source())(fresh(noop)), brokers={"default": RabbitBroker(node.url, transport=transport)})
+    made = App(
+        subscriber(source())(fresh(noop)),
+        name="default",
+        brokers={"default": RabbitBroker(node.url, transport=transport)},
+    )
     async with made.running():
         await all_settled(made, count)
         yield

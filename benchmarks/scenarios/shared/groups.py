@@ -57,7 +57,7 @@ async def _member(group: Group, counts: MutableSequence[int], number: int, pipe:
             await asyncio.sleep(0.02)
             counts[number] = counters.acked
 
-    app = App(nothing, broker=group.dsn)
+    app = App(nothing, name="default", broker=group.dsn)
     await app.pause(nothing)
     async with app.running():
         await asyncio.gather(*(_warm(cast(PostgresConnection, app.connection())) for _ in range(3)))

@@ -53,9 +53,9 @@ class Setup:
 
     def app(self, *subscribers: Any) -> App:
         if self.reader != RELAY:
-            return App(*subscribers, broker=self.url)
+            return App(*subscribers, name="default", broker=self.url)
         brokers = {"default": "memory://steady", "db": self.url}
-        return App(*subscribers, brokers=brokers, outbox=Outbox("db", relay=bool(subscribers)))
+        return App(*subscribers, name="default", brokers=brokers, outbox=Outbox("db", relay=bool(subscribers)))
 
 
 Handler = Callable[[Event], Awaitable[None]]

@@ -139,7 +139,7 @@ async def _ours(site: Site, count: int, **options: Unpack[SubscriberOptions]) ->
 
     async with _sales(site, count) as sales:
         await Queue(site.direct, sales.sql).load(count)
-        async with App(sell, broker=site.dsn).running():
+        async with App(sell, name="default", broker=site.dsn).running():
             return await sales.sample()
 
 
