@@ -39,7 +39,9 @@ async def test_a_stuck_key_is_searched_and_freed(page):  # noqa: F811
         assert await page.evaluate("document.documentElement.scrollWidth") == 360
         await page.get_by_role("link", name="Delete…").click()
         await page.get_by_role("button", name="Delete").click()
-        await page.get_by_role("link", name="Back").click()
+        await page.get_by_role("link", name="Back").click()  # to the search
+        await expect(page.locator("main")).to_contain_text("No message matches")
+        await page.get_by_role("link", name="Show all").click()
 
         app.failing.clear()
         await page.get_by_role("button", name="Retry now").click()
