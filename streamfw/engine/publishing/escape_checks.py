@@ -52,7 +52,9 @@ class EscapeChecks:
             using = None
         if using is None and unit is not None and (self._targets.handler_unit() or self._is_tracked_in(unit, name)):
             return
-        self._check(f"a publish to {name!r}", using, self._first_stop(caller_unit, message))
+        # Only a handler's transaction has a database to compare with.
+        brokers = () if unit is None else (self._first_stop(caller_unit, message),)
+        self._check(f"a publish to {name!r}", using, *brokers)
 
     def check_change(self, action: str, using: object) -> None:
         """Check the cancellation or rescheduling of a waiting message. Raises `BrokerRefused`."""
