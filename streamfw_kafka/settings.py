@@ -103,6 +103,10 @@ class Settings(BrokerOptions, frozen=True, kw_only=True, dict=True):
         """The `sasl_extensions`, each as ``name=value``."""
         return [extension.strip() for extension in self.sasl_extensions.split(",")] if self.sasl_extensions else []
 
+    def rebalance_timeout_for(self, drain_timeout: float) -> float:
+        """Return the seconds that the group waits for a member whose app has this `drain_timeout`."""
+        return self.rebalance_timeout
+
     @cached_property
     def max_batch(self) -> int | None:
         """The bytes of records that fit into `max_request`, or None without that limit.

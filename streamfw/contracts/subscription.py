@@ -261,6 +261,8 @@ class Subscription:
     - `timeout`: seconds that a handler may take.
     - `member`: names this process for people. It is the same for all subscriptions and may be empty, so do not use it
       to identify owners.
+    - `app_name`: the name of its app. None: the app has none.
+    - `drain_timeout`: seconds that its app gives running handlers to finish.
     - `elsewhere`: it belongs to another broker, and its handlers only run in transactions of this one. Such a
       subscription is never opened. It counts for the checks of all subscriptions together.
     - `begins_apart`: the transactions of its handlers cannot be those of claims, because they are shared or an ORM's.
@@ -275,10 +277,12 @@ class Subscription:
 
     __slots__ = (
         "_listed_at",
+        "app_name",
         "attempts",
         "batch",
         "begins_apart",
         "dead_letter",
+        "drain_timeout",
         "elsewhere",
         "group",
         "letters_of",
@@ -321,6 +325,8 @@ class Subscription:
         retries_hold_key: bool = True,
         listed_at: str | None = None,
         letters_of: Subscription | None = None,
+        app_name: str | None = None,
+        drain_timeout: float = 30.0,
     ) -> None:
         self.name = name
         self.group = group
@@ -339,6 +345,8 @@ class Subscription:
         self.begins_apart = begins_apart
         self.retries_hold_key = retries_hold_key
         self.member = member
+        self.app_name = app_name
+        self.drain_timeout = drain_timeout
         self.elsewhere = elsewhere
         self.permits = permits
         self.running_per_key: int | None = None

@@ -55,6 +55,8 @@ class SubscriptionDraft:
             timeout=declaration.timeout,
             member=services.member,
             retries_hold_key=declaration.retries_hold_key,
+            app_name=app.settings.name if app.settings.has_name else None,
+            drain_timeout=app.settings.drain_timeout,
         )
         self.set_transaction(declaration, transaction)
         self.set_limits(declaration, None)
