@@ -18,7 +18,7 @@ from streamfw.brokerkit.sql.migrations import Migrations
 from streamfw_mysql.dialect import MariaDbDialect, MySqlDialect
 from streamfw_mysql.schema import MIGRATIONS as MYSQL
 from streamfw_postgres import PostgresBroker, PostgresOffsets, migrate
-from streamfw_postgres.broker import MIGRATION_SERIES
+from streamfw_postgres.schema.migrations import all_series
 from streamfw_sqlite.connection import MIGRATIONS as SQLITE
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -189,7 +189,7 @@ def routine_of(routine: asyncpg.Record) -> str:
     """Return the statements for a function or a procedure."""
     if routine["is_parsed"]:  # the server keeps no text of such a body, and each version prints it in its own way
         pattern = rf"^create (?:or replace )?function \{{schema}}\.{routine['proname']}\(.*?;$"
-        written = "\n".join(one.sql for part in MIGRATION_SERIES for one in part.migrations)
+        written = "\n".join(one.sql for part in all_series() for one in part.migrations)
         lines = [re.findall(pattern, written, re.MULTILINE | re.DOTALL)[-1].replace("{schema}", "streamfw")]
     else:
         first, _, rest = routine["definition"].strip().partition("\n")

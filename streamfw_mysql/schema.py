@@ -13,7 +13,7 @@ from typing import Final
 
 from streamfw.brokerkit.sql.connection import check_format
 from streamfw.brokerkit.sql.database import Session
-from streamfw.brokerkit.sql.migrations import Migrations
+from streamfw.brokerkit.sql.migrations import Migrations, table_of
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 
 from .database import MySqlDatabase
@@ -21,6 +21,7 @@ from .errors import error_number
 
 MIGRATIONS: Final = Migrations(files("streamfw_mysql") / "migrations")
 _ALREADY_EXISTS: Final = (1060, 1061, 1062)  # the column, the index or the row exists
+_NO_SUCH_TABLE: Final = 1146
 _TIMEOUT_SECONDS: Final = 120  # for each step, and for the wait for another process
 _SELECT_TABLES: Final = """select table_name, engine from information_schema.tables
 where table_schema = database() and left(table_name, 9) = 'streamfw_'"""
@@ -50,6 +51,18 @@ async def missing_steps(database: MySqlDatabase) -> Sequence[str]:
         return [sql.replace("{collation}", collation) for sql in MIGRATIONS.missing(existing, has_format)]
 
     return await database.read(work)
+
+
+async def lacks_migrations(database: MySqlDatabase) -> bool:
+    """Return whether a step is certainly missing. The catalog hides the tables on which a user has no right."""
+    for table in dict.fromkeys(table_of(step) for step in await missing_steps(database)):
+        try:
+            await database.rows(f"select 1 from {table} limit 0")
+        except BrokerRefused as error:
+            if error_number(error) != _NO_SUCH_TABLE:
+                continue
+        return True
+    return False
 
 
 async def apply_migrations(database: MySqlDatabase) -> Sequence[str]:

@@ -121,13 +121,9 @@ class DatabaseAccess:
             return
         async with self._check_lock:
             if series.name not in self._checked_series:
+                settings = self.settings
                 await require_tables(
-                    self.admin_connection,
-                    self.database.connect,
-                    self.settings.schema,
-                    series,
-                    self.settings.migrates,
-                    self.settings.address,
+                    self.admin_connection, self.database.connect, settings.schema, series, settings.migrates
                 )
                 self._checked_series.add(series.name)
 

@@ -24,7 +24,7 @@ from .access import DatabaseAccess
 from .log.options import Log
 from .own_tables.opening import OwnTables
 from .queue import history_of
-from .schema.migrations import MigrationSeries, check_not_read_only, check_version, current_version
+from .schema.migrations import MigrationSeries, check_not_read_only, check_version, current_version, read_versions
 from .shared.store import PostgresLogs
 from .startup_checks import check_direct_url
 from .urls import missing_embedded_directory
@@ -82,12 +82,22 @@ class PostgresPreflight:
         if not version:
             self._missing_series.add(name)
         if not (settings.migrates and version < series.newest_version):
-            check_version(
-                version, compatible_from, settings.schema, series.newest_version, name, address=settings.address
-            )
+            check_version(version, compatible_from, settings.schema, series.newest_version, name)
+
+    async def _check_all_series(self) -> None:
+        """Raise `BrokerRefused` if the schema lacks a migration that the start does not apply."""
+        settings = self._access.settings
+        if settings.migrates or not self.has_database:
+            return
+        versions = await self._access.publishing.run(lambda connection: read_versions(connection, settings.schema))
+        for series, (version, compatible_from) in versions.items():
+            # A later release may have changed the tables of a feature that this app never uses.
+            if version < series.newest_version:
+                check_version(version, compatible_from, settings.schema, series.newest_version, series.name)
 
     async def check_server(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
         """See `Preflight.check_server`. `PostgresConnection.expect` calls it too."""
+        await self._check_all_series()
         if any(isinstance(subscription.source, LogSource) for subscription in subscriptions):
             self._wal_readers().expect(subscriptions)
         # Subscribers of other brokers need no notifications. Without our tables, databases cannot be told apart.

@@ -16,36 +16,31 @@ from streamfw.broker import Health
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable
 
 from .access import DatabaseAccess
-from .own_tables.wakes import TABLE_WAKES
 from .schema.identifiers import quoted
 from .schema.migrate import apply_migrations
-from .schema.migrations import check_not_read_only, check_version, current_version
+from .schema.migrations import check_not_read_only, check_version, current_version, read_versions
 from .schema.queues import QUEUES
 from .sessions.dedicated import DedicatedConnection
 from .sessions.shared import SessionPool
-from .unique.tables import UNIQUE
 
 
-async def open_schema(access: DatabaseAccess, has_routes: bool) -> tuple[object, ...]:
-    """Check the version of the queues' tables, after migrating them if the settings allow that.
+async def open_schema(access: DatabaseAccess) -> tuple[object, ...]:
+    """Migrate if the settings allow that, and return the identity of the schema. Raises `BrokerError`.
 
-    Return the identity of the schema. `has_routes` says whether the broker publishes into tables of the user's service.
-    Raises `BrokerError`.
+    Commands also open a schema that lacks migrations. `PostgresPreflight.check_server` refuses it for an app.
     """
     schema = access.settings.schema
     if access.settings.migrates:
-        # True if it has applied any; one try, because the app repeats a failed start.
-        if await apply_migrations(access.database.connect, schema, QUEUES, tries=1):
-            # Other migration series are installed at their first use. But unique messages may first be published inside
-            # a transaction, so their series is installed now.
-            await apply_migrations(access.database.connect, schema, UNIQUE, tries=1)
-        if has_routes:
-            await apply_migrations(access.database.connect, schema, TABLE_WAKES, tries=1)
+        versions = await access.publishing.run(lambda connection: read_versions(connection, schema))
+        if behind := [series for series, (version, _) in versions.items() if version < series.newest_version]:
+            # One try, because the app repeats a failed start.
+            await apply_migrations(access.database.connect, schema, behind, tries=1)
 
     async def check_and_identify(connection: asyncpg.Connection) -> tuple[object, ...]:
         await check_not_read_only(connection)
-        version, compatible = await current_version(connection, schema, QUEUES)
-        check_version(version, compatible, schema, QUEUES.newest_version, address=access.settings.address)
+        version, compatible_from = await current_version(connection, schema, QUEUES)
+        if not version or compatible_from > QUEUES.newest_version:
+            check_version(version, compatible_from, schema, QUEUES.newest_version)
         return await _read_schema_identity(schema, connection)
 
     return await access.publishing.run(check_and_identify)
@@ -58,7 +53,7 @@ async def schema_health(access: DatabaseAccess) -> Health:
         version, compatible = await access.publishing.run(
             lambda connection: current_version(connection, schema, QUEUES)
         )
-        check_version(version, compatible, schema, QUEUES.newest_version, address=access.settings.address)
+        check_version(version, compatible, schema, QUEUES.newest_version)
     except BrokerClosed:
         raise
     except BrokerError as error:

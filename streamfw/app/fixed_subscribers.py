@@ -18,6 +18,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from streamfw.broker import Subscription
+from streamfw.config.command_urls import naming_broker_in_errors
 from streamfw.config.settings import Settings
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.engine.assembly.built_app import Built, BuiltSubscriber, OmittedSubscriber, subscriptions_at
@@ -94,7 +95,9 @@ class FixedSubscribers:
         # the broker has kept for the name's first groups to this process alone.
         await self._create_groups([other for other in left_out if other.subscription.name in own_names])
         expect = partial(self._connections.open[broker].expect, subscriptions)
-        for warning in await self._backoff.retry(f"broker {broker!r}", expect):
+        with naming_broker_in_errors(self._built.brokers[broker]):
+            warnings = await self._backoff.retry(f"broker {broker!r}", expect)
+        for warning in warnings:
             logger.warning("broker %r: %s", broker, warning)
         await self._create_groups([other for other in left_out if other.subscription.name not in own_names])
 

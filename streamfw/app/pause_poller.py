@@ -99,7 +99,7 @@ class PausePoller:
     async def read(self, broker: str) -> None:
         """Read the pauses of the groups at a broker. Raises `BrokerError`.
 
-        A refusal is only logged, because an app must run before its database is migrated.
+        A refusal is only logged, because a role needs no right on the table of pauses.
         """
         if (database := self._database_by_broker.get(broker)) is not None:
             await self._read(database)

@@ -6,8 +6,7 @@ Theory of operation
     rows, and closes or opens its sources; see `pause_follower`.
 
     That is the contract `PauseStore`. A broker with the contract `Pausing` can also pause a queue on the server, so
-    that no process can claim its messages. That second way works at once, before a migration, and for processes of
-    earlier releases.
+    that no process can claim its messages. That second way works at once.
 
 A paused process releases its unstarted messages only when its last handler has ended, if it uses Kafka, RabbitMQ, row
 locks, or an ordered subscriber on Postgres or Redis. For an ordered subscriber on any broker, a message goes back only
@@ -67,7 +66,7 @@ async def pause_groups(database: Connection, groups: Mapping[GroupPause, Subscri
         is_paused_on_server = is_own_queue and await Pausing.of(database).pause(pause.name, pause.group)
         try:
             await database.add_pause(pause)
-        except BrokerRefused:  # the table of pauses may be missing before a migration
+        except BrokerRefused:  # commands also work without the table of pauses, or the right to write it
             if not is_paused_on_server:
                 raise
 

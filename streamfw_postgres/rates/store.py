@@ -3,7 +3,8 @@
 A rate limits how many handlers start in a period. A permit is the right to run one handler.
 
 Each process *reserves* starts or permits with one call of a function in the database. The calls use the sessions that
-renew leases, because reservations expire like leases.
+renew leases, because reservations expire like leases. While a process holds permits or waits for one, it has a row in
+the table ``member`` whose column `reserved` is set. This row is separate from the row of the process's source.
 """
 
 from __future__ import annotations
@@ -28,15 +29,15 @@ from streamfw.contracts.limits import (
 from streamfw.errors import BrokerRefused
 from streamfw_postgres.access import DatabaseAccess
 from streamfw_postgres.schema.identifiers import with_schema
-from streamfw_postgres.schema.migrations import MigrationSeries, current_version
-from streamfw_postgres.schema.queues import QUEUES
-from streamfw_postgres.schema.reserved import COUNT_DIVIDING_SOURCES_SQL, RESERVE_PERMITS_SQL, RESERVED_PERMITS_VERSION
+from streamfw_postgres.schema.migrations import MigrationSeries
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.sessions.shared import SharedConnection
 from streamfw_postgres.wal.change import LogSource
 
 RATES: Final = MigrationSeries.read("rates")  # the table with the handlers that each process has started, or may start
 RESERVE_SQL: Final = "select granted, pause from {schema}.reserve_rates($1, $2, $3::text::jsonb)"
+# $1 queue, $2 group, $3 the process's token, and then the fields of `PermitClaim`. Returns the fields of `PermitGrant`.
+RESERVE_PERMITS_SQL: Final = "select * from {schema}.reserve_permits($1, $2, $3, $4, $5, $6, $7, $8, $9)"
 # Returns the current role if it lacks one of these rights on the table $1, and otherwise null.
 _ROLE_WITHOUT_RIGHTS_SQL: Final = """
 select case when not bool_and(has_table_privilege(to_regclass($1), privilege)) then quote_ident(current_user) end
@@ -94,28 +95,10 @@ class PostgresRateStore(RateStore, PermitStore):
         return PostgresRates(connection, self._schema)
 
     async def permits_of(self, name: str, group: str, source: object, parts: int | None) -> StoredPermits | None:
-        """Return the object that reserves permits for a subscriber, or None if its source has to divide the limit
-        itself.
-
-        `parts` is the number of parts into which such sources divide the limit, or None if the group has only rates.
-        The result is None in three cases:
-        - The source reads the write-ahead log. That has one reader, which has the whole limit.
-        - The schema is too old for reservations.
-        - Sources of an earlier release, which do not reserve, need all permits; see `schema.reserved`.
-        """
+        """See `PermitStore.permits_of`. The write-ahead log has one reader, which has the whole limit."""
         if isinstance(source, LogSource):
-            return None
-        limits_connection = self._access.new_shared("reserving permits")
-        schema = self._schema
-        version, _ = await limits_connection.run(lambda connection: current_version(connection, schema, QUEUES))
-        if version < RESERVED_PERMITS_VERSION:  # the connection has already logged a warning about this
-            return None
-        if (
-            parts is not None
-            and await limits_connection.value(with_schema(COUNT_DIVIDING_SOURCES_SQL, schema), name, group) >= parts
-        ):
             return None
         term = term_of(getattr(source, "lease", None) or self._access.settings.lease)
         return PostgresPermits(
-            SharedConnection("reserving permits", self._access.renewal_pool), schema, name, group, term
+            SharedConnection("reserving permits", self._access.renewal_pool), self._schema, name, group, term
         )

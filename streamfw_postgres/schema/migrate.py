@@ -31,14 +31,18 @@ async def plan_migrations(connect: Connector, schema: str, all_series: Sequence[
     return steps
 
 
-async def apply_migrations(connect: Connector, schema: str, series: MigrationSeries, tries: int = 10) -> list[str]:
-    """Apply the missing migrations of a series and return their numbers and titles. Raises `BrokerError`."""
+async def apply_migrations(
+    connect: Connector, schema: str, all_series: Sequence[MigrationSeries], tries: int = 10
+) -> list[str]:
+    """Apply the missing migrations of these series, and return their numbers and titles. Raises `BrokerError`."""
+    steps: list[str] = []
     async with _migration_session(connect, schema) as connection:
         await migrations.check_not_read_only(connection)
-        if not await migrations.pending_migrations(connection, schema, series):
-            return []
-        applied = await migrations.apply(connection, schema, series, tries)
-        return [f"{series.name} {migration.version}: {migration.title}" for migration in applied]
+        for series in all_series:
+            if await migrations.pending_migrations(connection, schema, series):
+                applied = await migrations.apply(connection, schema, series, tries)
+                steps += [f"{series.name} {migration.version}: {migration.title}" for migration in applied]
+    return steps
 
 
 async def check_sequences(connect: Connector, schema: str) -> list[str]:
@@ -48,23 +52,18 @@ async def check_sequences(connect: Connector, schema: str) -> list[str]:
 
 
 async def require_tables(
-    checking: DedicatedConnection,
-    connect: Connector,
-    schema: str,
-    series: MigrationSeries,
-    auto_migrate: bool,
-    address: str,
+    checking: DedicatedConnection, connect: Connector, schema: str, series: MigrationSeries, auto_migrate: bool
 ) -> None:
     """Check that the tables of a feature exist, when it is first used.
 
-    With `auto_migrate`, create or update them. `address` names the broker in a warning. Raises `BrokerError`.
+    With `auto_migrate`, create or update them. Raises `BrokerError`.
     """
     # `compatible_from` is the lowest version that a release must know to work with these tables.
     version, compatible_from = await checking.run(lambda connection: current_version(connection, schema, series))
     if auto_migrate and version < series.newest_version:
-        await apply_migrations(connect, schema, series, tries=1)
+        await apply_migrations(connect, schema, [series], tries=1)
     else:
-        check_version(version, compatible_from, schema, series.newest_version, series.name, address=address)
+        check_version(version, compatible_from, schema, series.newest_version, series.name)
 
 
 @asynccontextmanager

@@ -1,7 +1,7 @@
 """The versions of the database schema, one series for each feature that has tables.
 
 A feature's tables have one `MigrationSeries`, which messages for users call a *part*. Each series counts its own
-versions, so a new table of one feature never stops a service that does not use that feature.
+versions. An app starts only if the schema has all migrations of all series.
 
 The migrations of a series are the files in its folder of ``streamfw_postgres/migrations``.
 
@@ -14,7 +14,6 @@ running release uses any more (contract).
 from __future__ import annotations
 
 import asyncio
-import logging
 from functools import cache
 from importlib.resources import files
 
@@ -22,7 +21,6 @@ import asyncpg
 import msgspec
 
 from streamfw.brokerkit.migration_files import Migration, read_migrations
-from streamfw.config.command_urls import with_broker_url
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 
 from .identifiers import quoted, with_schema
@@ -30,6 +28,7 @@ from .identifiers import quoted, with_schema
 __all__ = [
     "Migration",
     "MigrationSeries",
+    "all_series",
     "apply",
     "check_not_read_only",
     "check_version",
@@ -37,6 +36,7 @@ __all__ = [
     "migration_sql",
     "pending_migrations",
     "plan",
+    "read_versions",
     "series_names",
 ]
 
@@ -73,6 +73,13 @@ def series_names() -> list[str]:
     return sorted(folder.name for folder in _FOLDER.iterdir() if folder.is_dir())
 
 
+@cache
+def all_series() -> tuple[MigrationSeries, ...]:
+    """Return the series that ``migrate`` applies, in that order. `PostgresOffsets` creates its own tables."""
+    features = [name for name in series_names() if name not in ("queues", "stream_offset")]
+    return tuple(MigrationSeries.read(name) for name in ["queues", *features])
+
+
 _CREATE_SCHEMA = "create schema {schema};\n"
 _SCHEMA_EXISTS = "select exists (select from pg_catalog.pg_namespace where nspname = $1)"
 _CREATE_VERSION_TABLE = """create table if not exists {schema}.%s (
@@ -83,6 +90,9 @@ _CREATE_VERSION_TABLE = """create table if not exists {schema}.%s (
 );"""
 _TABLE_EXISTS = """select exists (select from pg_catalog.pg_class c
   join pg_catalog.pg_namespace n on n.oid = c.relnamespace where n.nspname = $1 and c.relname = $2)"""
+# $1 schema, $2 names of tables. Returns those that exist, and whether this role may read them.
+_EXISTING_TABLES = """select c.relname, has_table_privilege(c.oid, 'select') from pg_catalog.pg_class c
+  join pg_catalog.pg_namespace n on n.oid = c.relnamespace where n.nspname = $1 and c.relname = any($2::name[])"""
 _RECORD_VERSION = "insert into {schema}.%s (version, title, compatible_from) values (%d, '%s', %d);"
 # Sessions that have locked a table of the schema. State and time are null for those of other roles.
 _LOCK_HOLDERS = """
@@ -95,19 +105,6 @@ and a.pid <> pg_backend_pid() order by 5 desc nulls last"""
 _MIGRATION_LOCK = "select pg_advisory_xact_lock(7377, 1);"
 # All later statements wait behind a migration that waits for a table's lock. So it gives up soon and tries again.
 _SET_LOCK_TIMEOUT = "set local lock_timeout = '3s';"
-
-# The migrations that this release can work without, by series and version. Each text says what is wrong until that
-# migration is applied.
-_OPTIONAL_VERSIONS = {
-    ("queues", 10): "a message's age counts from the beginning of its transaction, so max_age= may drop it too early",
-    ("queues", 11): "processes get even shares of a limit, so a part of it may stay unused",
-    ("slots", 2): "a gap in the changes of a slot is only logged, and pg_upgrade counts as one",
-    ("sqs", 2): "delayed and published messages do not age while nobody sends or receives",
-    ("unique", 7): "a replacement keeps the age of the replaced message, and a replaced retry goes on holding its key",
-    ("unique", 8): "the database cannot read the deadline of a message",
-    ("unique", 9): "publish_unique can give way to a message that has expired, so that neither is handled",
-    ("unique", 10): "publish_unique can give way to a message that an inbox then skips, so that neither is handled",
-}
 
 
 def migration_sql(migration: Migration, series: MigrationSeries, schema: str) -> str:
@@ -151,6 +148,22 @@ async def current_version(connection: asyncpg.Connection, schema: str, series: M
     return (int(row[0]), int(row[1])) if row else (0, 0)
 
 
+async def read_versions(connection: asyncpg.Connection, schema: str) -> dict[MigrationSeries, tuple[int, int]]:
+    """Return what `current_version` would for each of `all_series`, except those that this role may not read."""
+    series_by_table = {series.version_table: series for series in all_series()}
+    is_readable = {row[0]: row[1] for row in await connection.fetch(_EXISTING_TABLES, schema, list(series_by_table))}
+    version_by_table = {table: (0, 0) for table in series_by_table if table not in is_readable}
+    queries = [
+        f"select '{table}', coalesce(max(version), 0), coalesce(max(compatible_from), 0) from {quoted(schema)}.{table}"
+        for table in is_readable
+        if is_readable[table]
+    ]
+    if queries:
+        for table, version, compatible_from in await connection.fetch(" union all ".join(queries)):
+            version_by_table[table] = version, compatible_from
+    return {series: version_by_table[table] for table, series in series_by_table.items() if table in version_by_table}
+
+
 async def check_not_read_only(connection: asyncpg.Connection) -> None:
     """Raise `BrokerRefused` if a setting of the user or the database forbids writing."""
     role = await connection.fetchval(
@@ -164,19 +177,15 @@ async def check_not_read_only(connection: asyncpg.Connection) -> None:
 
 
 def check_version(
-    version: int, compatible_from: int, schema: str, known_version: int, series_name: str = "queues", *, address: str
+    version: int, compatible_from: int, schema: str, known_version: int, series_name: str = "queues"
 ) -> None:
     """Raise `BrokerRefused` unless this release can work with a series of tables in the database.
 
     `version` and `compatible_from` are the database's values, from `current_version`. `known_version` is the newest
-    version that this release knows. If only optional migrations are missing, log a warning instead, whose command
-    names the broker at `address`.
+    version that this release knows.
     """
     subject = f"schema {schema!r}" if series_name == "queues" else f"the part {series_name!r} of schema {schema!r}"
-    missing = [(series_name, number) for number in range(version + 1, known_version + 1)]
-    if missing and all(step in _OPTIONAL_VERSIONS for step in missing):
-        _warn_once(address, subject, version, "; ".join(_OPTIONAL_VERSIONS[step] for step in missing))
-    elif missing:
+    if version < known_version:
         state = f"is at version {version}" if version else "does not exist"
         raise BrokerRefused(
             f"{subject} {state}, this release needs version {known_version}: run `streamfw postgres migrate`, "
@@ -187,13 +196,6 @@ def check_version(
             f"{subject} is at version {version}, which works from version {compatible_from} on, and this "
             f"release knows {known_version}: upgrade streamfw"
         )
-
-
-@cache
-def _warn_once(address: str, subject: str, version: int, faults: str) -> None:
-    text = "%s is at version %d: run %s, and restart. Until then, %s"
-    command = with_broker_url("`streamfw postgres migrate`", address)
-    logging.getLogger("streamfw.postgres").warning(text, subject, version, command, faults)
 
 
 async def pending_migrations(connection: asyncpg.Connection, schema: str, series: MigrationSeries) -> list[Migration]:

@@ -210,29 +210,6 @@ async def test_an_idle_app_on_postgres_reads_the_pauses_once(shop, database, mig
         assert app.connection()._pauses._connection.statements == 2  # the first one finds the table
 
 
-@pytest.mark.slow
-@pytest.mark.postgres
-async def test_before_the_migration(shop, database, migrated, caplog):
-    sql = await database.connect()
-    await sql.execute("drop table streamfw.pause, streamfw.pauses_migration")
-    await sql.close()
-    broker = f"{database.dsn}&auto_migrate=false"
-    async with shop.app(broker=broker).running() as app:
-        assert (await shop.run("pause", "orders", *APP))[0] == 0
-        await app.publish("orders", 1)
-        await eventually(lambda: ship_of(app).diagnosis.state == "paused")
-        await shop.run("resume", "orders", *APP)
-        await shop.until_handled(1)
-
-    async with shop.app(brokers={"default": "memory://", "db": broker}, store="db").running() as app:
-        code, _, error = await shop.run("pause", "orders", *APP)
-        assert (code, "streamfw postgres migrate" in error) == (1, True)
-        await shop.run("postgres", "migrate", *APP)
-        await shop.run("pause", "orders", *APP)
-        await until_closed(app)
-    assert "cannot be read" not in caplog.text
-
-
 @pytest.mark.postgres
 async def test_postgres_pause_follows_a_move(shop, database, migrated):
     await shop.app(broker=PostgresBroker(database.dsn)).create_groups()

@@ -17,9 +17,8 @@ from streamfw import App, Backoff, __version__, subscriber
 from streamfw.app import process_report
 from streamfw.dashboard.process_watcher import ThisProcess
 from streamfw.engine.runtime import blocked_messages
-from streamfw.errors import Blocked, BrokerRefused
+from streamfw.errors import Blocked
 from streamfw.observe import stored_reports
-from streamfw_postgres.admin import processes
 from tests.dashboard.kit import text_of, visiting
 from tests.helpers import eventually
 from tests.services.pgbouncer import pgbouncer
@@ -234,48 +233,18 @@ async def test_one_setting_turns_it_off(url, monkeypatch):
             assert len(await app.connection().processes()) == 1
 
 
-@pytest.mark.parametrize(("kind", "lack"), [("postgres", "table"), ("postgres", "right"), ("mysql", "table")])
-async def test_without_the_table_or_the_right_it_says_so_once(url, kind, lack, request, caplog):
-    if kind == "mysql":
-        await asyncio.to_thread(runner(), "mysql", "migrate", "--broker", url)
-        request.getfixturevalue("mysql").sql("drop table streamfw_process")
-    else:
-        database = request.getfixturevalue("database")
-        sql = await database.connect()
-        dropping = "drop table streamfw.process, streamfw.processes_migration"
-        await sql.execute(dropping if lack == "table" else "revoke update on streamfw.process from current_user")
-        await sql.close()
+@pytest.mark.parametrize("kind", ["postgres"])
+async def test_without_the_right_it_says_so_once(url, database, caplog):
+    sql = await database.connect()
+    await sql.execute("revoke update on streamfw.process from current_user")
+    await sql.close()
     async with shop(f"{url}&auto_migrate=false").running() as app:
         await eventually(lambda: caplog.records and app.snapshot().uptime > 0.5)
         await app.publish("orders", 1)
         await eventually(lambda: app.snapshot().subscribers[0].counters["acked"])
         assert app.health().ok
-        if lack == "table":
-            await asyncio.to_thread(runner(), kind, "migrate", "--broker", url)
-            await until_listed(app)
     (warning,) = [record.getMessage() for record in caplog.records if record.levelname != "INFO"]
-    assert ("migrate" if lack == "table" else "grant") in warning
-
-
-@pytest.mark.parametrize("kind", ["postgres"])
-async def test_a_forbidden_migration_is_tried_once(url, database, monkeypatch, caplog):
-    tries = []
-    migrated = processes.apply_migrations
-    monkeypatch.setattr(
-        processes, "apply_migrations", lambda *args, **options: tries.append(1) or migrated(*args, **options)
-    )
-    sql = await database.connect()
-    await sql.execute("drop table streamfw.process, streamfw.processes_migration")
-    await sql.execute("revoke create on schema streamfw from current_user")
-    async with shop(f"{url}&auto_migrate=true").running() as app:
-        await eventually(lambda: "cannot list this process" in caplog.text)
-        with pytest.raises(BrokerRefused):
-            await app.connection().note_process("other", None)
-        assert len(tries) == 1
-        await sql.execute("grant create on schema streamfw to current_user")
-        await asyncio.to_thread(runner(), "postgres", "migrate", "--broker", url)
-        await until_listed(app)
-    await sql.close()
+    assert "grant" in warning
 
 
 @pytest.mark.parametrize("kind", ["postgres"])

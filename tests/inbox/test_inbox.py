@@ -10,7 +10,6 @@ from typing import Annotated, Any
 import pytest
 
 from streamfw import App, Backoff, Batch, Message, UnitConnection, subscriber
-from streamfw.errors import BrokerRefused
 from streamfw.inbox import Inbox
 from streamfw.inbox import inbox as inbox_module
 from streamfw.inbox.mark_ids import MarkScope
@@ -154,12 +153,6 @@ async def test_marks_of_both_releases_count_for_each_other(database, sql, mode):
     assert await earlier(sql, Earlier.KNOWN, ["g/orders"], ["3"])
     assert not await earlier(sql, Earlier.ADD, ["g/orders"], ["3"])
     assert (await earlier(sql, Earlier.CLAIM, ["g/orders"], ["3"], ["old"], [60]))[0][2] == 0
-
-
-async def test_a_missing_migration_ends_the_start(database):
-    async with kit(database):
-        with pytest.raises(BrokerRefused, match=r"'inbox'.*streamfw postgres migrate"):
-            await feed(reader(PostgresBroker(database.dsn, auto_migrate=False), []))
 
 
 @pytest.mark.usefixtures("migrated")

@@ -12,7 +12,6 @@ import pytest
 from streamfw import App, Backoff, DeadLetter, subscriber
 from streamfw.brokerkit.sql.job_lists import list_query, next_task_query, task_query
 from streamfw.contracts.store.jobs import Record
-from streamfw.errors import BrokerRefused
 from streamfw.jobs import Finished, Jobs, JobStore, Ledger, Progress, ledger
 from streamfw.jobs.listing import STATES, list_jobs
 from streamfw.jobs.lookup import look_up_job
@@ -21,7 +20,7 @@ from streamfw_postgres.jobs.tables import STATEMENTS
 from streamfw_postgres.sessions.settings import PLANNER_SETTINGS
 from streamfw_sqlite.session import SqliteDialect
 from tests.helpers import eventually
-from tests.unit.jobs.kit import STORES, Detailed, for_ever, reaches, store_url
+from tests.unit.jobs.kit import STORES, for_ever, reaches, store_url
 
 LONG = "n" * 300
 
@@ -83,41 +82,6 @@ async def test_the_list_shows_what_get_shows(kind, request, monkeypatch):
 
         await JobStore.of(connection).jobs().add([Record(end, LONG + end, "done", keep=60) for end in "xy"])
         assert [one.id for one in await walked(connection, 1, name=f"{LONG}x")] == ["x"]
-
-
-@pytest.mark.parametrize("kind", ["mysql", "postgres"])
-async def test_without_the_migration_only_the_list_fails(kind, request):
-    url, jobs = store_url(kind, request), Jobs("a")
-    if kind == "mysql":
-        async with App(broker=url).running():
-            request.getfixturevalue("mysql").sql("drop index streamfw_job_list on streamfw_job")
-        url += "&auto_migrate=false"
-    else:
-        with psycopg.connect(url) as db:
-            db.execute("drop table streamfw.jobs_lists_migration")
-    async with App(broker=url, components=[jobs]).running() as app:
-        assert (await jobs.get(await app.publish("a", 1))).state == "waiting"
-        with pytest.raises(BrokerRefused, match=f"streamfw {kind} migrate"):
-            await list_jobs(app.connection())
-
-
-@pytest.mark.parametrize("kind", ["mysql", "postgres"])
-async def test_without_the_index_of_tasks_only_their_filter_fails(kind, request):
-    url, queue = store_url(kind, request), "tasks.default.default"
-    if kind == "mysql":
-        async with App(broker=url).running():
-            for index in ("task", "input"):
-                request.getfixturevalue("mysql").sql(f"drop index streamfw_job_list_{index} on streamfw_job")
-        url += "&auto_migrate=false"
-    else:
-        with psycopg.connect(url) as db:
-            db.execute("drop table streamfw.jobs_tasks_migration")
-    async with App(broker=url, components=[Detailed(queue)]).running() as app:
-        assert (await list_jobs(app.connection(), name="exports")).jobs == []
-        id = await app.publish(queue, {"task": "shop.send", "args": []})
-        assert (await list_jobs(app.connection(), name=queue)).tasks == {id: "shop.send"}
-        with pytest.raises(BrokerRefused, match=f"streamfw {kind} migrate"):
-            await list_jobs(app.connection(), name="shop.send")
 
 
 # -- rows that a page reads

@@ -12,7 +12,7 @@ from streamfw.errors import BrokerRefused
 from streamfw.features.limits import reservations
 from streamfw_postgres.schema import migrations
 from streamfw_postgres.schema.queues import QUEUES
-from tests.helpers import eventually, pumps_of
+from tests.helpers import eventually
 
 
 @pytest.fixture(params=["sqlite", "postgres", pytest.param("mysql", marks=pytest.mark.repetition)])
@@ -94,26 +94,6 @@ async def test_permits_are_renewed_while_a_handler_has_locked_the_file(tmp_path,
 
 
 @pytest.mark.postgres
-async def test_before_the_migration_postgres_warns_and_divides_the_limit(database, caplog):
-    migrations._warn_once.cache_clear()
-    sql = await database.connect()
-    await migrations.apply(sql, "streamfw", migrations.MigrationSeries("queues", QUEUES.migrations[:9]))
-    await sql.close()
-    handled = []
-
-    @subscriber("q", limit=Limit(3))
-    async def work(number: int) -> None:
-        handled.append(number)
-
-    async with App(work, name="default", broker=database.dsn).running() as app:
-        await app.publish("q", 1)
-        await eventually(lambda: handled)
-        assert pumps_of(app)[0].plan.limiter.total == 3
-    command = f"streamfw postgres migrate --broker {shlex.quote(app.broker().address())}"
-    assert caplog.text.count(f"is at version 9: run `{command}`") == 1
-
-
-@pytest.mark.postgres
 async def test_a_limit_names_the_database_that_lacks_its_table(database):
     sql = await database.connect()
     await migrations.apply(sql, "streamfw", QUEUES)
@@ -123,7 +103,7 @@ async def test_a_limit_names_the_database_that_lacks_its_table(database):
     async def work(number: int) -> None: ...
 
     app = App(work, name="shop", brokers={"default": "memory://", "db": database.dsn})
-    (previewed,) = (await app._preview_start()).refusals
+    previewed = (await app._preview_start()).refusals[0]
     with pytest.raises(BrokerRefused) as raised:
         async with app.running():
             pass

@@ -11,7 +11,7 @@ from streamfw import App, current_transaction, subscriber
 from streamfw.broker import Settlement, Subscription
 from streamfw.brokerkit.leases.rows import Claim
 from streamfw.brokerkit.sql.unique import sweep_keys
-from streamfw.errors import Duplicate, Unavailable
+from streamfw.errors import BrokerRefused, Duplicate, Unavailable
 from streamfw.outcome import ACK
 from streamfw_mysql import MySqlBroker, Queue, migrate
 from tests.helpers import eventually
@@ -205,17 +205,14 @@ async def test_tables_of_an_earlier_release_get_the_new_ones(site):
 
 
 @on_mysql
-async def test_without_the_migration_only_the_new_features_fail(site, caplog):
+async def test_a_database_of_the_first_migration_is_refused_until_it_is_migrated(site):
     await migrate(broker := MySqlBroker(site.url, auto_migrate=False))
     site.sql(*OLDER)
+    with pytest.raises(BrokerRefused, match="streamfw mysql migrate"):
+        async with App(broker=broker).running():
+            pass
+    assert len(await migrate(broker)) == 9
     async with App(broker=broker).running() as app:
-        await app.publish("q", 1)
-        await app.connection().expect([Subscription("q", "a"), Subscription("q", "b")])
-        assert await waiting(app, "b") == [1]
-        assert "run `streamfw mysql migrate`" in caplog.text
-        with pytest.raises(Unavailable, match="streamfw mysql migrate"):
-            await app.publish_unique("q", 2, "u")
-        assert len(await migrate(broker)) == 9
         assert (await app.publish_unique("q", 2, "u")).how == "new"
 
 

@@ -7,8 +7,7 @@ A *set* of jobs is a record too, and its members have the set's key as their ``t
 ``expires`` is null: it is not removed. A set and its members are retained until `close`. Alternatively, `seal` ends the
 set, and `release` later lets it expire.
 
-The *details* are the columns ``history`` and ``input``. A later migration adds them, so a table may lack them. Times
-are microseconds since 1970.
+The *details* are the columns ``history`` and ``input``. Times are microseconds since 1970.
 """
 
 from __future__ import annotations
@@ -360,12 +359,8 @@ class SqlRecords(Records):
     async def _read_input_prefixes(self, session: Session, ids: Sequence[bytes], size: int) -> Sequence[Row]:
         if size <= HEAD_BYTES and not self._dialect.partial_indexes:  # MySQL would read each whole input
             table = self._dialect.indexed("streamfw_job", "streamfw_job_list_input")
-            try:
-                rows = await session.rows(f"select id, listed_input from {table} where id in ({qmarks(ids)})", ids)
-                return [(row[0], row[1][:size]) for row in rows if row[1] is not None]
-            except Exception as error:
-                if not self._dialect.is_missing_name(error):  # the index is missing until the next migration
-                    raise
+            rows = await session.rows(f"select id, listed_input from {table} where id in ({qmarks(ids)})", ids)
+            return [(row[0], row[1][:size]) for row in rows if row[1] is not None]
         return await self._dialect.read_blob_prefixes(session, "streamfw_job", "input", ids, size)
 
     async def now(self) -> float:

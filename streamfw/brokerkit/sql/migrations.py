@@ -1,10 +1,8 @@
 """Finds the migrations that a database of SQLite or MySQL lacks.
 
 A migration only adds: each statement creates a table or an index, or adds columns. So the catalog of a database tells
-which statements it lacks, and no number is stored. A stored number could not be trusted, because earlier releases add
-tables without changing it, and because MySQL cannot undo half of a migration.
-
-Earlier releases ignore what was added. So the format in ``streamfw_format`` stays, and their processes go on.
+which statements it lacks, and no number is stored. A stored number could not be trusted, because MySQL cannot undo half
+of a migration. An addition leaves the format in ``streamfw_format`` as it is, so running processes go on.
 
 A missing table is created together with the columns of later migrations. So a first start needs no right to alter
 tables.
@@ -54,6 +52,11 @@ class _MigrationStatement:
             case _:
                 forms = "`create table if not exists T`, `create index I on T` or `alter table T add C`"
                 raise RuntimeError(f"a statement of a migration must begin with {forms}, unlike {sql[:80]!r}")
+
+
+def table_of(step: str) -> str:
+    """Return the table that a statement of a migration creates or extends."""
+    return "streamfw_format" if step == STORE_FORMAT else _MigrationStatement(step).table
 
 
 class Migrations:

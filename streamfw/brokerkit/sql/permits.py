@@ -3,11 +3,7 @@
 A *permit* is the right to run one handler under the limit. ``streamfw_member`` has one row for each process that has or
 wants permits. A process asks with a `PermitClaim`, and gets what the unexpired rows of the others leave.
 
-The columns have odd meanings, because processes of an earlier release (2c68d70f) may use the same rows:
-- An old process stores in ``permits`` its share in parts of the limit (`PermitClaim.parts`), and in ``since`` the time
-  at which it joined. Old processes divide a limit evenly among all rows, and take only the permits that no row has.
-- This release also fills ``permits`` in parts, rounded up. It stores its exact count in ``since``, negated. So for the
-  old processes, our rows look like the earliest members, which get what cannot be divided evenly.
+The column ``since`` has the count of permits, negated. ``permits`` has the count too, and is not read.
 """
 
 from __future__ import annotations
@@ -22,7 +18,7 @@ from streamfw.contracts.limits import PermitClaim, PermitGrant
 from .database import SECOND, Database, ResultRow, Session
 from .schema import as_key
 
-_SELECT_OTHERS: Final = "select token, permits, since, expires from streamfw_member where grp = ? and token <> ?"
+_SELECT_OTHERS: Final = "select token, since, expires from streamfw_member where grp = ? and token <> ?"
 _DELETE_MEMBER: Final = "delete from streamfw_member where grp = ? and token = ?"
 
 
@@ -59,14 +55,13 @@ class SqlPermits:
         others = await session.rows(_SELECT_OTHERS, self._row_key)
         now = await session.now()
         grant = _compute_grant(claim, others, now)
-        to_delete = [[self._row_key[0], token] for token, _, _, expires in others if expires <= now]
+        to_delete = [[self._row_key[0], token] for token, _, expires in others if expires <= now]
         # Keep a row while this process has permits or waits for some. Otherwise remove it.
         if (reserved := claim.used + grant.count) or claim.wanted:
-            parts = (reserved * claim.parts + claim.limit - 1) // claim.limit  # rounded up
             expires = now + int((claim.lasts if reserved else claim.waits) * SECOND)
             sql = "insert into streamfw_member values (?, ?, ?, ?, ?) "
             sql += dialect.on_conflict(["grp", "token"], ["permits", "since", "expires"])
-            await session.run_many(sql, [(*self._row_key, parts, -reserved, expires)])
+            await session.run_many(sql, [(*self._row_key, reserved, -reserved, expires)])
         else:
             to_delete.append(self._row_key)
         await session.run_many(_DELETE_MEMBER, to_delete)
@@ -77,11 +72,10 @@ def _compute_grant(claim: PermitClaim, others: Sequence[ResultRow], now: int) ->
     """Return the permits that a claim gets, given the rows of the other processes."""
     taken = 0
     is_awaited = False
-    for _, parts, since, expires in others:
+    for _, since, expires in others:
         if expires > now:
-            # A row of this release has its count in `since`, negated. So 0 means a process that only waits.
-            taken += -since if since <= 0 else parts * claim.limit // claim.parts
-            is_awaited = is_awaited or since == 0
+            taken -= since
+            is_awaited = is_awaited or since == 0  # that process only waits
     free = claim.limit - claim.used - taken
     # The fields are `count`, `exhausted` and `awaited`.
     return PermitGrant(max(0, min(claim.wanted, free)), taken > 0 and free <= claim.wanted, is_awaited)

@@ -204,7 +204,7 @@ class UniqueKeys:
         The groups have got copies of the messages that the queue kept while it had no group.
         """
         keys: Sequence[ResultRow] = ()
-        with suppress(BrokerRefused):  # the table may be missing before a migration
+        with suppress(BrokerRefused):  # a role that publishes no unique messages needs no right on this table
             sql = f"select id, listed from streamfw_unique where id >= ? and id < ? {self._dialect.for_update}"
             keys = await self._session.rows(sql, self._id_range)
         if not keys:

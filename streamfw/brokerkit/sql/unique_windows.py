@@ -9,8 +9,6 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from functools import partial
 
-from streamfw.errors import BrokerRefused
-
 from .database import Database, Dialect, ResultRow, Session, chunks, qmarks
 from .unique import UniqueKeys
 
@@ -32,11 +30,7 @@ class UniqueWindows:
                 sql, [*UniqueKeys(session, self._dialect, self._name)._id_range, await session.now()]
             )
 
-        try:
-            self._key_by_message = {row[0]: row[1] for row in await database.read(work)}
-        except BrokerRefused as error:  # the table may be missing before a migration
-            if error.of_rights or error.transient:
-                raise
+        self._key_by_message = {row[0]: row[1] for row in await database.read(work)}
         return self._key_by_message
 
     async def end_windows(self, session: Session, message_ids: Sequence[str]) -> None:

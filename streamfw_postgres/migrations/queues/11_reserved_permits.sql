@@ -1,6 +1,6 @@
 -- title: reserved permits
 --
--- `schema.reserved` explains how permits are reserved.
+-- `rates.store` explains how permits are reserved.
 
 alter table {schema}.member add column reserved int, add column total int;
 comment on column {schema}.member.reserved is

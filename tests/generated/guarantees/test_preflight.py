@@ -40,6 +40,16 @@ _PASSIVE_OPTIONS = {
     "rabbit": "declare=passive",
     "nats": "declare=passive",
 }
+_UNDO_MIGRATION = {
+    "postgres": {
+        "the last migration": "delete from streamfw.table_wakes_migration where version = 2",
+        "a whole feature": "drop table streamfw.process, streamfw.processes_migration",
+    },
+    "mysql": {
+        "the last migration": "drop index streamfw_job_list_input on streamfw_job",
+        "a whole feature": "drop table streamfw_process",
+    },
+}
 _POSTGRES_STATE = """
 select oid::regclass::text from pg_class where relnamespace::regnamespace::text !~ '^(pg_|information_schema)'
 union all select pubname from pg_publication
@@ -198,7 +208,7 @@ async def test_a_running_app_goes_on(shop, monkeypatch):
 
 @cells("postgres_lease-none", among=["postgres_lease-none"])
 @pytest.mark.parametrize("auto_migrate", [False, True])
-async def test_all_missing_migrations_are_listed_in_one_run(shop, auto_migrate):
+async def test_a_store_needs_its_migrations(shop, auto_migrate):
     @subscriber("mail", limit=Limit(1, per=60))
     async def send(mail: int) -> None: ...
 
@@ -218,5 +228,27 @@ async def test_all_missing_migrations_are_listed_in_one_run(shop, auto_migrate):
             return
     assert code == 1
     assert await refusal_of_start(app()) in errors
-    for part in ("inbox", "jobs", "schedules", "relays", "rates"):
-        assert f"the part {part!r} of schema 'streamfw' does not exist" in errors
+
+
+@cells("postgres_lease-none mysql_lease-none", among=["postgres_lease-none", "mysql_lease-none"])
+@pytest.mark.parametrize("lack", ["the last migration", "a whole feature"])
+async def test_a_missing_migration_is_refused_although_the_app_does_not_use_it(shop, lack):
+    async def command(*words):
+        return await asyncio.to_thread(CliRunner().invoke, make_program(), [*words, "--broker", url])
+
+    server = shop.form.server
+    url = f"{shop.site.url}{'&' if '?' in shop.site.url else '?'}{_PASSIVE_OPTIONS[server]}"
+    await shop.app(shop.source).create_groups()
+    if server == "postgres":
+        await shop.postgres(_UNDO_MIGRATION[server][lack])
+    else:
+        await asyncio.to_thread(shop.fixture("mysql").sql, _UNDO_MIGRATION[server][lack])
+
+    code, errors = await shop.check(shop.app(shop.source, brokers={"default": url}))
+    assert (code, f"streamfw {server} migrate" in errors) == (1, True)
+    assert await refusal_of_start(shop.app(shop.source, brokers={"default": url})) in errors
+    assert f"streamfw {server} migrate" in await refusal_of_start(App(broker=url))  # it only publishes
+    assert (await command("status")).exit_code == 0
+    assert (await command(server, "migrate")).exit_code == 0
+    async with shop.app(shop.source, brokers={"default": url}).running() as app:
+        assert app.health().ok

@@ -14,10 +14,9 @@ from streamfw.broker import Settlement, Subscription
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw.outcome import DeadLetter
 from streamfw_postgres import PostgresBroker, migrate
-from streamfw_postgres.broker import MIGRATION_SERIES
 from streamfw_postgres.connection import PostgresConnection
 from streamfw_postgres.schema import migrations as book
-from streamfw_postgres.schema.migrations import Migration, MigrationSeries, check_version
+from streamfw_postgres.schema.migrations import Migration, MigrationSeries, all_series, check_version
 from streamfw_postgres.schema.queues import QUEUES
 from streamfw_postgres.subscription_checks import MAX_NAME_BYTES
 from tests.helpers import BEFORE_TIMERS
@@ -25,7 +24,7 @@ from tests.postgres.postgres_kit import ack, fetch, kit, outgoing
 from tests.services.postgres import Postgres
 
 MIGRATIONS = QUEUES.migrations
-STEPS = sum(len(part.migrations) for part in MIGRATION_SERIES)
+STEPS = sum(len(part.migrations) for part in all_series())
 NEXT = QUEUES.newest_version + 1
 EXPAND = Migration(NEXT, "it's more", MIGRATIONS[-1].version, "alter table {schema}.message add column more int;")
 CONTRACT = Migration(NEXT + 1, "less", NEXT, "alter table {schema}.message drop column more;")
@@ -58,7 +57,7 @@ async def test_many_at_once_apply_each_step_once(database: Postgres) -> None:
     applied = await asyncio.gather(*(migrate(PostgresBroker(database.dsn)) for _ in range(5)))
     steps = [step for one in applied for step in one]
     assert sorted(steps) == sorted(
-        f"{part.name} {m.version}: {m.title}" for part in MIGRATION_SERIES for m in part.migrations
+        f"{part.name} {m.version}: {m.title}" for part in all_series() for m in part.migrations
     )
 
 
@@ -136,11 +135,11 @@ async def test_a_part_has_versions_of_its_own(database: Postgres) -> None:
 
 
 def test_what_a_release_accepts() -> None:
-    check_version(3, 1, "s", known_version=3, address="postgres://db/shop")
-    check_version(5, 3, "s", known_version=3, address="postgres://db/shop")
+    check_version(3, 1, "s", known_version=3)
+    check_version(5, 3, "s", known_version=3)
     for version, compatible, said in ((2, 1, "migrate"), (0, 0, "does not exist"), (5, 4, "upgrade")):
         with pytest.raises(BrokerRefused, match=said):
-            check_version(version, compatible, "s", known_version=3, address="postgres://db/shop")
+            check_version(version, compatible, "s", known_version=3)
 
 
 @pytest.mark.slow

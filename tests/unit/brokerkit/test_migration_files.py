@@ -90,8 +90,8 @@ def test_only_one_statement_per_kind_of_database_names_the_columns_of_a_new_mess
 
 
 def test_each_folder_of_postgres_is_installed():
-    from streamfw_postgres.broker import MIGRATION_SERIES
     from streamfw_postgres.offsets import OFFSETS
+    from streamfw_postgres.schema.migrations import all_series
 
     folders = {path.name for path in (ROOT / "streamfw_postgres/migrations").iterdir()}
-    assert folders == {part.name for part in (*MIGRATION_SERIES, OFFSETS)}
+    assert folders == {part.name for part in (*all_series(), OFFSETS)}
