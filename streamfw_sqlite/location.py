@@ -1,4 +1,4 @@
-"""Warns if the database lies in a place where processes would not share its write-ahead log or its locks.
+"""Tells whether the database lies in a place where processes would not share its write-ahead log or its locks.
 
 SQLite keeps the files ``-wal`` and ``-shm`` beside the database, after following symbolic links. All processes must
 open the same three files, and map ``-shm`` into the same memory: https://www.sqlite.org/wal.html, and sections 2.1 and
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -25,11 +26,7 @@ _NETWORK_FILE_SYSTEMS: Final = frozenset(
 _VM_SHARE_FILE_SYSTEMS: Final = frozenset(
     {"9p", "virtiofs", "vboxsf", "vmhgfs", "vmhgfs-fuse", "prl_fs", "drvfs", "fakeowner", "grpcfuse", "osxfs"}
 )
-_MOUNTED_ALONE: Final = (
-    "the file is mounted without its directory, so each container has its own -wal file. Containers miss each other's "
-    "messages, lose them when they are replaced, and can damage the database: mount the directory that holds the "
-    "file, as in `-v ./data:/app/data`"
-)
+_BACKUP_PROGRAM: Final = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).execute('vacuum into ?', sys.argv[2:])"
 _HARD_LINKED: Final = (
     "the file has several names (hard links), and each name has its own -wal file. A process that opens another name "
     "misses messages and can damage the database: remove the other names, or make them symbolic links"
@@ -54,6 +51,20 @@ class _Mount(NamedTuple):
     fs_type: str
 
 
+def location_refusal(path: str) -> str | None:
+    """Return why no app may use the database at `path`, with the remedy, if it is mounted without its directory."""
+    real = Path(os.path.realpath(path))
+    mount = _mount_of(real)
+    if mount is None or mount.point != real:
+        return None
+    return (
+        f"SQLite {path}: the file is mounted without its directory, so its latest commits stay inside each container, "
+        "and are lost with it. First back up inside each container that has used the file, before that container is "
+        f'removed: `python -c "{_BACKUP_PROGRAM}" {shlex.quote(path)} /tmp/backup.db`, and copy the backup out. Then '
+        "put it into a directory as the database, and mount the directory, as in `-v ./data:/app/data`"
+    )
+
+
 def location_warnings(path: str) -> list[str]:
     """Return what endangers a database at `path`, each with its remedy. The file need not exist."""
     real = Path(os.path.realpath(path))
@@ -62,8 +73,6 @@ def location_warnings(path: str) -> list[str]:
         if real.is_file() and real.stat().st_nlink > 1:
             warnings.append(_HARD_LINKED)
     if (mount := _mount_of(real)) is not None:
-        if mount.point == real:
-            warnings.append(_MOUNTED_ALONE)
         if mount.fs_type in _NETWORK_FILE_SYSTEMS:
             warnings.append(_ON_NETWORK.format(mount.fs_type))
         # Not for the root, because sandboxes serve a container's own files through such a file system.

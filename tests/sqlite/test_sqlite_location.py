@@ -5,6 +5,10 @@ import os
 import re
 import shlex
 import shutil
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -12,11 +16,12 @@ from typer.testing import CliRunner
 
 from streamfw import App
 from streamfw.cli.commands import make_program
+from streamfw.errors import BuildError
 from streamfw.integrations.sync import SyncApp
 from streamfw_sqlite import location
-from streamfw_sqlite.location import location_warnings
+from streamfw_sqlite.location import location_refusal, location_warnings
 
-ALONE = "mount the directory that holds the file"
+ALONE = "mounted without its directory"
 ROOT = "30 29 0:50 / / rw,relatime master:1 - overlay overlay rw,lowerdir=/l"
 
 
@@ -50,47 +55,85 @@ def mount(point, kind="ext4", id=40, parent=30):
 )
 def test_mounts_are_read(mounts, lines, path, says):
     mounts(*lines)
-    assert [says in text for text in location_warnings(path)] == ([True] if says else [])
+    texts = filter(None, [location_refusal(path), *location_warnings(path)])
+    assert [says in text for text in texts] == ([True] if says else [])
 
 
 def test_a_symbolic_link_is_judged_by_its_target_and_a_hard_link_is_reported(file, mounts):
     link = file.path.with_name("link.db")
     link.symlink_to(file.path)
     file.path.touch()
-    assert location_warnings(str(link)) == []  # without mountinfo, as on macOS
+    assert location_refusal(str(link)) is None  # without mountinfo, as on macOS
     mounts(ROOT, mount(file.path.resolve()))
-    assert [ALONE in text for text in location_warnings(str(link))] == [True]
+    assert ALONE in location_refusal(str(link))
     mounts(ROOT)
     os.link(file.path, file.path.with_name("other.db"))
     assert ["hard links" in text for text in location_warnings(str(link))] == [True]
 
 
 @pytest.mark.parametrize("role", ["broker", "store"])
-async def test_the_start_warns_once(file, mounts, caplog, role):
+async def test_a_file_that_is_mounted_alone_is_refused(file, mounts, role):
     mounts(ROOT, mount(file.path.resolve()))
     app = App(brokers={"default": file.url}) if role == "broker" else App(brokers={"db": file.url}, store="db")
-    async with app.running():
-        await app.publish("orders", 1, delay=60)
-    assert caplog.text.count(ALONE) == 1
+    with pytest.raises(ExceptionGroup) as refusal:
+        async with app.running():
+            pass
+    assert refusal.group_contains(BuildError, match=ALONE)
+    assert not file.path.exists()
 
 
-def test_a_program_that_never_connects_warns_too(file, mounts, caplog):
+def test_a_program_that_never_connects_is_refused_too(file, mounts):
     mounts(ROOT, mount(file.path.resolve()))
+    with file.connect() as db, db, pytest.raises(ExceptionGroup) as refusal:
+        SyncApp(App(brokers={"default": file.url})).publish("orders", 1, using=db)
+    assert refusal.group_contains(BuildError, match=ALONE)
+
+
+def test_commands_publish_nothing_there_but_still_inspect_it(file, mounts, monkeypatch):
+    def run(*words):
+        result = CliRunner().invoke(make_program(), words)
+        return result.exit_code, ALONE in " ".join(result.output.split())
+
+    program = f"from streamfw import App\napp = App(brokers={{'default': {file.url!r}}})"
+    file.path.with_name("mounted_alone.py").write_text(program)
+    monkeypatch.syspath_prepend(file.path.parent)
+    assert run("publish", "orders", "1", "--broker", file.url) == (0, False)
+    mounts(ROOT, mount(file.path.resolve()))
+    assert run("publish", "orders", "2", "--broker", file.url) == (1, True)
+    assert run("check", "mounted_alone:app") == (1, True)
+    assert run("status", "--app", "mounted_alone:app") == (0, False)
+    assert file.bodies() == [b"1"]
+
+
+@pytest.mark.slow
+async def test_the_backup_of_the_refusal_has_the_commits_that_only_the_log_has(file, mounts):
+    backup = file.path.with_name("backup.db")
+    async with App(brokers={"default": file.url}).running() as app:
+        await app.publish_many("orders", range(20))
+        mounts(ROOT, mount(file.path.resolve()))
+        command = re.search("`python (.*?) /tmp/backup.db`", location_refusal(str(file.path)))[1]
+        await asyncio.to_thread(subprocess.run, f"{sys.executable} {command} {backup}", shell=True, check=True)
+    with closing(sqlite3.connect(backup)) as db:
+        assert db.execute("select count(*) from streamfw_message").fetchone() == (20,)
+
+
+def test_a_warning_is_logged_once_also_by_a_program_that_never_connects(file, mounts, caplog):
+    mounts(ROOT, mount(file.path.resolve().parent, "nfs4"))
     events = SyncApp(App(brokers={"default": file.url}))
     with file.connect() as db, db:
         events.publish("orders", 1, using=db)
         events.publish("orders", 2, using=db)
-    assert caplog.text.count(ALONE) == 1
+    assert caplog.text.count("network file system") == 1
 
 
 def test_check_warns_without_creating_the_file(file, mounts, monkeypatch):
-    mounts(ROOT, mount(file.path.resolve()))
+    mounts(ROOT, mount(file.path.resolve().parent, "nfs4"))
     program = f"from streamfw import App\napp = App(brokers={{'default': {file.url!r}}})"
-    file.path.with_name("mounted_alone.py").write_text(program)
+    file.path.with_name("on_the_network.py").write_text(program)
     monkeypatch.syspath_prepend(file.path.parent)
-    result = CliRunner().invoke(make_program(), ["check", "mounted_alone:app"])
+    result = CliRunner().invoke(make_program(), ["check", "on_the_network:app"])
     assert result.exit_code == 0
-    assert ALONE in " ".join(result.output.split())
+    assert "network file system" in " ".join(result.output.split())
     assert not file.path.exists()
 
 

@@ -84,6 +84,8 @@ class AppBuilder:
         for name, broker in services.brokers.items():
             for mistake in broker.mistakes_of_all(subscriptions_at(name, subscribers)):
                 findings.add_mistake(f"broker {name!r}", mistake)
+            if unsafe := broker._refusal():
+                findings.refuse(f"broker {name!r}", unsafe)
         for refusal in missing_name_refusals(self._app.settings, subscriber_builder.group_uses):
             findings.refuse("name", refusal)
         components = _checked_components(services, subscribers, findings)
