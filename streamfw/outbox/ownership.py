@@ -57,10 +57,9 @@ class Origin(msgspec.Struct, frozen=True, array_like=True):
         """Return the report of messages that no running app sends. `class_name` is ``Outbox`` or ``Tracked``."""
         destination = repr(self.target) if self.target else "a broker that it does not configure"
         alias = self.target if self.target and not self.target.startswith("memory:///") else self.app
-        setting = " or the setting outbox_aliases" if class_name == "Outbox" else ""
         return (
             f"app {self.app!r} stored messages for {destination}, and no running app sends them: start it, or if they "
-            f"are for this app's broker, use {class_name}(.., aliases=[{alias!r}]){setting}"
+            f"are for this app's broker, use {class_name}(.., aliases=[{alias!r}]) or the setting outbox_aliases"
         )
 
 

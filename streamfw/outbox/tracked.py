@@ -118,6 +118,7 @@ class Tracked(Sender):
     - `in_memory`: track messages even if their database is a memory broker, as in a `TestApp`. Memory is lost with the
       process, so by default `Tracked` stores nothing there, and messages are published as usual.
     - `aliases`: other URLs of this app's brokers, and names of other apps. Their messages are published again too.
+      The setting `outbox_aliases` adds to them.
     - `acknowledged_elsewhere`: those of the `names` that a group of another app acknowledges. Without that, an app that
       tracks a name and reads it without `Tracked` is refused.
 
@@ -146,6 +147,7 @@ class Tracked(Sender):
         self._store_option = store  # as the user gave it; `use_store` resolves it into `_store`
         self._targets: dict[str, _BrokerState] = {}  # by broker
         self._aliases = aliases
+        self._configured_aliases: Sequence[str] = ()  # the setting `outbox_aliases`, set at build
         self._app_name = UNNAMED_APP  # set at build
         self._outbox_stores: Collection[str] = ()  # a message in a transaction of these is not tracked
         # The brokers whose delayed messages wait in the app's store. Those messages are not tracked.
@@ -201,14 +203,17 @@ class Tracked(Sender):
             yield f"{name!r} is a broadcast, which nobody acknowledges: remove it from the names"
         if not self._acknowledged_elsewhere <= self._names:
             yield "acknowledged_elsewhere: a list of some of the tracked names is needed"
-        yield from (alias_errors := list(alias_mistakes(self._aliases)))
+        alias_errors = [*alias_mistakes(self._aliases), *alias_mistakes(self._configured_aliases)]
+        yield from alias_errors
         if use.publishes and not alias_errors:
             for name, broker in use.brokers.items():
                 target = self._targets.get(name)
                 if target is None:  # The broker has no URL.
                     continue
                 address = target_of(broker, self._app_name)
-                target.sender = KnownRelay(self._app_name, address, normalize_aliases(self._aliases))
+                target.sender = KnownRelay(
+                    self._app_name, address, normalize_aliases([*self._aliases, *self._configured_aliases])
+                )
                 target.stored_as = msgspec.json.encode((name, self._app_name, address)).decode()
         # Only one group of a name may acknowledge.
         groups: dict[tuple[str, str], str] = {}

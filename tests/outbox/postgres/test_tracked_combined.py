@@ -73,7 +73,8 @@ async def test_one_id_for_two_names_and_a_duplicate_behind_an_inbox(url, sql):
     assert seen == [1]
 
 
-async def test_each_app_publishes_its_own_again_after_the_delay(url, sql):
+@pytest.mark.parametrize("by_setting", [False, True])
+async def test_each_app_publishes_its_own_again_after_the_delay(url, sql, monkeypatch, by_setting):
     def app_of(target, **options):
         return App(brokers=brokers(url, target), publish_middleware=[Tracked("db", ["sold"], again=1, **options)])
 
@@ -85,7 +86,9 @@ async def test_each_app_publishes_its_own_again_after_the_delay(url, sql):
         await app.publish("sold", 3, delay=0.5)
         await eventually(lambda: len(b.got) >= 3)
     assert (b.numbers[:3], b.got[2].delay) == ([2, 3, 3], 0)
-    async with app_of(moved, aliases=["memory://a"]).running():
+    if by_setting:
+        monkeypatch.setenv("STREAMFW_OUTBOX_ALIASES", "memory://a")
+    async with app_of(moved, aliases=[] if by_setting else ["memory://a"]).running():
         await eventually(lambda: set(moved.numbers) == {1})
 
 

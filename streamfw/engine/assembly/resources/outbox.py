@@ -98,6 +98,7 @@ class OutboxSetup:
         ]
         for tracked in trackers:
             tracked.attach(app_name, stores, self._waiting)
+            tracked._configured_aliases = app.settings.outbox_aliases
         database_keys = {name: keys_of_broker(broker) for name, broker in self.brokers.items()}
         destinations: dict[str, Destination] = {}
         for name, broker in self.brokers.items():
