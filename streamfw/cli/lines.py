@@ -1,7 +1,7 @@
-"""Streams JSON Lines from a file or a pipe, in UTF-8 or UTF-16 and with any line ends.
+"""Streams JSON Lines from a file or a pipe, in UTF-8 and with any line ends.
 
 ``streamfw publish --lines`` sends each line as one message. The input may be a pipe that never ends, so it is read in
-chunks: `_read_chunk` reads bytes, `_as_utf8` normalises the encoding and the line ends, and `json_lines` splits and
+chunks: `_read_chunk` reads bytes, `_with_newlines` normalises the line ends, and `json_lines` splits and
 validates the lines.
 """
 
@@ -17,6 +17,7 @@ import msgspec
 
 from streamfw.errors import CommandError
 from streamfw.util.daemon_thread import in_daemon_thread
+from streamfw.util.remedies import UTF8_REMEDY
 
 _CHUNK_BYTES: Final = 256 * 1024
 _validate_json: Final = msgspec.json.Decoder(msgspec.Raw).decode  # checks the syntax without building the value
@@ -39,7 +40,7 @@ async def json_lines(
     """
     line_number = 0
     partial_line = bytearray()  # the start of a line whose end has not arrived yet
-    async for data in _as_utf8(file, on_read):
+    async for data in _with_newlines(file, on_read):
         *lines, tail = data.split(b"\n")
         if lines:
             lines[0] = bytes(partial_line) + lines[0]
@@ -70,7 +71,7 @@ def _line_problem(body: bytes, max_line_bytes: int) -> str | None:
     try:
         _validate_json(body.decode())
     except UnicodeDecodeError:
-        return "is not UTF-8; convert or decompress the file"
+        return f"is not UTF-8; decompress or {UTF8_REMEDY}"
     except RecursionError:
         return "is nested too deeply"
     except msgspec.DecodeError as error:
@@ -80,26 +81,16 @@ def _line_problem(body: bytes, max_line_bytes: int) -> str | None:
     return None
 
 
-async def _as_utf8(file: BinaryIO, on_read: Callable[[int], None]) -> AsyncIterator[bytes]:
-    r"""Yield the content in chunks, with "\\n" behind each line.
+async def _with_newlines(file: BinaryIO, on_read: Callable[[int], None]) -> AsyncIterator[bytes]:
+    """Yield the content in chunks, with a line feed behind each line.
 
-    The chunks are in UTF-8. Invalid text stays invalid, so that `_line_problem` can report its line.
+    Invalid text stays invalid, so that `_line_problem` can report its line.
     """
-    data = await _read_chunk(file)
-    if len(data) == 1:  # a byte order mark has two bytes
-        data += await _read_chunk(file)
-    is_utf16 = data[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)  # from PowerShell's ">"
-    # Both error handlers carry invalid input through decoding and encoding instead of raising.
-    errors = "surrogatepass" if is_utf16 else "surrogateescape"
-    decoder = codecs.getincrementaldecoder("utf-16" if is_utf16 else "utf-8-sig")(errors)
-    text_decoder = io.IncrementalNewlineDecoder(decoder, translate=True)
-    while data:
-        yield text_decoder.decode(data).encode(errors=errors)
+    decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder("utf-8-sig")("surrogateescape"), translate=True)
+    while data := await _read_chunk(file):
+        yield decoder.decode(data).encode(errors="surrogateescape")
         on_read(len(data))
-        data = await _read_chunk(file)
-    # End the last line. If the decoder still holds bytes, the input has ended inside a character. The byte 0xff, which
-    # UTF-8 never has, then makes that line invalid.
-    yield b"\xff\n" if decoder.getstate()[0] else b"\n"
+    yield decoder.decode(b"\n", final=True).encode(errors="surrogateescape")
 
 
 async def _read_chunk(file: BinaryIO) -> bytes:

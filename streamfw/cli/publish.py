@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import difflib
-import json
 import os
 import re
 import sys
@@ -41,6 +40,7 @@ from streamfw.jobs.used_ids import refuse_used_id
 from streamfw.message import CONTENT_TYPE, EXPIRES, Headers, Outgoing, new_message_id, with_due, with_json_type
 from streamfw.outbox.waiting_messages import WaitingMessages
 from streamfw.util.printable import one_line
+from streamfw.util.remedies import UTF8_REMEDY
 from streamfw.vocabulary.sizes import check_sizes
 
 from .brokers import Place, built_of, missing_data, not_memory, place_of
@@ -104,6 +104,8 @@ def publish(
     if app is not None and all(name != subscription.name for subscription in place.subscriptions):
         _warn_of_wrong_name(name, built_of(broker, app))
     target, delay_outbox = _choose_broker(message, place, broker, app)
+    if refusal := target._refusal():
+        raise CommandError(refusal)
     if app is not None and message_id:
         asyncio.run(_refuse_used_job_id(message, built_of(broker, app)))
     if path := missing_data(target):
@@ -122,9 +124,12 @@ def publish(
             message.body = _read_body(file, max_body)
         if body.lower().endswith((".jsonl", ".ndjson")):
             _print_to_stderr("The whole file is one message. --lines sends one for each line.")
-    if CONTENT_TYPE not in message.headers:
-        _warn_of_broken_json(message.body)
-    if sets_json_type and _is_json(message.body):
+    json_error = _json_error(message.body)
+    is_sent_as_json = b"json" in (message.headers.raw(CONTENT_TYPE) or b"json")
+    if json_error and is_sent_as_json and (from_file or _LOOKS_STRUCTURED.match(message.body)):
+        # No error, because subscribers may take any bytes.
+        warn(f"{_NOT_JSON_WARNING}: {json_error}. For another format, give --header content-type=TYPE.")
+    if sets_json_type and json_error is None:
         message.headers = with_json_type(message.headers)
     with naming_broker_in_errors(target):
         asyncio.run(_publish_copies(target, delay_outbox, message, count))
@@ -184,60 +189,17 @@ async def _refuse_used_job_id(message: Outgoing, built: Built) -> None:
             refuse_used_id(message, stored)
 
 
-def _is_json(body: bytes) -> bool:
+def _json_error(body: bytes) -> str | None:
+    """Return why a body is no JSON in UTF-8, or None."""
     try:
-        msgspec.json.decode(body, type=msgspec.Raw)
-    except (msgspec.DecodeError, RecursionError):
-        return False
-    return True
-
-
-def _warn_of_broken_json(body: bytes) -> None:
-    """Warn of a body that is meant to have fields, but is not JSON. It is no error: subscribers may take any bytes."""
-    if (encoding := _detect_wrong_encoding(body)) is not None:
-        warn(
-            f"{_NOT_JSON_WARNING}: it is in {encoding}, and JSON needs UTF-8. In PowerShell, write the file with "
-            "`Set-Content -Encoding utf8`."
-        )
-        return
-    if not _LOOKS_STRUCTURED.match(body):
-        return
-    try:
-        msgspec.json.decode(body, type=msgspec.Raw)
-    except (msgspec.DecodeError, RecursionError) as error:
-        warn(
-            f"{_NOT_JSON_WARNING}: {error}. "
-            "JSON needs double quotes around names and text, and true, false and null in lower case. In a shell, "
-            """write '{"id": 1}'. On Windows, or for a long body, give @FILE."""
-        )
-
-
-def _is_utf8(body: bytes) -> bool:
-    try:
-        body.decode()
+        msgspec.json.decode(body.decode("utf-8-sig"), type=msgspec.Raw)
     except UnicodeDecodeError:
-        return False
-    return True
-
-
-def _detect_wrong_encoding(body: bytes) -> str | None:
-    """Return the name of the body's encoding, if the body is JSON or is meant to have fields, but is not in UTF-8.
-
-    Return None for UTF-8 and for binary data.
-    """
-    encoding = json.detect_encoding(body)
-    if encoding.startswith("utf-8"):  # also the answer for any 8-bit encoding
-        if _LOOKS_STRUCTURED.match(body) and not _is_utf8(body) and _is_json(body.decode("latin-1").encode()):
-            return "a code page such as Windows-1252"
-        return None
-    try:
-        as_utf8 = body.decode(encoding).encode()
-    except UnicodeError:
-        return None
-    # `detect_encoding` returns these two names only for a byte order mark, and otherwise a name such as "utf-16-le".
-    has_bom = encoding in ("utf-16", "utf-32")  # without one, a binary number could pass for a digit
-    if _LOOKS_STRUCTURED.match(as_utf8) or (has_bom and _is_json(as_utf8)):
-        return encoding[:6].upper()  # "UTF-16" or "UTF-32", without the byte order
+        return f"it is not UTF-8; {UTF8_REMEDY}"
+    except (msgspec.DecodeError, RecursionError) as error:
+        return (
+            f"{error}. JSON is UTF-8, with double quotes around names and text, and true, false and null in lower "
+            """case. In a shell, write '{"id": 1}'. On Windows, or for a long body, give @FILE"""
+        )
     return None
 
 

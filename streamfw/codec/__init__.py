@@ -35,7 +35,7 @@ from .framing import framing_of
 from .frozen_time import decode_date, is_date_class, real_date
 from .value_free_text import describe_without_values
 
-__all__ = ["Codec", "JsonCodec", "KeyedDecoder", "MsgpackCodec", "RawCodec", "decoded", "undecoded", "without_bom"]
+__all__ = ["Codec", "JsonCodec", "KeyedDecoder", "MsgpackCodec", "RawCodec", "decoded", "undecoded"]
 
 
 @runtime_checkable
@@ -66,23 +66,9 @@ class KeyedDecoder:
         return self._decode(body, key)
 
 
-def without_bom(error: Exception, decode: Callable[..., Any], body: Any, key: str | None = None) -> Any:
-    """Decode JSON again without its UTF-8 BOM, after `decode` has raised `error`. Raises `error` for any other body.
-
-    Checking only after a failure costs other bodies nothing.
-    """
-    # The error of any JSON library mentions "JSON" in its class or its text. Other formats may begin with these bytes.
-    if not (isinstance(body, bytes) and body.startswith(BOM_UTF8) and "JSON" in f"{type(error).__name__} {error}"):
-        raise error
-    return decode(body[3:], key) if isinstance(decode, KeyedDecoder) else decode(body[3:])  # the BOM has three bytes
-
-
 def decoded(decode: Callable[..., Any], body: Any, key: str | None = None) -> Any:
-    """Return the value of a body, also of JSON with a BOM. Raises what `decode` raises."""
-    try:
-        return decode(body, key) if isinstance(decode, KeyedDecoder) else decode(body)
-    except Exception as error:
-        return without_bom(error, decode, body, key)
+    """Return the value of a body. Raises what `decode` raises."""
+    return decode(body, key) if isinstance(decode, KeyedDecoder) else decode(body)
 
 
 def undecoded(error: Exception, body: Any) -> DecodeError | CodecUnavailable:
@@ -142,8 +128,10 @@ class JsonCodec:
         # decodes, and passes any parts of pydantic to a hook.
         parts = pydantic_bodies.find_pydantic_parts(annotation)
         if parts is not None and not parts.msgspec_parts:
-            return pydantic_bodies.json_decoder(annotation)
-        return _msgspec_decoder(msgspec.json.Decoder, annotation, parts, "JSON")
+            decode = pydantic_bodies.json_decoder(annotation)
+        else:
+            decode = _msgspec_decoder(msgspec.json.Decoder, annotation, parts, "JSON")
+        return lambda body: decode(body.removeprefix(BOM_UTF8))
 
     def encode(self, value: Any) -> bytes:
         return _json_encoders[value.__class__](value)  # the encoder is chosen once per class, see `_EncoderCache`

@@ -1,4 +1,4 @@
-"""Reads TOML files, in UTF-8 with or without a BOM or in UTF-16, within limits.
+"""Reads TOML files, in UTF-8 with or without a BOM, within limits.
 
 The limits on size and nesting make a wrong or hostile file fail with a `ConfigError`, instead of using up time, memory
 or the stack.
@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from streamfw.errors import ConfigError
+from streamfw.util.remedies import UTF8_REMEDY
 
 MAX_FILE_BYTES: Final = 1024 * 1024
 MAX_DEPTH: Final = 32
@@ -37,14 +38,14 @@ def read_toml(path: Path, required: bool) -> dict[str, Any]:
     import tomllib
 
     try:
-        text = data.decode("utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig")  # the BOMs of UTF-16
+        text = data.decode("utf-8-sig")
         if not re.search(_DEEP_KEY, text) and _depth(tree := tomllib.loads(text)) <= MAX_DEPTH:
             return tree
     except RecursionError:
         pass  # too deep for the parser; reported below
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
-        raise ConfigError(str(path), f"is not TOML: line {line} is not UTF-8; save the file as UTF-8") from None
+        raise ConfigError(str(path), f"is not TOML: line {line} is not UTF-8; {UTF8_REMEDY}") from None
     except ValueError as error:
         raise ConfigError(str(path), f"is not TOML: {error}") from error
     raise ConfigError(str(path), f"is nested more than {MAX_DEPTH} levels deep, the limit of a configuration file")

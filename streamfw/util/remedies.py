@@ -14,6 +14,7 @@ from typing import Final
 TIME_ZONE_REMEDIES: Final = dict.fromkeys(
     ("timezone", "time_zone", "tzinfo", "tz"), 'for a time zone, write @cron(.., tz="Europe/Berlin")'
 )
+UTF8_REMEDY: Final = "save the file as UTF-8 (PowerShell's `>` writes UTF-16: use `Set-Content -Encoding utf8`)"
 _BINARY_REMEDY: Final = '; write bytes(value).decode("utf-8", "surrogateescape")'
 
 

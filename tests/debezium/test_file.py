@@ -23,7 +23,7 @@ def start(tmp_path, monkeypatch):
     return start
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_texts_become_their_types(start, encoding):
     built, http = start(encoding, tables='"orders"', snapshot='"false"', shards='"2"')
     (wal,) = [one.subscription.source for one in built.subscribers]

@@ -65,27 +65,23 @@ async def test_the_name_of_a_queue_leads_to_its_dead_letters(url, run, command):
 async def test_a_body_that_is_nearly_json_is_published_with_a_warning(run, body, is_broken):
     answer = await run("publish", "orders", body)
     assert answer.exit_code == 0
-    assert ("JSON needs double quotes" in answer.stderr) == is_broken
+    assert ("with double quotes" in answer.stderr) == is_broken
 
 
 @pytest.mark.parametrize(
     ("content", "named"),
     [
-        ('{"id": 1}\r\n'.encode("utf-16"), "UTF-16"),
-        ('\ufeff{"id": 1}'.encode("utf-16-be"), "UTF-16"),
-        ("[1]".encode("utf-16-le"), "UTF-16"),
-        ("{id: 1}".encode("utf-16"), "UTF-16"),
-        ("17\r\n".encode("utf-16"), "UTF-16"),
-        ('{"id": 1}'.encode("utf-32"), "UTF-32"),
-        ('{"item": "thé"}'.encode("cp1252"), "a code page"),
+        ('{"id": 1}\r\n'.encode("utf-16"), "not UTF-8"),
+        ("[1]".encode("utf-16-le"), "JSON is UTF-8"),
+        ('{"id": 1}'.encode("utf-32"), "not UTF-8"),
+        ('{"item": "thé"}'.encode("cp1252"), "not UTF-8"),
+        (b"plain text", "JSON is UTF-8"),
+        (b"", "JSON is UTF-8"),
         ('{"item": "thé"}'.encode(), None),
         ('{"id": 1}'.encode("utf-8-sig"), None),
-        ("plain text".encode("utf-16"), None),
-        (b"\xff\xfe\x00\xd8binary", None),
-        (b"\x00\x00\x00\x31", None),
     ],
 )
-async def test_json_in_another_encoding_is_published_unchanged_with_a_warning(url, run, tmp_path, content, named):
+async def test_a_file_that_is_no_json_in_utf8_is_published_unchanged_with_a_warning(url, run, tmp_path, content, named):
     received = []
 
     @subscriber("orders")
@@ -98,8 +94,14 @@ async def test_json_in_another_encoding_is_published_unchanged_with_a_warning(ur
         await eventually(lambda: received)
     assert received == [content]
     warning = " ".join(answer.stderr.split())
-    assert ("dead letter" in warning) == (named is not None)
-    assert (f"it is in {named}" in warning) == (named is not None)
+    assert warning.count("dead letter") == (named is not None)
+    assert (named or "") in warning
+
+
+async def test_a_file_with_another_content_type_gets_no_warning(url, run, tmp_path):
+    (tmp_path / "logo.png").write_bytes(b"\x89PNG")
+    answer = await run("publish", "orders", f"@{tmp_path}/logo.png", "--header", "content-type=image/png")
+    assert (answer.exit_code, "dead letter" in answer.stderr) == (0, False)
 
 
 @pytest.mark.filterwarnings("ignore:.*orders")

@@ -34,7 +34,7 @@ def bodies(url):
     return [one.body.decode() for one in kept(url, "orders")]
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize(("end", "chunk"), [("\n", 1000), ("\r\n", 1), ("\r", 3), (" \n\n", 7)])
 def test_one_message_for_each_line(url, monkeypatch, encoding, end, chunk):
     monkeypatch.setattr(lines, "_CHUNK_BYTES", chunk)
@@ -52,10 +52,11 @@ def test_one_message_for_each_line(url, monkeypatch, encoding, end, chunk):
         (b"1 2", "is not one JSON value"),
         (b'"\xe9"', "is not UTF-8"),
         (gzip.compress(b"1", mtime=0), "is not UTF-8"),
+        ("1".encode("utf-16"), "is not UTF-8"),
         (b"[" * 2_000_000, "is nested too deeply"),  # since Python 3.14, the size of the stack is the limit
         (b"1" * (17 << 20), "is longer than 16,777,216 bytes"),
     ],
-    ids=range(7),
+    ids=range(8),
 )
 def test_a_bad_line_is_named_and_can_be_passed(url, bad, said):
     data = b"1\r\n\r\n" + bad + b"\r\n4"

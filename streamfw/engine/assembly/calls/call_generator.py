@@ -19,7 +19,7 @@ import linecache
 from collections.abc import Callable
 from typing import Any
 
-from streamfw.codec import KeyedDecoder, undecoded, without_bom
+from streamfw.codec import KeyedDecoder, undecoded
 from streamfw.engine.assembly.parameters.parameter_reader import BODY_VARIABLE, ParameterReader
 from streamfw.errors import ArgumentError
 from streamfw.message import Headers
@@ -73,19 +73,15 @@ def generate_call(reader: ParameterReader, body: BodyDecoding, *, by_keyword: bo
 
 
 def _decoding_lines(reader: ParameterReader, decode: Callable[[Any], Any]) -> list[str]:
-    """Return the source lines that decode the body. After a failure, they try again without a byte order mark."""
+    """Return the source lines that decode the body."""
     reader.define_global("_decode", decode)
-    reader.define_global("_without_bom", without_bom)
     reader.define_global("_undecoded", undecoded)
     key = ", message.key" if isinstance(decode, KeyedDecoder) else ""
     return [
         "    try:",
         f"        {BODY_VARIABLE} = _decode(message.body{key})",
-        "    except Exception as first:",
-        "        try:",
-        f"            {BODY_VARIABLE} = _without_bom(first, _decode, message.body{key})",
-        "        except Exception as error:",
-        "            raise _undecoded(error, message.body) from error",
+        "    except Exception as error:",
+        "        raise _undecoded(error, message.body) from error",
     ]
 
 
