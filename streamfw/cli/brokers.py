@@ -30,7 +30,7 @@ from streamfw.broker import Broker, Connection, Subscription
 from streamfw.brokerkit.option_errors import near
 from streamfw.config.brokers import make_broker, options_for
 from streamfw.config.command_urls import broker_named_by, naming_broker_in_errors
-from streamfw.config.reading import read
+from streamfw.config.reading import check_url, read
 from streamfw.contracts.administration import Administration
 from streamfw.engine.assembly.built_app import Built
 from streamfw.engine.assembly.resources.brokers import make_brokers
@@ -74,6 +74,7 @@ def broker_of_command(url: str | None) -> Broker:
                 "no broker is configured: give --broker URL or --app MODULE:APP, set STREAMFW_BROKERS__DEFAULT__URL, "
                 "or write brokers.default.url into streamfw.toml"
             )
+        check_url("default", configured)
         warn_of_placeholders(configured, "brokers", "default")
         url = str(configured["url"])
         named: Broker | str = url

@@ -39,6 +39,7 @@ from streamfw.util.conversions import exact_text
 from .brokers import is_secret, options_for
 from .conversion import convert_options
 from .placeholders import has_placeholder, placeholder_errors
+from .relative_paths import resolve_url
 from .settings import ENV_PREFIX as ENV_PREFIX
 from .settings import BrokerTable, Settings, SubscriberSettings
 from .toml_files import read_toml
@@ -72,6 +73,12 @@ def use_defaults(tree: Mapping[str, Any], origin: str) -> None:
         raise ConfigError(origin, f"is a dict with the keys of streamfw.toml, not {type(tree).__name__}")
     _defaults = dict(tree)
     _defaults_origin = origin
+
+
+def check_url(name: str, table: Mapping[str, Any]) -> None:
+    """Raise `ConfigError` if the configured URL of a broker must not be used."""
+    if isinstance(table, BrokerTable) and table.url_mistake:
+        raise ConfigError(f"brokers.{name}.url", table.url_mistake)
 
 
 def _merge_trees(base: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
@@ -111,6 +118,12 @@ def read(
     file, is_named = _file_of(path, environ)
     with reader.collecting_errors():
         in_file = read_toml(file, required=is_named)
+        for name in _brokers_with_url(in_file):
+            reader.resolve_path(f"brokers.{name}", in_file["brokers"][name], file)
+        if isinstance(aliases := in_file.get("outbox_aliases"), list):
+            in_file["outbox_aliases"] = [
+                resolve_url(alias, file).url if isinstance(alias, str) else alias for alias in aliases
+            ]
         reader.tree = _merge_trees(_defaults, in_file)
         # Remember where the URL of each broker comes from, for messages to the user.
         reader.origins = dict.fromkeys(_brokers_with_url(_defaults), _defaults_origin)
@@ -172,6 +185,7 @@ def read_options(
     # Turn the short form ``name = "URL"`` into a table. A variable with the broker's name sets its URL, too.
     for name in brokers_by_variable.values():
         tree[name] = tree[name] if isinstance(tree.get(name), dict) else {"url": tree.get(name)}
+        reader.resolve_path(name, tree[name], path)
     for variable, value in sorted(environ.items()):
         with reader.collecting_errors():
             reader.set_variable(f"{variable}__URL" if variable in brokers_by_variable else variable, value)
@@ -181,6 +195,8 @@ def read_options(
         options[name] = tree.pop(name)
         if not isinstance(options[name].get("url"), str):
             reader.record_error(name, f'the URL is missing: write {name} = "..", or set {variable}')
+        elif conflict := reader.path_conflict(name):
+            reader.record_error(name, conflict)
     # Convert the nested tables key by key first, so that each mistake gets its own path.
     for name, option_type in option_types.items():
         if isinstance(tree.get(name), dict) and hasattr(option_type, "__struct_fields__"):
@@ -227,6 +243,16 @@ class _ConfigReader:
         self.variables: dict[str, str] = {}  # dotted path of an option -> the variable that set it
         self.origins: dict[str, str] = {}  # name of a broker -> the file that has its URL
         self.errors: list[ConfigError] = []
+        self._path_conflicts: dict[str, str | None] = {}  # by the dotted path of a broker
+
+    def resolve_path(self, broker: str, table: dict[str, Any], file: Path) -> None:
+        """Let a relative path in the URL of a broker's `table` count from its `file`."""
+        if isinstance(table.get("url"), str):
+            table["url"], self._path_conflicts[broker] = resolve_url(table["url"], file)
+
+    def path_conflict(self, broker: str) -> str | None:
+        """Return why the path in a broker's URL is ambiguous, unless a variable has replaced that URL."""
+        return None if f"{broker}.url" in self.variables else self._path_conflicts.get(broker)
 
     @contextmanager
     def collecting_errors(self) -> Iterator[None]:
@@ -295,6 +321,7 @@ class _ConfigReader:
                 table = BrokerTable(table)
                 settings.brokers[name] = table
                 table.origin = self.variables.get(f"brokers.{name}.url") or self.origins.get(name, table.origin)
+                table.url_mistake = self.path_conflict(f"brokers.{name}")
             else:
                 self.record_error(f"brokers.{name}.url", f"is text, not {type(url).__name__}")
         for name, table in self.subtables("subscribers"):

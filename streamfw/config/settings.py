@@ -14,9 +14,13 @@ ENV_PREFIX: Final = "STREAMFW_"
 
 
 class BrokerTable(dict[str, Any]):
-    """The URL and options of a broker. `origin` is the variable or file that the URL comes from."""
+    """The URL and options of a broker. `origin` is the variable or file that the URL comes from.
+
+    `url_mistake` counts only if no argument replaces the URL.
+    """
 
     origin = "the settings"
+    url_mistake: str | None = None
 
 
 class SubscriberSettings(msgspec.Struct, kw_only=True):
@@ -46,8 +50,8 @@ class Settings(msgspec.Struct, kw_only=True):
     - `name`: the app's name, which is the default group of its subscribers. It must be set if a server would store
       that group.
     - `store`: the name of one of the app's brokers, a database. It supplies the features that the other brokers lack.
-    - `outbox_aliases`: former or other URLs of the app's brokers. The app's relay also sends the messages that the
-      outbox has for those URLs.
+    - `outbox_aliases`: former or other URLs of the app's brokers. The app also sends the messages that the outbox or
+      `Tracked` has for those URLs.
     - `drain_timeout`: seconds that handlers may take to finish when the app stops.
     - `threads`: how many `def` handlers can run at the same time.
     - `processes`: the number of child processes for handlers (None: one per worker that needs one).

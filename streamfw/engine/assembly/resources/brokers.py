@@ -13,6 +13,7 @@ from typing import Any
 from streamfw.broker import Broker
 from streamfw.config.brokers import make_broker, options_for
 from streamfw.config.placeholders import placeholder_warnings
+from streamfw.config.reading import check_url
 from streamfw.config.settings import BrokerTable, Settings
 from streamfw.errors import ConfigError, StreamError
 from streamfw.util.conversions import url_text
@@ -76,6 +77,7 @@ def _broker_from(settings: Settings, name: str, definition: Any) -> Broker:
         raise ConfigError(
             f"brokers.{name}", f"is a URL or a Broker, not {type(definition).__name__}{url_remedy(definition)}"
         )
+    check_url(name, definition)
     options = dict(definition)
     url = url_text(options.pop("url", None))
     if not url:
