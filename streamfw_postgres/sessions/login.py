@@ -1,6 +1,7 @@
 """Logs in to a server, with the password and the TLS files as they are at that moment.
 
-Adds the parameters of libpq that asyncpg lacks: ``sslrootcert=system``, ``channel_binding`` and ``keepalives``.
+Adds the parameters of libpq that asyncpg lacks: ``sslrootcert=system``, ``channel_binding`` and ``keepalives``. Unlike
+both, it verifies the server if ``sslrootcert`` is given without ``sslmode``.
 """
 
 from __future__ import annotations
@@ -86,7 +87,11 @@ class Login:
         return connection
 
     def parameters(self) -> dict[str, str]:
-        """Return the parameters in libpq's order: the URL overrides its service, and that overrides the environment."""
+        """Return the parameters in libpq's order: the URL overrides its service, and that overrides the environment.
+
+        With ``sslrootcert``, the mode defaults to ``verify-ca``, because the usual ``prefer`` accepts any server. It is
+        not ``verify-full``, because the certificates of hosting providers often lack the host's name.
+        """
         names = ("sslmode", "channel_binding", *_TLS_FILE_PARAMETERS, *_TLS_VERSION_ATTRIBUTES)
         from_defaults = {
             name: value for name in names if (value := os.environ.get(f"PG{name.replace('_', '').upper()}"))
@@ -95,7 +100,10 @@ class Login:
             services = configparser.ConfigParser(interpolation=None)
             services.read(os.environ.get("PGSERVICEFILE") or os.path.expanduser("~/.pg_service.conf"))
             from_defaults.update(services[service] if services.has_section(service) else {})
-        return from_defaults | self._query
+        parameters = from_defaults | self._query
+        if parameters.get("sslrootcert") and not parameters.get("sslmode"):
+            parameters["sslmode"] = "verify-ca"
+        return parameters
 
 
 async def _connect(parameters: Mapping[str, str], arguments: dict[str, Any]) -> Any:
@@ -104,6 +112,8 @@ async def _connect(parameters: Mapping[str, str], arguments: dict[str, Any]) -> 
         if parameters.get("sslmode") == "disable":
             raise BrokerRefused("Postgres: sslrootcert=system needs TLS; remove it, or sslmode=disable")
         arguments["ssl"] = await asyncio.to_thread(_system_tls_context, parameters)  # it parses over 100 certificates
+    elif parameters.get("sslmode") == "verify-ca" and not arguments.get("host", "").startswith("/"):
+        arguments["ssl"] = "verify-ca"  # it may be our default. A Unix socket has no TLS, and needs no file.
     binding = parameters.get("channel_binding", "prefer")
     if binding not in CHANNEL_BINDING_MODES:
         raise BrokerRefused(f"Postgres: channel_binding={binding!r}: write one of {', '.join(CHANNEL_BINDING_MODES)}")

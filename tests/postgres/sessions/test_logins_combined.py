@@ -85,8 +85,16 @@ async def test_the_direct_url_may_have_its_own_login(database):
 
 
 @pytest.mark.postgres15
-@pytest.mark.parametrize("query", ["sslmode=require&sslrootcert=system&keepalives_idle=17", "service=shop"])
-async def test_a_blocking_session_verifies_like_the_broker(database15, tmp_path, monkeypatch, query):
+@pytest.mark.parametrize(
+    ("query", "mode"),
+    [
+        ("sslmode=require&sslrootcert=system&keepalives_idle=17", "verify-full"),
+        ("service=shop", "verify-full"),
+        ("sslrootcert={ca}&keepalives_idle=17", "verify-ca"),
+    ],
+)
+async def test_a_blocking_session_verifies_like_the_broker(database15, tmp_path, monkeypatch, query, mode):
+    query = query.format(ca=database15.tls)
     (tmp_path / "services").write_text(f"[shop]\nsslmode=verify-full\nsslrootcert={database15.tls}\nkeepalives_idle=17")
     monkeypatch.setenv("PGSERVICEFILE", str(tmp_path / "services"))
     monkeypatch.setenv("SSL_CERT_FILE", str(database15.tls))
@@ -101,7 +109,7 @@ async def test_a_blocking_session_verifies_like_the_broker(database15, tmp_path,
     ).running() as app:
         await app.publish("orders", 1)
         await eventually(lambda: seen, 60)
-    assert (seen["sslmode"], seen["keepalives_idle"]) == ("verify-full", "17")
+    assert (seen["sslmode"], seen["keepalives_idle"]) == (mode, "17")
 
 
 @pytest.fixture(scope="module")

@@ -96,6 +96,38 @@ async def test_the_certificates_of_the_system(role, other, monkeypatch, more):
 
 
 @pytest.mark.postgres15
+@pytest.mark.parametrize("place", ["url", "bound", "environment", "service"])
+async def test_an_authority_without_a_mode_is_verified(role, other, tmp_path, monkeypatch, place):
+    ca = tmp_path / "ca"
+    (tmp_path / "services").write_text(f"[shop]\nsslrootcert={ca}")
+    monkeypatch.setenv("PGSERVICEFILE", str(tmp_path / "services"))
+    if place == "environment":
+        monkeypatch.setenv("PGSSLROOTCERT", str(ca))
+    queries = {"url": f"sslrootcert={ca}", "bound": f"sslrootcert={ca}&channel_binding=require"}
+    query = (queries | {"environment": "", "service": "service=shop"})[place]
+    url = role.url(query, host=f"127.1:{role.database.port}")  # the certificate lacks this name
+    with pytest.raises(BrokerRefused, match=r"sslrootcert=.*No such file"):
+        await encrypted(url)
+    shutil.copy(role.database.tls, ca)
+    assert await encrypted(url)
+    shutil.copy(other / "ca.crt", ca)
+    with pytest.raises(ssl.SSLCertVerificationError):
+        await encrypted(url)
+
+
+@pytest.mark.postgres
+async def test_an_authority_needs_tls_except_on_a_socket_or_with_a_stated_mode(database, other, monkeypatch):
+    ca = f"sslrootcert={other / 'ca.crt'}"
+    without_tls = f"{database.over_tcp().dsn}?{ca}"
+    with pytest.raises(ConnectionError, match="rejected SSL upgrade"):
+        await encrypted(without_tls)
+    assert not await encrypted(f"{database.over_socket().dsn}&sslrootcert={other / 'missing'}")
+    assert not await encrypted(f"{without_tls}&sslmode=prefer")
+    monkeypatch.setenv("PGSSLMODE", "disable")
+    assert not await encrypted(without_tls)
+
+
+@pytest.mark.postgres15
 @pytest.mark.parametrize("option", ["sslrootcert", "sslcert", "sslcrl"])
 async def test_a_wrong_file_is_no_outage(role, tmp_path, option):
     url = role.url(f"sslmode=require&{option}={tmp_path}/file")
