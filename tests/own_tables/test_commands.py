@@ -218,3 +218,25 @@ async def test_dead_rows_are_read_in_pages_in_the_order_of_their_list(db, id):
         listed = [letter.message_id for letter in await letters.list(1000)]
     assert len(listed) == 509 and max(map(len, pages)) <= 500
     assert [message_id for page in pages for message_id in page] == listed
+
+
+async def test_rows_with_more_json_than_a_sort_buffer_holds_are_listed(db):
+    await db.sql("create table t (id $serial, body $json, held $time null, tries int, due $time null, dead $time null)")
+    table = bare(payload="body", attempts="tries", due="due", dead="dead")
+    body = json.dumps(["x" * 400_000])
+    for tries, due, dead in [
+        (0, "null", db.at(-1)),
+        (0, "null", db.at(-2)),
+        (0, "null", "null"),
+        (1, db.at(99), "null"),
+    ]:
+        await db.sql(f"insert into t (body, tries, due, dead) values ('{body}', {tries}, {due}, {dead})")
+    subscription = Subscription("t", source=table, dead_letter="t.dead")
+    async with db.broker(routes={"t": table}).connect() as connection:
+        waiting = await connection.peek(subscription)
+        retries = await connection.retries(subscription)
+        letters = await connection.dead_letters("t.dead")
+        listed = await letters.list(10)
+        assert [(one.message_id, len(one.body)) for one in listed + waiting] == [(f"t:{n}", len(body)) for n in "2134"]
+        assert len(retries) == 1
+        assert await letters.requeue(["t:1"]) == 1

@@ -29,6 +29,7 @@ from streamfw.contracts.administration import DeadLetters, QueueStatus
 from streamfw.message import Headers, Message
 
 from .database import SECOND, Database, Session, chunks
+from .layout import select_sorted
 from .own_inserts import OwnInserts, insert_row
 from .own_layout import OwnLayout
 from .own_rows import due_condition, id_select_list, records_to_rows, row_from_json, select_list
@@ -110,11 +111,11 @@ async def read_table_statuses(
 
 
 async def _read_with_errors(
-    session: Session, layout: OwnLayout, name: str, condition: str, values: Sequence[object]
+    session: Session, layout: OwnLayout, name: str, where: str, values: Sequence[object], order: str, limit: int
 ) -> list[tuple[TableRow, object]]:
-    """Return rows as messages, each with its error. `condition` is all that follows ``where``."""
-    sql = f"select {layout.sql_of('error')}, {select_list(layout)} from {layout.sql} where {condition}"
-    records = await session.rows(sql, [_ANY_SIZE, *layout.values, *values])
+    """Return the first rows that meet `where` as messages, each with its error."""
+    columns = f"{layout.sql_of('error')}, {select_list(layout)}", [_ANY_SIZE]
+    records = await select_sorted(session, layout, columns, (where, [*layout.values, *values]), order, limit)
     # A dummy claim: the rows are only read.
     rows = records_to_rows(layout, [record[1:] for record in records], name, Claim(0, 0.0))
     for row in rows:
@@ -130,16 +131,19 @@ async def read_waiting_rows(session: Session, inserts: OwnInserts, reader: Reade
     now = await session.now()
     is_free, free_values = layout.time_passed("leased_until", now)
     is_due, due_values = due_condition(layout, now, reader.ordered)
+    values = [*free_values, *due_values]
+    order = layout.order_for(reader.ordered)
     messages: list[Message] = []
     for timing in (is_due, f"not ({is_due})"):
-        condition = f"{layout.claimable} and {is_free} and {timing} order by {layout.order_for(reader.ordered)} limit ?"
-        messages += [
-            row
-            for row, _ in await _read_with_errors(
-                session, layout, reader.name, condition, [*free_values, *due_values, limit - len(messages)]
-            )
-        ]
+        where = f"{layout.claimable} and {is_free} and {timing}"
+        rows = await _read_with_errors(session, layout, reader.name, where, values, order, limit - len(messages))
+        messages += [row for row, _ in rows]
     return messages
+
+
+def _oldest_dead_first(layout: OwnLayout) -> str:
+    """Return the order in which dead rows are listed."""
+    return f"{layout.sql_of('dead')}, {layout.id_list}"
 
 
 def _without_expiry(headers: object) -> object:
@@ -212,8 +216,8 @@ class DeadRows(DeadLetters):
 
         async def work(session: Session) -> Sequence[Message]:
             layout = await self._inserts.read_layout(session, reader.table)
-            condition = f"{layout.dead} order by {layout.sql_of('dead')}, {layout.id_list} limit ?"
-            rows = await _read_with_errors(session, layout, reader.dead_letter or "", condition, [limit])
+            order = _oldest_dead_first(layout)
+            rows = await _read_with_errors(session, layout, reader.dead_letter or "", layout.dead, [], order, limit)
             return [as_dead_letter(row, str(error or ""), reader) for row, error in rows]
 
         return await self._database.read(work)
@@ -228,8 +232,9 @@ class DeadRows(DeadLetters):
 
     async def _read_letters(self, session: Session, layout: OwnLayout, ids: Sequence[RowId]) -> Sequence[Message]:
         has_id, values = layout.with_ids(ids)
-        condition = f"{layout.dead} and {has_id} order by {layout.sql_of('dead')}, {layout.id_list}"
-        rows = await _read_with_errors(session, layout, self._reader.dead_letter or "", condition, values)
+        name = self._reader.dead_letter or ""
+        where = f"{layout.dead} and {has_id}"
+        rows = await _read_with_errors(session, layout, name, where, values, _oldest_dead_first(layout), len(ids))
         return [as_dead_letter(row, str(error or ""), self._reader) for row, error in rows]
 
     async def _find_dead_rows(
@@ -239,7 +244,7 @@ class DeadRows(DeadLetters):
         oldest first.
         """
         layout = await self._inserts.read_layout(session, self._reader.table)
-        oldest_first = f"{layout.dead} order by {layout.sql_of('dead')}, {layout.id_list}"
+        oldest_first = f"{layout.dead} order by {_oldest_dead_first(layout)}"
         # Only the ids are selected, because MySQL refuses to sort a row whose JSON is larger than its sort buffer.
         sql = f"select {id_select_list(layout)} from {layout.sql} where {oldest_first}"
         rows = records_to_rows(layout, await session.rows(sql, layout.values), "", Claim(0, 0.0))  # a dummy claim

@@ -16,7 +16,7 @@ from streamfw.brokerkit.own_tables.rows import TableRow
 from streamfw.contracts.administration import RetryingMessage
 
 from .database import SECOND, Session, chunks
-from .layout import Layout
+from .layout import Layout, select_sorted
 from .own_rows import records_to_rows, select_list
 
 _ANY_SIZE: Final = 2**31 - 1  # as a limit, it lets everything through
@@ -53,10 +53,9 @@ async def _read_rows(
     """Return the rows for one entry of `_retry_conditions`, each with the end of its delay."""
     role, where, values = condition
     column = layout.roles[role]
-    sql = f"select {column.sql}, {select_list(layout)} from {layout.sql} where {layout.claimable} and {where}"
-    records = await session.rows(
-        f"{sql} order by {column.time_order} limit ?", [max_inline_bytes, *layout.values, *values, limit]
-    )
+    columns = f"{column.sql}, {select_list(layout)}", [max_inline_bytes]
+    is_retry = f"{layout.claimable} and {where}", [*layout.values, *values]
+    records = await select_sorted(session, layout, columns, is_retry, column.time_order, limit)
     # A dummy claim: the rows are only read.
     rows = records_to_rows(layout, [record[1:] for record in records], name, Claim(0, 0.0))
     return [(row, column.decode_time(record[0]) or 0) for row, record in zip(rows, records, strict=True)]
