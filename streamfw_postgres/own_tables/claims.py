@@ -16,9 +16,9 @@ to skip, and from $7 on the ids to skip, with one array per id column. A claim b
 parameter; see `claim_deadlines`.
 
 An ordered subscriber must handle the rows of a key in order. Its claim steps from key to key in the index (a loose
-index scan), so its cost does not depend on the rows of a busy key. It takes a key if the key's first row is ready and
-none of its first rows has a lease. The limit is divided among these keys. Of each key, the claim keeps the rows before
-the first row that it cannot have. If it can lock rows 1, 2 and 4 of a key, it keeps 1 and 2.
+index scan). It takes a key if the key's first row is ready and none of its rows has a lease. The limit is divided among
+these keys. Of each key, the claim keeps the rows before the first row that it cannot have. If it can lock rows 1, 2 and
+4 of a key, it keeps 1 and 2.
 """
 
 from __future__ import annotations
@@ -37,9 +37,7 @@ from .sql import NOW, TableSql, all_of, embeddable
 # Each statement names all parameters, so that the server knows their types.
 _TYPES: Final = "streamfw_typed as (select $1::int, $2::int, $3::bigint, $4::float8, $5::text, $6::text[])"
 _LOCK_CLAUSE: Final = "for no key update of {} skip locked"
-# The first rows of a key that are checked for a lease. Checking the very first is not enough, because a row that was
-# committed late lies before the leased rows.
-_HEAD_ROWS: Final = 32
+_FEW_ROWS: Final = 32  # the most rows of one key that a claim reads to find a lease; see `ClaimSql._is_key_busy`
 _AS_BYTES: Final = "convert_to({}::text, 'UTF8')"
 # Expressions that convert values of these types to the JSON that msgspec and pydantic read: base64, and an ISO 8601
 # duration.
@@ -276,8 +274,8 @@ order by {self._order_by(by_key)}"""
         """Return the query for the keys that can be claimed, in their order. `lock` is the locking clause, or empty.
 
         The recursive ``streamfw_k`` finds one key after another in the index, beginning after $5. A key is then
-        accepted if it is not in $6, none of its first `_HEAD_ROWS` rows has a lease, and its first row is ready. The
-        tests are in a ``case``, so that they run in this order and only the last one locks a row.
+        accepted if it is not in $6, none of its rows has a lease, and its first row is ready. The tests are in a
+        ``case``, so that they run in this order and only the last one locks a row.
         """
         sql = self._sql
         ids = ", ".join(self._sql.ids)
@@ -292,11 +290,6 @@ order by {self._order_by(by_key)}"""
         start = (
             f"case when $5 is null then {sql['key']} is not null else {sql['key']} > $5::{sql.column('key').type} end"
         )
-        has_no_lease = sql.free and (
-            f"not exists (select from ({self._rows_of_key(f'{sql.free} as streamfw_free', str(_HEAD_ROWS))}) "
-            "streamfw_l "
-            "where not streamfw_free)"
-        )
         head_ready = (
             f"exists (select from {sql.name} where ({ids}) = ({self._rows_of_key(ids, '1')}) and {sql.ready} {lock})"
         )
@@ -306,7 +299,31 @@ order by {self._order_by(by_key)}"""
     select ({first_key(f"{sql['key']} > streamfw_key")}) from streamfw_k where streamfw_key is not null)
   select streamfw_key from streamfw_k
   where case when streamfw_key is null or {sql.key_text("streamfw_key")} in (select unnest($6)) then false
-    when not ({all_of(has_no_lease)}) then false else {head_ready} end"""
+    when {self._is_key_busy()} then false else {head_ready} end"""
+
+    def _is_key_busy(self) -> str:
+        """Return the condition that a pending row of the key ``streamfw_key`` has a lease.
+
+        It may be any row, because rows that were committed late or requeued lie before the leased ones. The first
+        `_FEW_ROWS` rows decide if one has a lease, or if the key has no others. Otherwise the key is looked up among
+        all leased keys, which the server reads at most once per claim. Without an index on the lease, that reads all
+        pending rows.
+        """
+        sql = self._sql
+        if sql.leased is None:
+            return "false"
+        first_rows = (
+            f"select {sql.leased} from {sql.name} where {sql.pending} and {sql['key']} = streamfw_key "
+            f"order by {sql.order_by()} limit {_FEW_ROWS}"
+        )
+        leased_keys = (
+            f"select distinct {sql.key_text(sql['key'])} from {sql.name} "
+            f"where {sql.pending} and {sql.leased} and {sql['key']} is not null"
+        )
+        return f"""(
+      select case when bool_or(streamfw_leased) then true when count(*) < {_FEW_ROWS} then false
+        else {sql.key_text("streamfw_key")} = any(array({leased_keys})) end
+      from ({first_rows}) streamfw_l (streamfw_leased))"""
 
     def _first_rows_of_keys(self, keys: str, lock: str) -> str:
         """Return the common table expressions that pick the first rows of the keys that the query `keys` selects.

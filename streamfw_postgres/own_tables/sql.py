@@ -66,6 +66,7 @@ class TableSql:
     - `waiting`: it also has the pending status.
     - `pending`: it is also in this queue and passes its filter.
     - `free`: it has no valid lease. This is None for a table without leases.
+    - `leased`: the opposite of `free`, in a form that can use an index.
     - `ready`: it is pending, free and due.
     """
 
@@ -89,6 +90,7 @@ class TableSql:
         in_queue = table.queue and f"{self['queue']} = {literal(table.name)}"
         self.pending = all_of(self.waiting, in_queue, table.where and f"({embeddable(table.where)})")
         self.free = table.leased_until and self._has_passed("leased_until", "<")
+        self.leased = table.leased_until and f"{self['leased_until']} >= {self.to_column_time('leased_until')}"
         self.ready = all_of(self.pending, self.free, table.due and self._has_passed("due", "<="))
 
     def __getitem__(self, role: str) -> str:

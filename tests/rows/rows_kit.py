@@ -40,9 +40,9 @@ class Process(Member):
         messages = [outgoing("q", text.encode(), key=text[0], **fields) for text in texts]
         assert errors_of(await self.connection.publish(messages)) == []
 
-    async def claimed(self):
+    async def claimed(self, limit=100):
         """Return the deliveries of the next claim that finds some."""
-        found = await self.poll(PATIENCE)
+        found = await self.poll(PATIENCE, limit)
         assert found, "no message has come"
         return found
 
