@@ -222,7 +222,7 @@ class GroupJoiner:
             group_instance_id=self._group_instance_id(),
             session_timeout_ms=round(settings.session_timeout * 1000),
             heartbeat_interval_ms=round(settings.heartbeat * 1000),
-            rebalance_timeout_ms=round(settings.rebalance_timeout * 1000),
+            rebalance_timeout_ms=round(settings.rebalance_timeout_for(self.subscription.drain_timeout) * 1000),
             max_poll_interval_ms=round(settings.max_poll_interval * 1000),
             fetch_max_wait_ms=round(settings.fetch_wait * 1000),
             isolation_level=settings.isolation,
