@@ -272,6 +272,7 @@ class Subscription:
       nothing if only one process at a time gets messages. None: there are none.
     - `running_per_key`: how many handlers of one key its limits allow over all processes. None: any number.
     - `locks`: set if the keys of its messages are locks. A source may ignore it.
+    - `tracked`: `Tracked` publishes its messages again if the broker loses them.
     - `workers`, `prefetch`, `max_bytes`, `batch` (its size): used by the runtime. A broker may size something by them.
     """
 
@@ -298,6 +299,7 @@ class Subscription:
         "running_per_key",
         "source",
         "timeout",
+        "tracked",
         "transactional",
         "workers",
     )
@@ -351,6 +353,7 @@ class Subscription:
         self.permits = permits
         self.running_per_key: int | None = None
         self.locks: Locks | None = None
+        self.tracked = False
         # `completed_pump` accepts a pump of an earlier release, and takes the methods that it lacks from a `NoPump`.
         self.pump: PumpControl = NoPump() if pump is None else completed_pump(pump, NoPump)
 

@@ -6,11 +6,14 @@ placeholders in its name, which stands for many subscriptions.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from streamfw.broker import Subscription
 from streamfw.contracts.store_backed import StoreBackedSource
 from streamfw.engine.assembly.resources.services import Services
 from streamfw.engine.assembly.transaction_plan import NO_TRANSACTION, TransactionPlan
 from streamfw.features.limits.limiter import Limiter
+from streamfw.outbox.tracked import Tracked
 from streamfw.vocabulary.declaration import Declaration
 
 from .dead_letter_handlers import dead_letter_handler_queue
@@ -58,6 +61,7 @@ class SubscriptionDraft:
             app_name=app.settings.name if app.settings.has_name else None,
             drain_timeout=app.settings.drain_timeout,
         )
+        self.subscription.tracked = _is_tracked(declaration, services)
         self.set_transaction(declaration, transaction)
         self.set_limits(declaration, None)
 
@@ -88,6 +92,18 @@ class SubscriptionDraft:
         needs_permits = limiter is not None and (limiter.total is not None or limiter.by_key)
         self.subscription.permits = limiter if needs_permits else None
         self.subscription.running_per_key = None if limiter is None else limiter.running_per_key
+
+
+def _is_tracked(declaration: Declaration, services: Services) -> bool:
+    """Return whether a `Tracked` covers a subscriber's name. One without names covers whatever its publishers track."""
+    app = services.app
+    for layers in (app.middleware, app.publish_middleware, declaration.middleware):
+        if not isinstance(layers, Sequence):  # reported elsewhere
+            continue
+        for layer in layers:
+            if isinstance(layer, Tracked) and (not layer._names or declaration.name in layer._names):
+                return True
+    return False
 
 
 def _messages_per_worker(declaration: Declaration) -> int:
