@@ -55,12 +55,11 @@ from streamfw.outcome import Ack, Outcome
 from streamfw.unit_of_work import too_late
 from streamfw.util.conversions import exact_text
 from streamfw_kafka.admin.cluster import Cluster
-from streamfw_kafka.errors import response_error, translate_error
+from streamfw_kafka.errors import translate_error
 from streamfw_kafka.protocol.client_patches import longest_throttle, use_links
 from streamfw_kafka.protocol.finished_offsets import TEXT_LENGTH_LIMITS
 from streamfw_kafka.protocol.link import describe_throttle
 from streamfw_kafka.protocol.records import KEY_HASHES
-from streamfw_kafka.protocol.requests import FindCoordinatorRequest, InitProducerIdRequest
 from streamfw_kafka.publish.publisher import publish_error_type, record_of
 from streamfw_kafka.settings import Settings, client_arguments
 
@@ -75,9 +74,6 @@ START_TIMEOUT_SECONDS = 15.0  # to start a producer; the server may have to end 
 EARLIER_MESSAGES_TIMEOUT_SECONDS = 60.0
 RECORD_OVERHEAD_BYTES = 64 * 1024  # for key and headers
 STOP_TIMEOUT_SECONDS = 2.0
-_TRANSACTION_COORDINATOR = 1  # a coordinator type of FindCoordinator
-_CONCURRENT_TRANSACTIONS = 51  # an error code: an older transaction is being ended
-_TRANSACTION_TIMEOUT_MS = 60_000
 
 
 class GroupSource(Protocol):
@@ -127,13 +123,6 @@ class TransactionalProducers:
         """Start a new producer for a partition, which fences all earlier ones and ends their transaction."""
         settings = self._settings
         action = f"starting the transactions of {tp.topic}-{tp.partition}"
-        # A process of an earlier release may have owned the partition, under an id of this form.
-        legacy_id = f"{self._prefix}-{tp.topic}-{tp.partition}"
-        try:
-            async with asyncio.timeout(START_TIMEOUT_SECONDS):
-                await self.cluster.with_backoff(action, lambda: self._fence_legacy_id(legacy_id, action))
-        except TimeoutError as error:
-            raise self.cluster.nodes.timeout_error(action) from error
         producer = UndoingProducer(
             transactional_id=transactional_id_of(self._prefix, tp),
             compression_type=None if settings.compression == "none" else settings.compression,
@@ -162,22 +151,6 @@ class TransactionalProducers:
             return random.choice(available or partitions)
         hash_key, mask = KEY_HASHES[self._settings.partitioner]
         return (hash_key(key) & mask) % len(partitions)
-
-    async def _fence_legacy_id(self, legacy_id: str, action: str) -> None:
-        """Fence a former owner that uses the transactional id of streamfw 0.1, and end its transaction."""
-        nodes = self.cluster.nodes
-        while True:
-            response = await nodes.send_request(FindCoordinatorRequest(legacy_id, _TRANSACTION_COORDINATOR), action)
-            if not response.error_code:
-                request = InitProducerIdRequest(legacy_id, _TRANSACTION_TIMEOUT_MS)
-                response = await nodes.send_request(request, action, node=response.coordinator_id)
-            if not response.error_code:
-                return
-            error = response_error(response.error_code)
-            if not error.retriable and response.error_code != _CONCURRENT_TRANSACTIONS:
-                log.debug("%s: %r could not be fenced: %s", action, legacy_id, error)
-                return  # we may not use that id, so none of our processes can have used it
-            await asyncio.sleep(0.02)
 
     async def producer_for(self, source: GroupSource, partition: OwnedPartition) -> UndoingProducer:
         """Return the producer of a partition. After a failure, start a new one if the partition is still ours."""

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import msgspec
 import pytest
 from aiokafka import AIOKafkaProducer, TopicPartition
-from aiokafka.errors import KafkaError, RequestTimedOutError
+from aiokafka.errors import RequestTimedOutError
 
 from streamfw import App, Backoff, Batch, Publisher, subscriber
 from streamfw.broker import Subscription
@@ -290,23 +290,6 @@ def test_groups_and_topics_with_dashes_have_ids_of_their_own() -> None:
         transactional_id_of(group, TopicPartition(topic, 0)) for group in names for topic in names if "/" not in topic
     }
     assert len(ids) == 6 * 5
-
-
-async def test_an_owner_of_before_whose_id_had_dashes_is_fenced(kafka: Kafka) -> None:
-    orders = new_name("orders")
-    await kafka.create_topic(orders, partitions=1)
-    former = AIOKafkaProducer(bootstrap_servers=kafka.bootstrap, transactional_id=f"shop-{orders}-0")
-    await former.start()
-    await former.begin_transaction()
-    await former.send_and_wait(orders, b"{}")
-
-    @subscriber(orders, transactional=True)
-    async def handle(order: Order) -> None: ...
-
-    async with App(handle, name="shop", brokers={"default": broker_of(kafka)}).running():
-        with pytest.raises(KafkaError):
-            await former.send_and_wait(orders, b"{}")
-    await former.stop()
 
 
 async def test_who_publishes_after_the_end_is_refused(kafka: Kafka) -> None:
