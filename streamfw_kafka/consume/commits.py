@@ -44,8 +44,10 @@ log = logging.getLogger("streamfw.kafka")
 IDLE_CHECK_SECONDS = 1.0  # time between two checks while nothing is settled
 FACTS_INTERVAL_SECONDS = 5.0  # time between two commits of the same offset when only the facts beside it have changed
 RENEW_INTERVAL_SECONDS = 20.0
-"""Seconds between two commits of a partition that the group did not assign. The server deletes such an offset
-``offsets.retention.minutes`` after its last commit, and that is at least a minute."""
+"""Seconds between two commits of a position that has not moved.
+
+The server deletes an offset ``offsets.retention.minutes`` after its last commit, which is at least a minute. It spares
+only the topics to which a member subscribes, so an old commit would vanish as soon as its subscriber is paused."""
 _REBALANCE_ERRORS = (IllegalGenerationError, RebalanceInProgressError, UnknownMemberIdError)
 """Errors of a member that was removed, or that has to join again."""
 
@@ -277,7 +279,7 @@ class Committer:
         """Return whether a position that has not moved is committed again. `now`: the monotonic time."""
         if partition.has_news_for_next_owner() and self.stores_facts:
             return True
-        if self._member.is_manual and partition.committed_at < now - RENEW_INTERVAL_SECONDS:
+        if partition.committed_at < now - RENEW_INTERVAL_SECONDS:
             return True
         # Let `status` show what is open, and until when it waits.
         return (
@@ -312,17 +314,18 @@ class Committer:
         return all(partition.offset_to_commit(None) <= partition.committed for partition in partitions)
 
     def mark_clean_release(self) -> None:
-        """Make the next commit show the next owners that this member has not crashed.
+        """Make the next commit renew all positions, and show the next owners that this member has not crashed.
 
         While a member has a partition, its commits contain its name. This method removes the name.
         """
         for partition in self._member.partitions.values():
             partition.attempts.set_claimed(False)
+            partition.committed_at = -math.inf
 
     async def commit_before_leaving(self, seconds: float) -> None:
-        """Store the attempts and the orderly end, before leaving the group."""
+        """Store all positions, the attempts and the orderly end, before leaving the group."""
         self.mark_clean_release()
-        if any(partition.has_new_attempts_or_leader() for partition in self._member.partitions.values()):
+        if self._member.partitions:
             await self.commit(seconds)
 
     async def run_seek_commit(self, commit: Coroutine[object, None, None]) -> None:

@@ -175,13 +175,25 @@ async def test_a_long_pause_leaves_its_offset_only_with_an_equal_copy(failure):
     assert sorted(one.offset for one in waiting.pop_due(int(due) / 1000)) == stay
 
 
-@pytest.mark.parametrize(("manual", "expected"), [(True, 2), (False, 1)])
-async def test_the_offset_of_a_fixed_partition_is_committed_again_before_it_expires(manual, expected):
+@pytest.mark.parametrize("manual", [True, False])
+async def test_a_quiet_position_is_committed_again_before_it_expires(manual):
     owner = Owner(Server([]), "first", manual)
     assert await owner.committer.commit() and await owner.committer.commit()
     owner.part.committed_at -= 30
     assert await owner.committer.commit()
-    assert owner.committer.accepted_count == expected
+    assert owner.committer.accepted_count == 2
+
+
+@pytest.mark.parametrize(("in_transaction", "expected"), [(False, 2), (True, 1)])
+async def test_leaving_renews_a_position_with_its_attempts(in_transaction, expected):
+    owner = Owner(Server([record(0)]), "")  # without a name in its commits, it has no news on leaving
+    owner.read(1)
+    owner.part.attempts.record_attempt(0, 3, AttemptState.WAITING, 0.0, "")
+    assert await owner.committer.commit()
+    text = owner.consumer.text
+    owner.part.is_in_transaction = in_transaction
+    await owner.committer.commit_before_leaving(PATIENCE)
+    assert (owner.committer.accepted_count, owner.consumer.offset, owner.consumer.text) == (expected, 0, text)
 
 
 @pytest.mark.parametrize(("limit", "least"), [(4096, 15_000), (1024, 2000)])
