@@ -259,6 +259,12 @@ class ReadableLog(ABC):
         `BrokerRefused` if a journal cannot continue from such a position."""
         return {}
 
+    async def other_readers(self, group: str) -> str:
+        """Describe the processes that read the log under this group's name without its journal. Empty: there are none.
+
+        The group waits until they have left, and then takes over their positions."""
+        return ""
+
     async def report(  # noqa: B027 - for a broker that does not see the journals
         self, group: str, progress: Callable[[], Mapping[int, Progress]], at: int, readers: int, seconds: float
     ) -> None:

@@ -48,6 +48,7 @@ from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw.message import TOMBSTONE, Headers
 from streamfw_kafka.admin.cluster import Cluster, MissingTopic
+from streamfw_kafka.admin.group_status import REBALANCE_STATES
 from streamfw_kafka.admin.groups import partitions_of, resolve_position
 from streamfw_kafka.admin.mirrors import Mirror, mirrors_in_use, progress_of_commit, read_mirrors, write_mirrors
 from streamfw_kafka.admin.topic_id import NO_ID, fetch_topic_id
@@ -130,6 +131,22 @@ class TopicLog(ReadableLog):
         """Return whether a journal with this topic id belongs to this topic. `NO_ID`, an unknown id, matches any id."""
         return bool(epoch) and (epoch == self.epoch or NO_ID in (epoch, self.epoch))
 
+    async def other_readers(self, group: str) -> str:
+        """Describe the members of the consumer group with this name, if they may read the topic."""
+        try:
+            description = await self._cluster.describe_group(group)
+        except BrokerRefused as error:
+            if not isinstance(error.__cause__, GroupAuthorizationFailedError):
+                raise
+            return ""  # `positions_of` reports it
+        if description.state in REBALANCE_STATES:  # only the commits tell which topics the members have read
+            partitions = list(await self._cluster.committed_with_text(group))
+        else:
+            partitions = [tp for member in description.members for tp in member.partitions]
+        if any(tp.topic == self.name for tp in partitions):
+            return f"the members of the consumer group {group!r}"
+        return ""
+
     async def positions_of(self, group: str, at: int) -> dict[str, Collection[Progress]]:
         """Return the positions that Kafka has for `group` and that its journal does not include yet.
 
@@ -141,7 +158,7 @@ class TopicLog(ReadableLog):
         mirrors = await read_mirrors(cluster, group, self.name)
         mirrors = {tp: mirror for tp, mirror in mirrors.items() if self.has_epoch(mirror.topic_id)}
         try:
-            commits = await self._consumer_group_commits(group, is_new=not at)
+            commits = await self._consumer_group_commits(group, mirrors, is_new=not at)
         except BrokerRefused as error:
             if not isinstance(error.__cause__, GroupAuthorizationFailedError):
                 raise
@@ -169,11 +186,14 @@ class TopicLog(ReadableLog):
             for origin, progress in progress_by_origin.items()
         }
 
-    async def _consumer_group_commits(self, group: str, is_new: bool) -> dict[TopicPartition, tuple[int, str]]:
+    async def _consumer_group_commits(
+        self, group: str, mirrors: Mapping[TopicPartition, Mirror], is_new: bool
+    ) -> dict[TopicPartition, tuple[int, str]]:
         """Return the offsets and texts that the consumer group with this name has committed for the topic.
 
-        Warns if that group still has members, or messages in its retry topic, which a shared reader cannot take over.
-        If the shared group `is_new`, such messages raise `BrokerRefused` instead.
+        A shared reader cannot take over the messages in that group's retry topic. They raise `BrokerRefused` if the
+        shared group `is_new`, or if the consumer group has moved since the `mirrors` took over its commits. Otherwise
+        they cause a warning.
         """
         cluster = self._cluster
         group_label = f"the consumer group {group!r} of {self.name!r}"
@@ -188,16 +208,11 @@ class TopicLog(ReadableLog):
                     f"--group {group} --topic {retry_topic} --to latest`"
                 )
                 text = with_broker_url(text, cluster.address)
-                if is_new:
+                has_moved = any(mirrors[tp].took != offset for tp, (offset, _) in commits.items() if tp in mirrors)
+                if is_new or has_moved:
                     raise BrokerRefused(text)
                 log.warning("%s", text)
-        commits = {tp: commit for tp, commit in commits.items() if tp.topic == self.name}
-        members = (await cluster.describe_group(group)).members if commits else ()
-        if any(tp.topic == self.name for member in members for tp in member.partitions):
-            log.warning(
-                "%s still has members: until they stop, the shared reader handles their messages too", group_label
-            )
-        return commits
+        return {tp: commit for tp, commit in commits.items() if tp.topic == self.name}
 
     async def report(
         self, group: str, progress: Callable[[], Mapping[int, Progress]], at: int, readers: int, seconds: float

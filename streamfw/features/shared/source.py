@@ -43,6 +43,7 @@ from streamfw.errors import BrokerError, LeaseLost, SettleError, Unsupported
 from streamfw.message import Outgoing, dead_letter_headers
 from streamfw.outcome import ACK, Ack, DeadLetter, Drop, Release, Retry
 
+from .handover import take_over_positions
 from .leases import VOID_CLAIM, SourceLeases
 from .options import Shared
 from .presence import PresenceReporter
@@ -52,6 +53,7 @@ from .requests import Request, Return, SetAttempts
 log = logging.getLogger("streamfw.shared")
 
 MAX_MESSAGES_PER_KEY: Final = 100  # in one ordered claim, unless a batch is larger
+_OTHER_READERS_POLL_SECONDS: Final = 1.0
 _SHORT_WAIT_SECONDS: Final = 0.02  # how long a retry stays in its lane, and a claim waits for a free key
 
 
@@ -68,8 +70,14 @@ class SharedLogConnection(Logs, Connection):
         shared = cast(Shared, subscription.source)
         store = shared.journals(self)
         readable_log = await self.open_log(shared.log, subscription)
+        try:
+            # Ask before the reader takes over their positions, which are final only if they had left by then.
+            other_readers = await readable_log.other_readers(subscription.group)
+        except BaseException:
+            await readable_log.close()
+            raise
         reader = await SharedReader.open(readable_log, store, subscription.group, supervisor_of(self))
-        source = SharedSource(self, reader, subscription, term_of(shared.lease))
+        source = SharedSource(self, reader, subscription, term_of(shared.lease), store, other_readers)
         try:
             await source.presence.start()
         except BaseException:
@@ -98,13 +106,24 @@ class SharedSource(Source):
     - `_leases` renews the leases, and has the deliveries in flight.
     - `_isolation` runs suspects while the rest of the process waits.
     - `presence` reports that this subscriber is running.
+
+    `other_readers` is the result of `ReadableLog.other_readers`. The source claims nothing until they have left. It
+    opens all the same, because a rolling deploy stops them only when this process is ready.
     """
 
     knows_backlog = True
 
     def __init__(
-        self, connection: SharedLogConnection, reader: SharedReader, subscription: Subscription, lease_seconds: float
+        self,
+        connection: SharedLogConnection,
+        reader: SharedReader,
+        subscription: Subscription,
+        lease_seconds: float,
+        store: JournalStore,
+        other_readers: str,
     ) -> None:
+        self._store = store
+        self._other_readers = other_readers
         self._connection = connection
         self.reader = reader
         self.subscription = subscription
@@ -159,7 +178,9 @@ class SharedSource(Source):
         self.reader.replica.check_open()
         isolation = self._isolation
         while not self._stopped:
-            if isolation.current is not None:  # Suspects are running, and nothing else may start.
+            if self._other_readers:
+                await self._wait_for_other_readers()
+            elif isolation.current is not None:  # Suspects are running, and nothing else may start.
                 await isolation.wait_until_over()
             elif suspects := isolation.waiting:  # Suspects wait to run alone.
                 if delivered := await isolation.deliver():
@@ -169,6 +190,17 @@ class SharedSource(Source):
             elif batch := await self._claim(limit, max_bytes):
                 return batch
         return ()
+
+    async def _wait_for_other_readers(self) -> None:
+        """Wait a moment. If the other readers have left by then, continue behind what they have finished."""
+        await self._changed.wait_for(_OTHER_READERS_POLL_SECONDS)
+        if self._stopped:
+            return
+        reader = self.reader
+        other_readers = await reader.log.other_readers(reader.group)
+        if not other_readers:
+            await take_over_positions(reader.log, reader.replica, self._store, reader.group)
+        self._other_readers = other_readers
 
     async def _claim(self, limit: int, max_bytes: int) -> Sequence[SharedDelivery]:
         """Claim the next batch, preferring free keys to followed ones. Return nothing if `fetch` must decide again."""
@@ -444,6 +476,8 @@ class SharedSource(Source):
             return Health(False, problem, "blocked")
         if (renewing := self._leases.renewer.trouble).text:
             return Health(False, renewing.text, renewing.state)
+        if self._other_readers:
+            return Health(True, f"it waits until {self._other_readers} have left", "standby")
         if limit := reader.limit_reached:
             machine = reader.replica.machine
             text = f"the group has reached its limit {limit}={getattr(machine.backlog.limits, limit):,}"
@@ -452,7 +486,7 @@ class SharedSource(Source):
 
     async def due_messages(self) -> Collection[Hashable]:
         """See `Source.due_messages`."""
-        if self._isolation.waiting or self._isolation.current is not None:
+        if self._other_readers or self._isolation.waiting or self._isolation.current is not None:
             return ()
         return await self.reader.due_messages()
 

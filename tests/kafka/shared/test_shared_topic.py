@@ -3,7 +3,7 @@
 import random
 import secrets
 import time
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from types import SimpleNamespace
 
 import pytest
@@ -21,6 +21,7 @@ from streamfw_kafka.protocol.finished_offsets import finished_word
 from streamfw_kafka.shared import chunk_cache, topic_log
 from streamfw_postgres import Log, PostgresBroker
 from tests.helpers import eventually
+from tests.kafka.kafka_apps import all_committed, app_of
 
 pytestmark = pytest.mark.postgres
 
@@ -242,6 +243,45 @@ async def test_a_consumer_group_is_continued(site):
     await site.connection.seek_group("g", retry, "latest")
     async with site.reader(start="latest") as reader:
         assert await take(reader, 3) == [2, 4, 5]
+
+
+async def test_a_shared_subscriber_waits_until_the_consumer_group_has_left(site, kafka):
+    seen = []
+
+    @subscriber(site.name, group=site.name)
+    async def before(number: int) -> None:
+        seen.append(("before", number))
+
+    @subscriber(Shared(Topic(site.name), store="db"), group=site.name)
+    async def after(number: int) -> None:
+        seen.append(("after", number))
+
+    await site.send([0])
+    async with app_of(kafka, before).running() as old, AsyncExitStack() as stack:
+        await all_committed(kafka, site.name, site.name)
+        new = await stack.enter_async_context(App(after, brokers=site.brokers).running())
+        await site.send([1, 2])
+        await all_committed(kafka, site.name, site.name)
+        (state,) = new.health().states.values()
+        assert (state.state, state.ok) == ("standby", True)
+        assert "the members of the consumer group" in state.reason
+        await old.pause(before)
+        await site.send([3])
+        await eventually(lambda: ("after", 3) in seen)
+    assert seen == [("before", 0), ("before", 1), ("before", 2), ("after", 3)]
+
+
+async def test_retries_that_the_consumer_group_has_left_since_the_take_over_are_refused(site):
+    await site.send(range(3))
+    cluster, retry, first = site.connection.cluster, f"{site.name}.g.retry", TopicPartition(site.name, 0)
+    await cluster.commit("g", {first: (1, "")})
+    async with site.reader() as reader:
+        await PresenceReporter(reader, LONG, Supervisor()).close()
+    await site.connection.publish([outgoing(retry, b"1")])
+    await cluster.commit("g", {first: (2, ""), TopicPartition(retry, 0): (0, "")})
+    with pytest.raises(BrokerRefused, match=f"1 messages in '{retry}'"):
+        async with site.reader():
+            pass
 
 
 async def test_many_keys_in_turn_download_a_backlog_about_once(site, monkeypatch):
