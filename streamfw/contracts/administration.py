@@ -58,6 +58,7 @@ class QueueStatus(msgspec.Struct, frozen=True, kw_only=True):
     - `consumers`: open subscriptions, usually one per process and subscriber.
     - `unread`: seconds since the last sign of a consumer. In a database, a consumer gives one sign per minute.
     - `paused`: whether no process handles its messages, until it is resumed.
+    - `rebalancing`: whether the group delivers nothing, because it redistributes its partitions.
     - `log`: for a group that reads the log of a database.
     - `crashed`, `crashes`: the id of the unfinished message that has seen the most crashes of its process, and the
       number of those crashes. `crashes` is 0 if the broker does not know, or if no message has seen two.
@@ -72,6 +73,7 @@ class QueueStatus(msgspec.Struct, frozen=True, kw_only=True):
     consumers: int | None = None
     unread: float | None = None
     paused: bool = False
+    rebalancing: bool = False
     log: LogStatus | None = None
     crashes: int = 0
     crashed: str = ""

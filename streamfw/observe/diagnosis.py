@@ -181,6 +181,9 @@ def diagnose_queue(queue: QueueStatus, retries: Sequence[RetryingMessage] = (), 
         return _diagnose_log(queue, queue.log)
     if queue.paused:
         return Diagnosis("paused", "the queue is paused until it is resumed")
+    if queue.rebalancing:  # still `ok`: only the members know whether this has lasted too long
+        reason = "a rebalance of its group waits for running handlers, or for the session of a killed process to end"
+        return Diagnosis("blocked", reason)
     if has_no_reader(queue):
         return _diagnose_stopped(queue)
     if retries:

@@ -39,7 +39,7 @@ from streamfw_kafka.topic import topic_of
 
 from .cluster import Cluster
 from .dead_letters import message_of
-from .group_status import GroupPartition, GroupStatus, is_hidden, read_status
+from .group_status import REBALANCE_STATES, GroupPartition, GroupStatus, is_hidden, read_status
 from .mirrors import MIRROR_SUFFIX, Mirror, mirrors_in_use, read_mirrors, read_mirrors_or_warn
 from .retry_depth import RecordTimes, RetryDepth, RetryPartition, times_of
 
@@ -145,6 +145,7 @@ async def read_queues(cluster: Cluster) -> Sequence[QueueStatus]:
         await cluster.fetch_leaders({key.topic for key in [*queues, *group_partitions]}, strict=False) if queues else {}
     )
 
+    rebalancing = {group.group for group in groups if group.state in REBALANCE_STATES}
     statuses = []
     for key in sorted(queues):
         queue = queues[key]
@@ -156,6 +157,8 @@ async def read_queues(cluster: Cluster) -> Sequence[QueueStatus]:
             status = queue.with_counts(status, retry_depths.get(key, RetryDepth()), ages, key.topic not in unreadable)
         if queue.mirrors is not None:
             status = _as_shared(status, queue.mirrors)
+        elif key.group in rebalancing:  # the server does not say meanwhile which topics the members read
+            status = msgspec.structs.replace(status, consumers=None, rebalancing=True)
         statuses.append(status)
     return statuses
 

@@ -74,7 +74,8 @@ class PumpDiagnoser:
         if phase != "live":
             return Diagnosis("stopped", f"{phase}: {error}" if error else phase, False)
         problem = self._pump_trouble() or self._overdue() or self._full_of_held() or self._source_trouble()
-        diagnosis = problem or self._solo_run() or self._stalled() or self._blocked_by_publish() or self._activity()
+        obstacle = problem or self._solo_run() or self._stalled() or self._blocked_by_publish()
+        diagnosis = obstacle or self._source_wait() or self._activity()
         diagnosis = with_slow_handler(diagnosis, self._slowest_clause(self._running_workers()))
         return self._with_streak(diagnosis)
 
@@ -112,6 +113,14 @@ class PumpDiagnoser:
         """Describe the source if it, or one of its background tasks, is unhealthy."""
         health = owner_health(self._lifecycle.source, self._lifecycle.source.health)
         return None if health.ok else _diagnosis_from_health(health)
+
+    def _source_wait(self) -> Diagnosis | None:
+        """Describe a source that is blocked within its time of grace, as in a rebalance.
+
+        The messages that it has fetched before would make the pump look as if it were working.
+        """
+        health = self._lifecycle.source.health()
+        return _diagnosis_from_health(health) if health.state == "blocked" else None
 
     def _blocked_by_publish(self) -> Diagnosis | None:
         """Describe the messages that cannot finish, because a broker refuses what their handlers publish."""
