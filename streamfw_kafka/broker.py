@@ -34,8 +34,8 @@ class KafkaBroker(Broker):
     - `username` (none): user name; better placed in the URL.
     - `password` (none): password, or the token of ``OAUTHBEARER``. A function, sync or async, is called for each login.
     - `password_file` (none): file with the password or token, read for each login.
-    - `sasl` (none): login mechanism: ``PLAIN`` (the default with a user name), ``SCRAM-SHA-256``, ``SCRAM-SHA-512`` or
-      ``OAUTHBEARER``.
+    - `sasl` (none): login mechanism: ``PLAIN``, ``SCRAM-SHA-256``, ``SCRAM-SHA-512`` or ``OAUTHBEARER``. With TLS, a
+      user name alone means ``PLAIN``. A login without TLS must state this option.
     - `sasl_extensions` (none): sent with a token, as ``name=value,name=value``.
     - `ca` (none): PEM file of the certificates to trust, instead of the system's.
     - `cert` (none): PEM file of the client's certificate; needs `key`.
@@ -47,9 +47,10 @@ class KafkaBroker(Broker):
       ``read_uncommitted`` does neither.
     - `session_timeout` (45.0): time until the partitions of a killed process move to another one.
     - `heartbeat` (0.5): time between two heartbeats. When its members change, a group pauses for about this long.
-    - `rebalance_timeout` (60.0): how long the group waits for its slowest member when partitions move.
-    - `rebalance_drain` (1.0): how long running handlers may finish before partitions move; the whole group waits for
-      them.
+    - `rebalance_timeout` (none): how long the group waits for its slowest member when partitions move. By default
+      twice `rebalance_drain`, and at least 60 seconds.
+    - `rebalance_drain` (none): how long running handlers may finish before partitions move; the whole group waits for
+      them. By default the app's `drain_timeout`, but under 80% of a stated `rebalance_timeout`.
     - `commit_every` (0.2): time between two commits; a killed process repeats what it did since the last one.
     - `commit_after` (5000): number of settled messages that cause an earlier commit.
     - `commit_timeout` (5.0): time limit of a commit.
@@ -71,7 +72,8 @@ class KafkaBroker(Broker):
     - `max_request` (none): largest request that the server accepts. Messages are spread over requests that fit.
     - `partitioner` ("murmur2"): hash that gives a key its partition: ``murmur2`` as in the Java client and aiokafka, or
       ``crc32`` as in librdkafka.
-    - `reply_topic` ("streamfw.reply.all"): topic for the replies to the requests of this app.
+    - `reply_topic` (none): topic for the replies to the requests of this app. By default ``streamfw.reply.`` and the
+      app's name.
 
     Raises `ValueError`, which names the option, for a wrong value.
     """

@@ -46,7 +46,7 @@ from streamfw_kafka.admin.groups import MovedOffset, forget_group, seek_group, s
 from streamfw_kafka.admin.mirrors import MIRROR_SUFFIX
 from streamfw_kafka.admin.queues import mark_hidden_queues, read_queues, read_waiting
 from streamfw_kafka.consume.group_joiner import GroupJoiner
-from streamfw_kafka.consume.groupless_sources import BroadcastSource, ReplySource
+from streamfw_kafka.consume.groupless_sources import BroadcastSource, ReplySource, reply_topic_of
 from streamfw_kafka.consume.source import KafkaSource
 from streamfw_kafka.consume.stored_retries import read_retries
 from streamfw_kafka.consume.transactions import TransactionalProducers
@@ -142,7 +142,7 @@ class KafkaConnection(Administration, Details, Retrying, Discarding, Preflight, 
         if is_broadcast(subscription.name):
             return BroadcastSource(self.cluster, subscription.name)
         if _is_reply_subscription(subscription.name, subscription.group):
-            return ReplySource(self.cluster)
+            return ReplySource(self.cluster, reply_topic_of(self.settings, subscription.app_name))
         transactions = self._create_transactions(subscription) if subscription.transactional else None
         joiner = GroupJoiner(subscription, self.settings, self.cluster, self.publisher.publish, transactions)
         return KafkaSource(joiner)

@@ -72,10 +72,10 @@ def differences(subscription: Subscription) -> Iterator[tuple[str, str]]:
     yield "names", "249 letters, digits, dots, underscores and hyphens"
     yield "accepted messages", "are deleted by the topic's retention, even if no group has handled them"
     yield "processes", "each partition goes to one process, and each start or stop pauses the whole group"
-    yield "a killed process", "keeps its partitions for session_timeout (45 s)"
+    yield "a killed process", "keeps its partitions for session_timeout (45 s), and its restart pauses the group"
     yield (
         "long handlers",
-        "may be repeated in another process if they run for over rebalance_drain (1 s) in a rebalance",
+        "may be repeated in another process if they run for over drain_timeout (30 s) in a rebalance",
     )
     yield "long pauses", "stop a busy partition once it reaches open_limit or window_limit; a retry topic avoids that"
     yield "waiting retries", "cannot be started early"

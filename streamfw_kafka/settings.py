@@ -1,6 +1,6 @@
 """The options of a Kafka broker, read from its URL and its arguments, and checked. Two example URLs::
 
-    kafka://user:password@h1:9092,h2:9092/?isolation=read_uncommitted
+    kafka://user:password@h1:9092,h2:9092/?sasl=SCRAM-SHA-512
     kafka+tls://h1,h2:9093/?ca=/etc/kafka/ca.pem
 
 `parse_settings` returns them as `Settings`. `client_arguments` turns them into the arguments of aiokafka's clients.
@@ -15,7 +15,6 @@ from typing import Any, Final, Literal, TypeAlias, get_args
 
 from aiokafka import codec
 
-from streamfw.broker import REPLY_PREFIX
 from streamfw.brokerkit.option_errors import refuse
 from streamfw.brokerkit.secrets import Password, Secret
 from streamfw.brokerkit.urls import BrokerOptions, UrlReader, range_mistakes, tls_context, tls_mistakes
@@ -30,6 +29,9 @@ _DEFAULT_PORT: Final = 9092
 _TLS_URL_PREFIX: Final = "kafka+tls://"
 _LEGAL_NAME: Final = re.compile(r"[a-zA-Z0-9._-]{1,249}")
 _SASL_EXTENSION: Final = re.compile(r"(?!auth=)[A-Za-z]+=[ -~]+")  # RFC 7628, section 3.1
+_MIN_REBALANCE_TIMEOUT: Final = 60.0  # seconds, unless `rebalance_timeout` is stated
+_MAX_REBALANCE_SECONDS: Final = 3600.0
+_DRAIN_FRACTION: Final = 0.8  # of a stated `rebalance_timeout`; the rest is for cancelling handlers and committing
 _REQUEST_OVERHEAD_BYTES: Final = 1024  # bytes of a produce request around one batch, with topic and transactional id
 
 
@@ -59,8 +61,8 @@ class Settings(BrokerOptions, frozen=True, kw_only=True, dict=True):
     isolation: Isolation = "read_committed"
     session_timeout: float = 45.0
     heartbeat: float = 0.5
-    rebalance_timeout: float = 60.0
-    rebalance_drain: float = 1.0
+    rebalance_timeout: float | None = None
+    rebalance_drain: float | None = None
     commit_every: float = 0.2
     commit_after: int = 5000
     commit_timeout: float = 5.0
@@ -79,7 +81,7 @@ class Settings(BrokerOptions, frozen=True, kw_only=True, dict=True):
     max_idle: float = 540.0
     max_request: int | None = None
     partitioner: Partitioner = "murmur2"
-    reply_topic: str = f"{REPLY_PREFIX}all"
+    reply_topic: str | None = None
 
     def __post_init__(self) -> None:
         # Combinations are checked only if each option is valid by itself. `refuse` raises if there is any mistake.
@@ -103,9 +105,20 @@ class Settings(BrokerOptions, frozen=True, kw_only=True, dict=True):
         """The `sasl_extensions`, each as ``name=value``."""
         return [extension.strip() for extension in self.sasl_extensions.split(",")] if self.sasl_extensions else []
 
+    def rebalance_drain_for(self, drain_timeout: float) -> float:
+        """Return the seconds that running handlers get in a rebalance, in an app with this `drain_timeout`."""
+        if self.rebalance_drain is not None:
+            return self.rebalance_drain
+        if self.rebalance_timeout is None:
+            return min(drain_timeout, _MAX_REBALANCE_SECONDS)
+        # The group may begin to wait one heartbeat before a member learns of it.
+        return min(drain_timeout, max(0.0, _DRAIN_FRACTION * self.rebalance_timeout - self.heartbeat))
+
     def rebalance_timeout_for(self, drain_timeout: float) -> float:
         """Return the seconds that the group waits for a member whose app has this `drain_timeout`."""
-        return self.rebalance_timeout
+        if self.rebalance_timeout is not None:
+            return self.rebalance_timeout
+        return max(_MIN_REBALANCE_TIMEOUT, 2 * self.rebalance_drain_for(drain_timeout))
 
     @cached_property
     def max_batch(self) -> int | None:
@@ -126,8 +139,6 @@ _RANGES: Final[Mapping[str, tuple[float, float]]] = {
     "replication": (-1, 100),
     "session_timeout": (0.5, 3600),
     "heartbeat": (0.05, 600),
-    "rebalance_timeout": (1, 3600),
-    "rebalance_drain": (0, 3600),
     "commit_every": (0.01, 60),
     "commit_after": (1, 10_000_000),
     "commit_timeout": (0.1, 300),
@@ -143,8 +154,14 @@ _RANGES: Final[Mapping[str, tuple[float, float]]] = {
     "metadata_age": (0.1, 3600),
     "max_idle": (1, 86_400),
 }
+# The ranges of the options that may be None.
+_OPTIONAL_RANGES: Final[Mapping[str, tuple[float, float]]] = {
+    "rebalance_timeout": (1, _MAX_REBALANCE_SECONDS),
+    "rebalance_drain": (0, _MAX_REBALANCE_SECONDS),
+    "max_request": (32_768, 2**31 - 1),
+}
 _INTEGER_OPTIONS: Final = frozenset(
-    {"partitions", "replication", "commit_after", "open_limit", "window_limit", "max_body"}
+    {"partitions", "replication", "commit_after", "open_limit", "window_limit", "max_body", "max_request"}
 )
 
 
@@ -166,8 +183,8 @@ def _range_mistakes(settings: Settings) -> Iterable[str]:
     for name in ("partitions", "replication"):
         if getattr(settings, name) == 0:
             yield f"{name}=0: at least one is needed, or -1 for the server's default"
-    if settings.max_request is not None:
-        yield from range_mistakes(settings, {"max_request": (32_768, 2**31 - 1)}, {"max_request"})
+    stated_ranges = {name: limits for name, limits in _OPTIONAL_RANGES.items() if getattr(settings, name) is not None}
+    yield from range_mistakes(settings, stated_ranges, _INTEGER_OPTIONS)
     for name in ("static_member", "reply_topic"):
         if (value := getattr(settings, name)) is not None and not is_legal_name(value):
             yield f"{name}={value!r}: 1 to 249 letters, digits, '.', '_' and '-' are needed"
@@ -188,15 +205,17 @@ def _combination_mistakes(settings: Settings) -> Iterable[str]:
     elif has_secret and not settings.username:
         yield "password: there is no user name with it; a token needs sasl=OAUTHBEARER"
     if settings.username and not settings.sasl:
-        yield f"username={settings.username!r} without sasl=: one of {', '.join(get_args(Sasl))} is needed"
+        yield (
+            f"a login without TLS or sasl= would send the password in the clear: write {_TLS_URL_PREFIX}, or name the "
+            "server's mechanism, such as sasl=SCRAM-SHA-512; sasl=PLAIN sends the password unprotected"
+        )
     yield from tls_mistakes(settings, _TLS_URL_PREFIX)
     if settings.heartbeat * 3 > settings.session_timeout:
         yield f"heartbeat={settings.heartbeat:g} is more than a third of session_timeout={settings.session_timeout:g}"
-    if settings.rebalance_drain >= settings.rebalance_timeout:
-        yield (
-            f"rebalance_drain={settings.rebalance_drain:g} is not below "
-            f"rebalance_timeout={settings.rebalance_timeout:g}"
-        )
+    drain = settings.rebalance_drain
+    timeout = settings.rebalance_timeout
+    if drain is not None and timeout is not None and drain >= timeout:
+        yield f"rebalance_drain={drain:g} is not below rebalance_timeout={timeout:g}"
     if settings.window_limit < settings.open_limit:
         yield f"window_limit={settings.window_limit} is below open_limit={settings.open_limit}"
     if settings.linger >= settings.publish_timeout:
@@ -215,7 +234,7 @@ _URL_READER: Final = UrlReader(
 def parse_settings(url: str, **options: Any) -> Settings:
     """Return the settings of a URL and options; see `UrlReader.read`. Raises `ValueError`, which names the option."""
     values = _URL_READER.read(url, options)
-    if values.get("username"):
+    if values.get("username") and values.get("tls"):
         values.setdefault("sasl", "PLAIN")
     return Settings(bootstrap=tuple(f"{host}:{port}" for host, port in values.pop("hosts")), **values)
 

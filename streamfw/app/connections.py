@@ -146,7 +146,9 @@ class Connections:
             member = os.urandom(8).hex()
             reachability = self._built.publish_paths[name].reachability
             connection = self.get(name)
-            inbox = ReplyInbox(name, connection, capabilities, member, self._status.fail, reachability, self._solo)
+            app_name = self._settings.name if self._settings.has_name else None
+            fail = self._status.fail
+            inbox = ReplyInbox(name, connection, capabilities, member, fail, reachability, self._solo, app_name)
             self.inboxes[name] = inbox
         return inbox
 

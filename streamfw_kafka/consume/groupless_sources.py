@@ -1,39 +1,59 @@
 """The sources that read a topic from its end, without a group and without commits: for replies and for broadcasts.
 
-Kafka has no private reply queues. So requests name a common reply topic in ``reply-to``, and a handler answers with an
-ordinary publish, also in a transaction. Every process that sends requests reads all replies of that topic, and the
-core's `ReplyInbox` picks those that belong to the process.
+Kafka has no private reply queues. So requests name their app's reply topic in ``reply-to``, and a handler answers with
+an ordinary publish, also in a transaction. Every process of the app that sends requests reads all replies of that
+topic, and the core's `ReplyInbox` picks those that belong to the process.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 import sys
 import time
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
+from hashlib import sha256
 from typing import Final
 
 from aiokafka import TopicPartition
 
-from streamfw.broker import Delivery, Settlement, Source
+from streamfw.broker import REPLY_PREFIX, Delivery, Settlement, Source
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.errors import BrokerRefused, BrokerUnavailable, SettleError
 from streamfw.message import TOMBSTONE
 from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.protocol.log_reader import reading
 from streamfw_kafka.protocol.records import key_of, message_id_of, visible_headers
+from streamfw_kafka.settings import Settings, is_legal_name
 
 _TOPIC_CONFIG: Final = {"retention.ms": "3600000"}  # a reply is of no use after its request's timeout
+
+
+def reply_topic_of(settings: Settings, app_name: str | None) -> str:
+    """Return the topic for the replies to an app's requests. Raises `BrokerRefused` if nothing names one."""
+    if settings.reply_topic is not None:
+        return settings.reply_topic
+    if app_name is None:
+        raise BrokerRefused(
+            "Kafka: request() in an app without a name would share its replies with every other unnamed app: set the "
+            f"broker's reply_topic='{REPLY_PREFIX}<your service>', or the app's name="
+        )
+    topic = REPLY_PREFIX + app_name
+    if is_legal_name(topic):
+        return topic
+    # The hash tells names apart that differ only in the replaced characters.
+    readable = re.sub(r"[^a-zA-Z0-9._-]", "-", topic)[:200]
+    return f"{readable}.{sha256(app_name.encode(errors='surrogatepass')).hexdigest()[:16]}"
 
 
 class ReplySource(Source):
     """Reads the replies to this process's requests. `reply_address` is the topic; see the core's `SharedAddress`."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, topic: str) -> None:
         self._cluster = cluster
         self._settings = cluster.nodes.settings
-        self.reply_address = self._settings.reply_topic
+        self.reply_address = topic
         self._next_offsets: dict[TopicPartition, int] = {}
         self._exit_stack = AsyncExitStack()
         self._partitions_checked_at = 0.0
@@ -118,10 +138,6 @@ class BroadcastSource(ReplySource):
 
     After a short outage it continues where it was, so there is no gap. See `Broadcasts.open_broadcast`.
     """
-
-    def __init__(self, cluster: Cluster, name: str) -> None:
-        super().__init__(cluster)
-        self.reply_address = name  # `ReplySource` reads the topic with this name
 
     async def reopen(self) -> None:
         """Start reading. Raises `BrokerRefused` if the topic is missing and may not be created."""

@@ -9,9 +9,10 @@ aiokafka rebalances eagerly. All partitions are revoked and then assigned again,
 between, `is_assigned` is false and nothing is delivered:
 
 - *revoked*: First `is_assigned` becomes false. The pump stops starting handlers, and running ones may finish for
-  `rebalance_drain` seconds, while the whole group waits. Then the positions are committed under the old generation. All
-  state is kept. For an ordered subscriber, handlers that still run are cancelled before that, because we do not know
-  yet which partitions will move. A thread is waited for as long as the group waits for us.
+  `rebalance_drain` seconds (by default the app's `drain_timeout`), while the whole group waits. Then the positions are
+  committed under the old generation. All state is kept. For an ordered subscriber, handlers that still run are
+  cancelled before that, because we do not know yet which partitions will move. A thread is waited for as long as the
+  group waits for us.
 - *assigned*: The committed offsets are read in one request. If a partition came back and its committed offset is the
   one that we committed, it keeps its state, its queued messages and its running handlers. Any other partition starts a
   new epoch, and what is left of an old epoch is dropped. Then every partition is seeked, the pump continues, and
@@ -63,6 +64,7 @@ from .session import SAFE_FRACTION, GroupSession, has_limit_by_key
 log = logging.getLogger("streamfw.kafka")
 
 ERROR_CHECK_SECONDS = 0.2  # time between two checks for errors that prevent an assignment
+SHORT_WAIT_SECONDS = 1.0  # for work that is worth finishing, but no reason to pause a group for a whole drain
 SETTLE_SECONDS = 0.2  # time to settle the messages of threads that a handover has waited for
 TAKE_OVER_TIMEOUT_SECONDS = 20.0  # no heartbeats are sent during a take-over, so this is well below the session timeout
 LAST_COMMIT_SECONDS = 1.5  # time for the last commit
@@ -285,12 +287,12 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
 
         `since`: the monotonic time from which the group waits for this member.
         """
-        settings = self._settings
+        timeout = self._settings.rebalance_timeout_for(self._subscription.drain_timeout)
         # The group waits for `rebalance_timeout`, and may have begun one heartbeat before this member learnt of it.
-        seconds_left = since + SAFE_FRACTION * settings.rebalance_timeout - settings.heartbeat - time.monotonic()
+        seconds_left = since + SAFE_FRACTION * timeout - self._settings.heartbeat - time.monotonic()
         if not await self._subscription.pump.hand_over(seconds_left):
             text = "%r: a handler has outlasted rebalance_timeout=%g s; another process may handle its key meanwhile"
-            log.warning(text, self._subscription, settings.rebalance_timeout)
+            log.warning(text, self._subscription, timeout)
 
     # -- rebalances
 
@@ -316,23 +318,35 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
             self.halt_handlers()  # A message that is still in its middleware may move with its partition.
         await self.committer.finish_commit_in_flight()
         if was_owner:
-            await self.committer.wait_for_rewrite(self._settings.rebalance_drain)
+            await self.committer.wait_for_rewrite(self._side_wait())
             self.committer.mark_clean_release()
             await self.committer.commit()
         else:
             self._accept_removal()
 
+    def _side_wait(self) -> float:
+        """Return the seconds to wait for a rewrite, or for handlers before a seek. Neither cancels a handler."""
+        stated = self._settings.rebalance_drain
+        return SHORT_WAIT_SECONDS if stated is None else stated
+
     async def _drain(self, started_at: float) -> None:
         """Let running handlers finish. Cancel the late ones that must not run beside those of the next owner."""
         pump = self._subscription.pump
-        # With ordered or batched messages, a queued message may be older than finished ones. It would hold the
-        # position back, and the finished ones would be repeated. So it may still run.
+        seconds = self._settings.rebalance_drain_for(self._subscription.drain_timeout)
+        # With ordered or batched messages, a queued message may be older than finished ones, and hold the position
+        # back. So it may still start, but only early: the backlog of a slow key would use up the whole drain, and its
+        # last handler would be cancelled halfway.
         # `quiesce` waits until no handler runs and everything is settled.
-        is_idle = await pump.quiesce(self._settings.rebalance_drain, holds_back)
+        is_idle = await pump.quiesce(min(seconds / 2, SHORT_WAIT_SECONDS), holds_back)
+        if not is_idle:
+            is_idle = await pump.quiesce(started_at + seconds - time.monotonic())
         if self._subscription.ordered_by is not None:
             if not is_idle:
-                text = "%r: ordered handlers outlast rebalance_drain=%g s, so a rebalance may cancel them; raise it"
-                log.warning(text, self._subscription, self._settings.rebalance_drain)
+                text = (
+                    "%r: ordered handlers outlast rebalance_drain=%g s, so a rebalance may cancel them; raise it, or "
+                    "the app's drain_timeout, which is its default"
+                )
+                log.warning(text, self._subscription, seconds)
             await self._hand_over(started_at)
             await pump.quiesce(SETTLE_SECONDS)
         elif has_limit_by_key(self._subscription) and not is_idle:  # such a limit also relies on one owner per key
@@ -510,7 +524,10 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         self._wakeup.clear()
         pump.hold()
         try:
-            await pump.quiesce(self._settings.rebalance_drain)
+            seconds = self._side_wait()
+            if pump.in_handler():  # a handler that seeks would wait for itself
+                seconds = min(seconds, SHORT_WAIT_SECONDS)
+            await pump.quiesce(seconds)
             await self.committer.finish_commit_in_flight()
             self.check_not_rebalanced(rebalances, MemberPhase.SEEKING)
             await self.committer.run_seek_commit(self._commit_seek(offsets))

@@ -43,7 +43,7 @@ from streamfw_kafka.protocol.log_reader import record_at
 from streamfw_kafka.protocol.records import message_id_of
 
 from .group_joiner import GroupJoiner
-from .membership import Membership
+from .membership import MemberPhase, Membership
 from .partition import OwnedPartition
 
 log = logging.getLogger("streamfw.kafka")
@@ -163,8 +163,6 @@ class MemberMonitor:
             return Health(False, trouble, "away")
         if membership.closed:
             return Health(False, "it is being opened again", "away")
-        if not membership.is_assigned and not membership.rebalance_count:
-            return Health(False, "joining the consumer group", "blocked")
         problems = list(self._problems)
         if membership.committer.trouble is not None:
             problems.insert(0, ("blocked", f"commits are not accepted: {membership.committer.trouble}"))
@@ -175,6 +173,9 @@ class MemberMonitor:
         if problems:
             state = "away" if self._query_failure else problems[0][0]
             return Health(False, "; ".join(text for _, text in problems), state)
+        if membership.phase in (MemberPhase.JOINING, MemberPhase.REBALANCING):
+            # Health must not fail: a probe would restart the process, and cause the next rebalance.
+            return Health(True, self._describe_rebalance(), "blocked")
         summary = self._summarize(lambda name: name != self._joiner.retry_topic_name)
         if self._joiner.retry_topic_name is not None:
             summary += f"; retry topic: {self._summarize(lambda name: name == self._joiner.retry_topic_name)}"
@@ -182,6 +183,13 @@ class MemberMonitor:
         if not membership.is_assigned or not membership.partitions:
             return Health(True, detail, "standby")
         return Health(True, detail, "limited" if self._consumer.throttled else None)
+
+    def _describe_rebalance(self) -> str:
+        elapsed = 0.0 if self._unassigned_since is None else self.clock - self._unassigned_since
+        return (
+            f"a rebalance of its consumer group has lasted {elapsed:.0f} s; the group waits for running handlers, and "
+            f"for a killed process until session_timeout={self._settings.session_timeout:g} s is over"
+        )
 
     async def unread_positions(self) -> list[tuple[TopicPartition, int]]:
         """Return the positions of our partitions that have more records and are not full.
@@ -307,13 +315,11 @@ class MemberMonitor:
         for progress in self._progress.values():
             progress.reset_stall(self.clock)
         elapsed = self.clock - self._unassigned_since
-        limit = self._settings.rebalance_timeout
-        if elapsed <= limit:
-            self._details.append("the group moves its partitions")
-        elif elapsed <= 2 * limit + self._settings.session_timeout:
-            self._report("blocked", f"joining the consumer group for {elapsed:.0f} s")
-        else:
+        limit = self._settings.rebalance_timeout_for(self._subscription.drain_timeout)
+        if elapsed > 2 * limit + self._settings.session_timeout:
             self._fail(f"it did not come into its group for {elapsed:.0f} s")
+        elif elapsed > limit + 2 * CHECK_INTERVAL:  # the assignment follows the end of the group's wait
+            self._report("blocked", f"joining the consumer group for {elapsed:.0f} s, longer than a rebalance may take")
 
     def _check_membership(self) -> None:
         """Check the membership. aiokafka sends heartbeats while it is a member, and joins again as soon as the group

@@ -46,6 +46,7 @@ _FETCH_API_KEY = 1
 _JOIN_GROUP_API_KEY = 11
 _SYNC_GROUP_API_KEY = 14
 _JOIN_GRACE_SECONDS: Final = 5.0  # how long a rebalance may take beyond `rebalance_timeout`
+_SYNC_WAIT_SECONDS: Final = 65.0  # for the leader's assignment; all handlers were drained before the join
 
 
 def describe_throttle(seconds: float) -> str:
@@ -108,8 +109,6 @@ class LinkConnector:
             if self._has_logged_in and (refusal := describe_refusal(error)):
                 raise self._record_login_failure(refusal) from None
             raise
-        if not self._has_logged_in and not self.settings.tls and self.settings.sasl in ("PLAIN", "OAUTHBEARER"):
-            log.warning("Kafka: sasl=%s without TLS sends the secret in the clear", self.settings.sasl)
         self._has_logged_in = True
         self._login_trouble.worked()
 
@@ -282,11 +281,9 @@ class Link(Connection):  # type: ignore[misc, unused-ignore]  # no types in ever
         api_key = None if request is None else request.API_KEY
         if api_key == _FETCH_API_KEY:
             return float(request.max_wait_time / 1000)
-        return (
-            self._settings.rebalance_timeout + _JOIN_GRACE_SECONDS
-            if api_key in (_JOIN_GROUP_API_KEY, _SYNC_GROUP_API_KEY)
-            else 0.0
-        )
+        if api_key == _JOIN_GROUP_API_KEY:
+            return float(request.rebalance_timeout / 1000 + _JOIN_GRACE_SECONDS)
+        return _SYNC_WAIT_SECONDS if api_key == _SYNC_GROUP_API_KEY else 0.0
 
     def close(self, reason: CloseReason | None = None, exc: BaseException | None = None) -> Any:
         """Close the connection. Return a future for its end."""

@@ -49,7 +49,7 @@ class TestKafka(BrokerConformance):
         return KafkaBroker(broker.url, **QUICK)
 
     def unreachable(self, broker: Broker, password: str) -> Broker:
-        return KafkaBroker(f"kafka://somebody:{password}@127.0.0.1:1", **QUICK)
+        return KafkaBroker(f"kafka://somebody:{password}@127.0.0.1:1/?sasl=PLAIN", **QUICK)
 
     async def interrupt(self, broker: Broker) -> bool:
         """Every connection of this process is cut, without a word."""

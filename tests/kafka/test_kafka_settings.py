@@ -10,6 +10,7 @@ import ssl
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
@@ -65,14 +66,54 @@ def test_a_url_alone_is_the_defaults() -> None:
     assert parse_settings("kafka+tls://localhost:1") == Settings(bootstrap=("localhost:1",), tls=True)
 
 
-def test_a_user_without_a_mechanism_is_plain() -> None:
-    assert parse_settings("kafka://u:p@h").sasl == "PLAIN"
-    assert parse_settings("kafka://h", username="u", password="p").sasl == "PLAIN"
+def test_a_user_without_a_mechanism_is_plain_with_tls() -> None:
+    assert parse_settings("kafka+tls://u:p@h").sasl == "PLAIN"
+    assert parse_settings("kafka+tls://h", username="u", password="p").sasl == "PLAIN"
     assert parse_settings("kafka://h").sasl is None
 
 
+@pytest.mark.parametrize(
+    ("url", "options"),
+    [
+        ("kafka://u:s3cr3t@h", {}),
+        ("kafka://h", {"username": "u", "password": "s3cr3t"}),
+        ("kafka://u@h", {"password": lambda: "s3cr3t"}),
+    ],
+)
+def test_a_login_without_tls_must_state_its_mechanism(url: str, options: dict[str, Any]) -> None:
+    with pytest.raises(ValueError, match=r"password in the clear: write kafka\+tls://.*sasl=PLAIN") as caught:
+        KafkaBroker(url, **options)
+    assert "s3cr3t" not in str(caught.value)
+    assert parse_settings(url, sasl="PLAIN", **options).sasl == "PLAIN"
+
+
+@pytest.mark.parametrize(
+    ("query", "drain_timeout", "drain", "timeout"),
+    [
+        ("", 30, 30, 60),
+        ("", 0, 0, 60),
+        ("", 120, 120, 240),
+        ("", float("inf"), 3600, 7200),
+        ("rebalance_drain=2", 120, 2, 60),
+        ("rebalance_drain=100", 30, 100, 200),
+        ("rebalance_timeout=20", 30, 15.5, 20),
+        ("rebalance_timeout=300", 120, 120, 300),
+        ("rebalance_timeout=1&heartbeat=3", 30, 0, 1),
+        ("rebalance_timeout=20&rebalance_drain=19", 5, 19, 20),
+    ],
+)
+def test_the_times_of_a_rebalance_follow_the_app(
+    query: str, drain_timeout: float, drain: float, timeout: float
+) -> None:
+    settings = parse_settings(f"kafka://h/?{query}")
+    assert settings.rebalance_drain_for(drain_timeout) == drain
+    assert settings.rebalance_timeout_for(drain_timeout) == timeout
+
+
 def test_an_argument_wins_over_the_url_and_none_is_none() -> None:
-    settings = parse_settings("kafka://u:p@h/?linger=0.5&partitions=3", linger=0.25, password="other", partitions=None)
+    settings = parse_settings(
+        "kafka+tls://u:p@h/?linger=0.5&partitions=3", linger=0.25, password="other", partitions=None
+    )
     assert (settings.linger, settings.password, settings.partitions) == (0.25, "other", 3)
 
 
@@ -123,7 +164,8 @@ def test_paths_may_be_paths(certificates: Path) -> None:
         ("kafka+tls://h/?ca=/etc/hostname", "ca='/etc/hostname': holds no certificates"),
         ("kafka+tls://h/?cert=/etc/hostname&key=/etc/hostname", "not a certificate and its key"),
         ("kafka://h/?heartbeat=20", "heartbeat=20 is more than a third of session_timeout=45"),
-        ("kafka://h/?rebalance_timeout=1", "rebalance_drain=1 is not below rebalance_timeout=1"),
+        ("kafka://h/?rebalance_drain=-1", "rebalance_drain=-1.0: a number from 0 to 3600"),
+        ("kafka://h/?rebalance_timeout=1&rebalance_drain=1", "rebalance_drain=1 is not below rebalance_timeout=1"),
         ("kafka://h/?window_limit=10", "window_limit=10 is below open_limit=10000"),
         ("kafka://h/?linger=9&publish_timeout=8", "linger=9 is not below publish_timeout=8"),
         ("kafka://h/?partitions=0", "partitions=0: at least one"),
@@ -183,7 +225,7 @@ def test_no_error_and_no_description_shows_a_password(url: str) -> None:
 
 
 def test_settings_do_not_show_the_password_to_rich_either() -> None:
-    settings = parse_settings("kafka://u:s3cr3t@h1,h2")
+    settings = parse_settings("kafka+tls://u:s3cr3t@h1,h2")
     assert "s3cr3t" not in repr(settings)
     assert "password='***'" in repr(settings)
     assert "s3cr3t" not in repr(settings.__rich_repr__())
@@ -194,9 +236,9 @@ def test_settings_do_not_show_the_password_to_rich_either() -> None:
     ("options", "path", "said"),
     [
         ({"url": "kafka://u:s3cr3t@h/?unknown=1"}, "brokers.default", "unknown option 'unknown'"),
-        ({"url": "kafka://u:s3cr3t@h/", "unknown": 1}, "brokers.default.unknown", "unknown option"),
-        ({"url": "kafka://u:s3cr3t@h/", "linger": "soon"}, "brokers.default.linger", "Expected `float"),
-        ({"url": "kafka://u:s3cr3t@h/", "ca": "/etc/ca.pem"}, "brokers.default", "without TLS"),
+        ({"url": "kafka://u:s3cr3t@h/?sasl=PLAIN", "unknown": 1}, "brokers.default.unknown", "unknown option"),
+        ({"url": "kafka://u:s3cr3t@h/?sasl=PLAIN", "linger": "soon"}, "brokers.default.linger", "Expected `float"),
+        ({"url": "kafka://u:s3cr3t@h/?sasl=PLAIN", "ca": "/etc/ca.pem"}, "brokers.default", "without TLS"),
     ],
 )
 def test_a_wrong_option_in_the_configuration_has_its_path(options: dict[str, object], path: str, said: str) -> None:

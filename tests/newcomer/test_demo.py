@@ -173,7 +173,7 @@ def test_demo_on_nats_agrees_although_a_worker_is_killed(own_nats: Nats) -> None
         ("memory://?x=1", "a memory broker's URL is memory:// or memory://name"),
         ("postgres://me:secret@127.0.0.1:1/x", "cannot be reached"),
         (f"postgres+embedded://{ROOT}", "an embedded server needs a directory of its own"),
-        ("kafka://me:secret@127.0.0.1:1", "127.0.0.1:1"),
+        ("kafka://me:secret@127.0.0.1:1/?sasl=PLAIN", "127.0.0.1:1"),
         ("amqp://me:secret@127.0.0.1:1", "127.0.0.1:1"),
     ],
 )

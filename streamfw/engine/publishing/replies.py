@@ -64,7 +64,7 @@ class ReplyInbox:
     """The reply inbox of one app on one `broker`. It matches each reply with the request that waits for it.
 
     `member` is unique to this inbox, and is part of its address. `on_failure` gets the error that ends the inbox's
-    subscription.
+    subscription. `app_name` is None if the app has no name.
 
     The inbox is opened by the first request. It then runs a `Pump` of its own, the loop that fetches messages as for
     any subscriber, with `_on_reply` as the handler.
@@ -79,7 +79,9 @@ class ReplyInbox:
         on_failure: Callable[[BaseException], None],
         reachability: Reachability,
         solo: Solo,
+        app_name: str | None,
     ) -> None:
+        self._app_name = app_name
         self._reachability = reachability
         self._solo = solo
         self.broker = broker
@@ -150,7 +152,7 @@ class ReplyInbox:
             # Ordered if possible. The broker then gives the inbox an owner with a lease, which shows other processes
             # that the inbox is alive.
             order: Order | None = "key" if "key" in self._capabilities.ordered_by else None
-            subscription = Subscription(self.address, REPLY_GROUP, ordered_by=order, dead_letter=None)
+            subscription = Subscription(self.address, REPLY_GROUP, ordered_by=order, app_name=self._app_name)
             pump = Pump(
                 PumpPlan(
                     where=f"replies({self.address!r})",

@@ -104,7 +104,7 @@ def test_a_broker_that_is_another_or_away(run: Run, command: list[str]) -> None:
     code, out, error = run("kafka", *command, "--broker", "memory://")
     assert (code, out) == (1, "")
     assert "is not Kafka: name one with --broker kafka://.." in error
-    code, out, error = run("kafka", *command, "--broker", "kafka://somebody:a-secret@127.0.0.1:1")
+    code, out, error = run("kafka", *command, "--broker", "kafka://somebody:a-secret@127.0.0.1:1/?sasl=PLAIN")
     assert (code, out) == (1, "")
     assert "connecting to 127.0.0.1:1" in error and "a-secret" not in error
 

@@ -305,7 +305,7 @@ async def test_a_rebalance_is_no_trouble_until_it_takes_too_long(kafka: Kafka) -
         await one.handled(4)
         shorten(one, rebalance_timeout=1.0, session_timeout=0.5)
         never_join(one)
-        await one.healthy("the group moves its partitions")
+        await one.healthy("a rebalance of its consumer group")
         await one.stays_healthy(0.4)
         await one.unhealthy("joining the consumer group for ")
         await eventually(lambda: one.reopened == 1)

@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 
-from streamfw import subscriber
+from streamfw import App, Message, subscriber
 from streamfw.errors import BrokerRefused
-from tests.kafka.kafka_apps import app_of, topic
+from tests.kafka.kafka_apps import app_of, broker_of, topic
 from tests.kafka.kafka_cut import cut_everything
-from tests.kafka.kafka_kit import new_name
+from tests.kafka.kafka_kit import new_name, read
 
 
 @pytest.mark.parametrize("transactional", [False, True])
@@ -27,6 +27,30 @@ async def test_processes_share_a_reply_topic(kafka, transactional):
             ]
             assert await asyncio.gather(*asked) == [2 * n, 2 * n + 2]
         assert one.snapshot().brokers[0].late_replies == 0
+
+
+async def test_each_app_has_its_own_reply_topic(kafka):
+    name, prefix = await topic(kafka), new_name("shop")
+
+    @subscriber(name)
+    async def answer(number: int, message: Message) -> str:
+        return message.reply_to
+
+    reply_topics = []
+    async with app_of(kafka, answer, name=new_name()).running():
+        for app_name in (prefix, f"{prefix} ä", f"{prefix} ö"):
+            async with app_of(kafka, name=app_name).running() as app:
+                reply_topics.append(await app.request(name, 1, str, timeout=60))
+    assert reply_topics[0] == f"streamfw.reply.{prefix}"
+    assert [len(await read(kafka, reply_topic)) for reply_topic in reply_topics] == [1, 1, 1]
+
+
+async def test_an_app_without_a_name_has_no_reply_topic(kafka):
+    name = await topic(kafka)
+    async with App(brokers={"default": broker_of(kafka)}).running() as app:
+        with pytest.raises(BrokerRefused, match=r"without a name.*reply_topic="):
+            await app.request(name, 1, int, timeout=1)
+    assert await read(kafka, name) == []
 
 
 async def test_a_reply_survives_a_cut(kafka):

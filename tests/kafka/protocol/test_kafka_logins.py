@@ -83,7 +83,7 @@ async def test_a_token_from_the_configuration(kafka, tmp_path, monkeypatch, opti
 
 async def test_a_failing_function_is_named(kafka):
     with pytest.raises(BrokerUnavailable, match="the function of password= raised ZeroDivisionError"):
-        async with KafkaBroker(f"kafka://me@{kafka.sasl}", password=lambda: 1 / 0).connect():
+        async with KafkaBroker(f"kafka://me@{kafka.sasl}/?sasl=PLAIN", password=lambda: 1 / 0).connect():
             pass
 
 

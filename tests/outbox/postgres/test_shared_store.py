@@ -242,7 +242,7 @@ async def test_a_delay_runs_from_the_publish(url, sql, monkeypatch):
 @pytest.mark.parametrize(
     ("one", "other", "same"),
     [
-        ("kafka://localhost", "kafka://u:secret@127.0.0.1:9092?linger=0.1", True),
+        ("kafka://localhost", "kafka://u:secret@127.0.0.1:9092?linger=0.1&sasl=PLAIN", True),
         ("kafka://a,b,c", "kafka://C:9092,a", True),
         ("kafka://a", "kafka://a:9093", False),
         ("amqp://localhost", "amqp://u:secret@[::1]:5672/%2F", True),

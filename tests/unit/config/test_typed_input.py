@@ -12,7 +12,7 @@ from streamfw.errors import ConfigError, redact
 from streamfw.inbox import Inbox
 from streamfw.outbox import Tracked
 
-URLS = ["postgres://me:s3%40cr3t@a:1,b:2/shop", "kafka://me:s3%40cr3t@a:1,b:2", "amqp://me:s3%40cr3t@a:1,b:2/shop"]
+URLS = ["postgres://me:s3%40cr3t@a:1,b:2/shop", "kafka+tls://me:s3%40cr3t@a:1,b:2", "amqp://me:s3%40cr3t@a:1,b:2/shop"]
 
 
 @pytest.mark.parametrize("url", URLS)
@@ -120,7 +120,7 @@ def test_limits_of_a_file(tmp_path, before, part, after):
         load(file, {})
 
 
-@pytest.mark.parametrize("scheme", ["postgres", "kafka", "amqp"])
+@pytest.mark.parametrize("scheme", ["postgres", "kafka+tls", "amqp"])
 async def test_a_password_function_by_name(scheme):
     url = f"{scheme}://me@h"
     password = make_broker("b", url, {"password_function": "os:getcwd"})._settings.password
