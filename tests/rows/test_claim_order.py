@@ -109,7 +109,7 @@ async def test_a_locked_row_holds_back_only_the_later_rows_of_its_key_in_its_gro
     sent = ["a1", "b1", "c1", "a2", "b2", "c2", "a3", "b3", "c3", "z1"]
     async with claims.groups() as (ours, *others):
         await claims.put(ours, *sent)
-        async with claims.rows.db.transaction(*await claims.lock_statements("a1", "b2")):
+        async with claims.rows.db.transaction(*await claims.lock_statements("a1", "a3", "b2")):
             found = await ours.until("z1")
             for other in others:
                 assert texts_of(await other.take(len(sent))) == sent
@@ -118,7 +118,7 @@ async def test_a_locked_row_holds_back_only_the_later_rows_of_its_key_in_its_gro
         elif claims.order:
             expected = ["b1", "c1", "c2", "c3", "z1"]
         else:
-            expected = [text for text in sent if text not in ("a1", "b2")]
+            expected = [text for text in sent if text not in ("a1", "a3", "b2")]
         assert sorted(texts_of(found)) == sorted(expected)
         await ours.acknowledge(found)
         await ours.source.commit_finished()
@@ -130,21 +130,29 @@ async def test_a_locked_row_holds_back_only_the_later_rows_of_its_key_in_its_gro
         assert texts_of(found) == expected
 
 
-@on(UNORDERED + ORDERED)
-async def test_a_retry_holds_back_only_its_key_in_its_group(claims):
-    async with claims.groups() as (ours, *others):
-        await claims.put(ours, "a1")
-        (failed,) = await ours.take(1)
-        if claims.order:
-            ours.source.requeue([Waiting(failed, HOUR, holds_key=True)])
-            await ours.source._flush_requeued()
-        else:
-            assert await ours.settle([failed], Retry(HOUR)) == []
-    async with claims.groups() as (ours, *others):  # they know of the retry only from the table
-        await claims.put(ours, "a2", "z1")
-        assert texts_of(await ours.until("z1")) == (["z1"] if claims.order else ["a2", "z1"])
-        for other in others:
-            assert texts_of(await other.until("z1")) == ["a1", "a2", "z1"]
+@pytest.mark.parametrize(
+    ("claims", "failing_keys"),
+    [(case, "ab") for case in UNORDERED + ORDERED] + [(case, "a-") for case in ORDERED if "standard" in case],
+    indirect=["claims"],
+)
+async def test_a_retry_holds_back_only_its_key_in_its_group(claims, failing_keys):
+    """`failing_keys` has a letter for each group."""
+    async with claims.groups() as groups:
+        await claims.put(groups[0], "a1", "b1")
+        for group, key in zip(groups, failing_keys, strict=False):
+            for delivery in await group.take(2):
+                if delivery.key != key:
+                    await group.acknowledge([delivery])
+                elif claims.order:
+                    group.source.requeue([Waiting(delivery, HOUR, holds_key=True)])
+                    await group.source._flush_requeued()
+                else:
+                    assert await group.settle([delivery], Retry(HOUR)) == []
+    sent = ["a2", "b2", "z1"]
+    async with claims.groups() as groups:  # they know of the retries only from the table
+        await claims.put(groups[0], *sent)
+        for group, key in zip(groups, failing_keys, strict=False):
+            assert texts_of(await group.until("z1")) == [text for text in sent if text[0] != key or not claims.order]
 
 
 @on([case for case in ORDERED if "own" in case])
