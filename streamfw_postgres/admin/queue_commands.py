@@ -15,6 +15,7 @@ from streamfw.contracts.administration import Portion, Removal, RetryingMessage
 from streamfw.errors import BrokerRefused
 from streamfw.message import Message
 from streamfw_postgres.access import ADMIN_TIMEOUT_SECONDS, DatabaseAccess
+from streamfw_postgres.own_tables.names import free_name
 from streamfw_postgres.own_tables.opening import OwnTables
 from streamfw_postgres.publish.notifications import wake_address
 from streamfw_postgres.schema.identifiers import with_schema
@@ -103,6 +104,8 @@ class PostgresStandardQueues(StandardQueues):
     async def withdraw(self, name: str, group: str) -> int:
         """See `StandardQueues.withdraw`."""
         removed: int = await self._connection.value(self._statements.remove_group, name, group)
+        if not group:
+            await free_name(self._connection, self._schema, name)
         await end_orphaned_pauses(self._connection, self._schema, name)
         if name.startswith(REPLY_PREFIX):
             # Removes the reply queue itself.

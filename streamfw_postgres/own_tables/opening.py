@@ -31,6 +31,7 @@ from streamfw_postgres.sessions.shared import SessionPool, SharedConnection
 
 from .catalog import TableInfo, read_table_info
 from .checks import check_subscriber, claim_index_sql, refuse
+from .names import record_name
 from .sql import TableSql, embeddable
 
 if TYPE_CHECKING:
@@ -134,6 +135,13 @@ class OwnTables:
         await _check_statements(claim_connection, own_rows, subscription)
         return own_rows
 
+    async def register(self, subscription: Subscription, table: QueueTable) -> OwnRows:
+        """Like `open_rows`, and record the table at the subscription's name."""
+        own_rows = await self.open_rows(subscription, table)
+        connection = self._host.shared(f"recording the name {subscription.name!r}")
+        await record_name(connection, self._host.settings.schema, subscription.name, table.table)
+        return own_rows
+
     async def open_source(self, subscription: Subscription, table: QueueTable) -> RowSource:
         """Return a source that has not been started. Raises `BrokerError`."""
         from streamfw_postgres.advisory.locks import LockSessionOptions
@@ -141,7 +149,7 @@ class OwnTables:
 
         from .sources import OwnAdvisorySource, OwnLeaseSource, OwnLockSource
 
-        own_rows = await self.open_rows(subscription, table)
+        own_rows = await self.register(subscription, table)
         host = self._host
         settings = self._host.settings
         lease = float(table.lease or settings.lease)

@@ -140,6 +140,10 @@ class DatabaseAdministration(Administration, Retrying, Discarding):
         for in_table in await self._tables.statuses(self._routes.readers(subscriptions)):
             name = in_table.name
             group = in_table.group
+            # The subscriber has recorded its table at the name, which is no queue of its own; see `names`.
+            recorded = by_queue.get((name, ""))
+            if group and recorded is not None and not (recorded.waiting or recorded.delayed or recorded.in_work):
+                del by_queue[name, ""]
             in_standard = by_queue.get((name, group))
             if in_standard is None:
                 by_queue[name, group] = in_table

@@ -1,7 +1,7 @@
 """Creates consumer groups on a broker that is a database, for `App.create_groups`.
 
 A queue in streamfw's standard table needs its group registered. A service's own table (`QueueTable`) has no groups, so
-it is only checked.
+it is checked, and recorded at its name; see `names`.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class DatabaseGroups(FindsTables):
 
     @abstractmethod
     async def check_table(self, subscription: Subscription, table: QueueTable) -> None:
-        """Raise `BrokerRefused` unless the table can serve the subscription."""
+        """Raise `BrokerRefused` unless the table can serve the subscription. Then record it at the name."""
 
     @abstractmethod
     async def register_group(self, subscription: Subscription, siblings: Sequence[Subscription]) -> None:
@@ -49,7 +49,7 @@ class DatabaseGroups(FindsTables):
         return True
 
     async def create_group(self, subscription: Subscription, among: Sequence[Subscription]) -> str | None:
-        """See `Connection.create_group`. A service's table is the queue itself, so it is only checked."""
+        """See `Connection.create_group`. A service's table is the queue itself, so it needs no group."""
         if isinstance(subscription.source, QueueTable):
             await self.check_table(subscription, subscription.source)
         else:

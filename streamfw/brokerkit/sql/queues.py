@@ -18,6 +18,7 @@ from typing import Final, Self, TypeAlias
 
 from streamfw.broker import REPLY_PREFIX
 from streamfw.brokerkit.leases.rows import new_token
+from streamfw.brokerkit.own_tables.names import unrouted
 from streamfw.errors import PublishError, Rejected, TooLarge, Unroutable
 from streamfw.message import Outgoing
 
@@ -43,6 +44,7 @@ _INSERT: Final = f"{_INSERT_INTO} values ({', '.join(['?'] * len(_COLUMNS))})"
 _COPY_KEPT: Final = _copy_sql(consumer="?", copies="coalesce(copies, id)") + " where id in ({}) order by id"
 # Copies a message so that it is due at once. Takes the group's id, a new timestamp or null, `copies` and the headers.
 _COPY: Final = _copy_sql(consumer="?", due="null", created="coalesce(?, created)", copies="?", headers="?")
+_SET_OWN_TABLE: Final = "update streamfw_consumer set own_table = ? where queue = ?"
 _ABANDONED_AFTER: Final = 3600 * SECOND  # the time without a reader after which a reply queue is removed
 
 
@@ -121,15 +123,31 @@ class StandardTable:
         if rows and consumers[1:]:
             await UniqueKeys(session, self.dialect, name).record_copies(consumers[1:])
 
+    async def record_own_table(self, session: Session, name: str, table: str) -> None:
+        """Record that a table of the service is read under this name; see `own_tables.names`."""
+        await self.dialect.lock_name(session, name)
+        await self.groups(session, name)
+        await session.run(_SET_OWN_TABLE, [table, name])
+
+    async def _own_table_without_group(self, session: Session, name: str, groups: Mapping[str, int]) -> str | None:
+        """Return the table that is recorded at a name, if the name has only the empty group."""
+        if list(groups) != [""]:
+            return None
+        rows = await session.rows("select own_table from streamfw_consumer where id = ?", [groups[""]])
+        return rows[0][0] if rows else None
+
     async def withdraw(self, session: Session, name: str, group: str) -> int:
         """Remove a group with its messages, and return their number.
 
-        The last group of a queue becomes the empty group again, unless the queue is a reply inbox.
+        The last group of a queue becomes the empty group again, unless the queue is a reply inbox. Removing the empty
+        group frees the name of an own table.
         """
         await self.dialect.lock_name(session, name)
         groups = await self.groups(session, name, create=False)
         if group not in groups:
             return 0
+        if not group:
+            await session.run(_SET_OWN_TABLE, [None, name])
         if len(groups) == 1 and not name.startswith(REPLY_PREFIX):
             await session.run("update streamfw_consumer set grp = '', seen = null where id = ?", [groups[group]])
         else:
@@ -172,6 +190,7 @@ class StandardTable:
         """Insert a row for each message and group. Return an error or None for each message."""
         results: list[PublishError | None] = []
         groups_by_name: dict[str, Mapping[str, int]] = {}
+        own_tables: dict[str, str | None] = {}  # by name
         rows: list[Sequence[object]] = []
         now = await session.now()
         for message in messages:
@@ -180,7 +199,11 @@ class StandardTable:
                 # the empty group.
                 groups = groups_by_name.get(message.name) or await self.groups(session, message.name, message.kept)
                 groups_by_name[message.name] = groups
-                if message.kept or any(groups):
+                if not any(groups) and message.name not in own_tables:
+                    own_tables[message.name] = await self._own_table_without_group(session, message.name, groups)
+                if own_table := own_tables.get(message.name):
+                    error = unrouted(message, own_table)
+                elif message.kept or any(groups):
                     due = now + int(message.delay * SECOND) + 1 if message.delay else None
                     content = message.message_id, message.key, self.dialect.stored_headers(message), message.body
                     copies = new_copies_id(groups)
