@@ -50,7 +50,7 @@ CONSUMING = PrivateParts(
         "aiokafka:AIOKafkaConsumer": "_client _closed _coordinator _fetcher _group_id _subscription",
         "aiokafka.consumer.fetcher": "MemoryRecords READ_COMMITTED",
         "aiokafka.consumer.fetcher:Fetcher": "_fetch_max_wait_ms _fetch_task _notify _pending_tasks _records "
-        "_wait_consume_future",
+        "_wait_consume_future fetched_records",
         "aiokafka.consumer.fetcher:FetchResult": "_partition_records _update_position check_assignment getall has_more",
         "aiokafka.consumer.fetcher:PartitionRecords": "_aborted_producers _check_crcs _consume_aborted_up_to "
         "_isolation_level _records next_fetch_offset",

@@ -45,6 +45,7 @@ from streamfw_kafka.protocol.requests import (
 from streamfw_kafka.settings import Settings, is_legal_name
 
 from .access import AccessProbe
+from .topic_configs import ConfigValue, NewTopicConfigs
 
 T = TypeVar("T")
 Leaders: TypeAlias = "tuple[int, ...]"
@@ -56,6 +57,8 @@ _MAX_CACHED_TOPICS: Final = 10_000
 _EARLIEST_TIMESTAMP = -2  # in a ListOffsets request, selects the first offset
 _LATEST_TIMESTAMP = -1  # in a ListOffsets request, selects the end
 _RESOURCE_TYPE_TOPIC: Final = 2  # in requests for configuration
+# The sources of a value that is set for one node, for all nodes, in a node's file, or nowhere (KIP-226).
+_SERVER_CONFIG_SOURCES: Final = frozenset({2, 3, 4, 5})
 _TOPIC_ALREADY_EXISTS: Final = 36  # an error code
 _NO_GENERATION: Final = -1  # the generation of a client that is not a member
 _DEFAULT_RETENTION: Final = -1  # the retention time of a commit; -1 leaves it to the server
@@ -105,6 +108,7 @@ class Cluster:
         self.tasks = owner or Supervisor()  # owns the background tasks
         self.nodes = Nodes(settings, connector, self.tasks)
         self.access = AccessProbe(self.nodes)
+        self.new_topic_configs = NewTopicConfigs()
         self._settings = settings
         self.address = settings.address
         self._leaders_cache: dict[str, tuple[float, Leaders | None]] = {}  # topic -> expiry (loop time), leaders
@@ -243,7 +247,7 @@ class Cluster:
             settings.partitions if partitions is None else partitions,
             settings.replication if replication is None else replication,
             [],  # no manual assignment of replicas
-            list((config or {}).items()),
+            list((config or self.new_topic_configs.config_of(name)).items()),
         )
         # The last argument is ``validate_only``.
         request = CreateTopicsRequest([new_topic], round(settings.request_timeout * 1000), False)
@@ -482,10 +486,11 @@ class Cluster:
     async def topic_config(self, topic: str, key: str) -> str | None:
         """Return a value of a topic's configuration, for example ``max.message.bytes``, including the server's
         defaults."""
-        return (await self.topic_configs(topic, [key])).get(key)
+        value = (await self.describe_configs(topic, [key])).get(key)
+        return None if value is None else value.text
 
-    async def topic_configs(self, topic: str, keys: Sequence[str]) -> dict[str, str | None]:
-        """Return several values, as `topic_config` does."""
+    async def describe_configs(self, topic: str, keys: Sequence[str]) -> dict[str, ConfigValue]:
+        """Return those values of a topic's configuration that the server reveals."""
         action = f"asking for {', '.join(keys)} of topic {topic!r}"
         response = await self.nodes.send_request(
             DescribeConfigsRequest([(_RESOURCE_TYPE_TOPIC, topic, list(keys))]), action
@@ -494,7 +499,11 @@ class Cluster:
         if code:
             error = response_error(code, server_message)
             raise translate_error(error, action) from error
-        return {entry[0]: entry[1] for entry in entries}  # each entry starts with a name and a value
+        return {
+            key: ConfigValue(text, source in _SERVER_CONFIG_SOURCES)
+            for key, text, _, source, *_ in entries
+            if text is not None
+        }
 
     async def with_backoff(self, action: str, attempt: Callable[[], Awaitable[T]]) -> T:
         """Call `attempt`, and retry while leaders or coordinators are moving, for at most `request_timeout`."""

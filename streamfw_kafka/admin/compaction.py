@@ -15,6 +15,7 @@ from aiokafka import TopicPartition
 
 from streamfw_kafka.protocol.log_reader import reading
 from streamfw_kafka.protocol.records import message_id_of
+from streamfw_kafka.protocol.unpacking import PackedBatch
 
 from .cluster import Cluster
 
@@ -56,6 +57,12 @@ async def find_maybe_outdated(
     async with reading(cluster.nodes, spans) as reader:
         while records := await reader.next_records():
             for record in records:
+                if type(record.value) is PackedBatch:  # its keys are unknown
+                    outdated.update(
+                        original
+                        for original in originals
+                        if original.partition == record.partition and original.offset < record.offset
+                    )
                 for original in searched.get((record.partition, record.key), ()):
                     # A later record with the same id is a copy of the same message, and does not outdate it.
                     if record.offset > original.offset and message_id_of(record) != original.message_id:

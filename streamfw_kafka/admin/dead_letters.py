@@ -57,6 +57,7 @@ from streamfw.message import (
 )
 from streamfw_kafka.protocol.log_reader import Spans, reading
 from streamfw_kafka.protocol.records import key_of, message_id_of, number_in, visible_headers
+from streamfw_kafka.protocol.unpacking import PACKED_BATCH
 
 from .access import GROUP_RIGHTS_HINT
 from .cluster import Cluster
@@ -70,6 +71,10 @@ DEAD_SINCE: Final = "streamfw-dead-since"
 # A search sorts at least so many matches of a partition, because republished dead letters lie behind newer ones.
 _MIN_SORTED: Final = 1000
 _POSITION_HEADERS: Final = (ORIGIN_PARTITION, ORIGIN_OFFSET)
+_PACKED_REASON: Final = (
+    "the body is a whole batch of records, still packed, which no handler can read: publish its records again in "
+    "smaller batches, and purge the letter"
+)
 Origin: TypeAlias = "tuple[str, str]"
 """The topic that a dead letter came from, and the group that failed."""
 Publish: TypeAlias = Callable[[Sequence[Outgoing]], Awaitable[Sequence[PublishError | None]]]
@@ -237,15 +242,26 @@ class KafkaDeadLetters(DeadLetters):
         """Send the dead letters with these ids (None: all) back to the group that failed, and return their number.
 
         Messages that were published to this topic directly have no origin, and stay. Raises `NotPutBack`, after
-        requeueing the others, if a dead letter would also reach other groups, if it might replace a later record, or if
-        its topic does not exist any more.
+        requeueing the others, if a dead letter would also reach other groups, if it might replace a later record, if
+        its topic does not exist any more, or if it is a packed batch.
         """
-        is_requested = self._record_filter(message_ids)
+        is_named = self._record_filter(message_ids)
+        packed: defaultdict[Origin, set[tuple[int, int]]] = defaultdict(set)  # their partitions and offsets
+
+        def is_requested(record: Any) -> bool:
+            if not is_named(record):
+                return False
+            if visible_headers(record.headers).raw(PACKED_BATCH) is None or (origin := _origin_of(record)) is None:
+                return True
+            packed[origin].add((record.partition, record.offset))
+            return False
+
         survey = await self._survey_topic(lambda record: is_requested(record) and _origin_of(record) is not None)
         routes, staying = await self._plan_routes(survey)
+        kept = [*staying.items(), *((origin, (len(places), _PACKED_REASON)) for origin, places in packed.items())]
         requeued = await self._requeue_along(routes, is_requested, survey.ends(routes)) if routes else 0
-        if staying:
-            raise self._not_requeued_error(requeued, staying)
+        if kept:
+            raise self._not_requeued_error(requeued, kept)
         return requeued
 
     async def _requeue_along(
@@ -276,12 +292,12 @@ class KafkaDeadLetters(DeadLetters):
         await self._remove_chosen(ends, is_chosen, to_requeue)
         return len(requeued)
 
-    def _not_requeued_error(self, requeued: int, staying: Mapping[Origin, tuple[int, str]]) -> NotPutBack:
-        reasons = [f" {count} of group {group!r}: {reason}" for (_, group), (count, reason) in staying.items()]
+    def _not_requeued_error(self, requeued: int, staying: Sequence[tuple[Origin, tuple[int, str]]]) -> NotPutBack:
+        reasons = [f" {count} of group {group!r}: {reason}" for (_, group), (count, reason) in staying]
         if len(reasons) > 1:
             reasons = [f"\n  {number}.{reason}" for number, reason in enumerate(reasons, 1)]
         return NotPutBack(
-            f"Kafka: {requeued} of {requeued + sum(count for count, _ in staying.values())} letters of {self._name!r} "
+            f"Kafka: {requeued} of {requeued + sum(count for _, (count, _) in staying)} letters of {self._name!r} "
             f"were retried. What stays:{''.join(reasons)}",
             requeued,
         )

@@ -45,6 +45,7 @@ from streamfw_kafka.protocol.client_patches import use_links
 from streamfw_kafka.protocol.finished_offsets import finished_word
 from streamfw_kafka.protocol.group_consumer import GroupConsumer, fresh_assignor
 from streamfw_kafka.protocol.nodes import by_topic
+from streamfw_kafka.protocol.unpacking import unpack_limit
 from streamfw_kafka.publish.publisher import MAX_MESSAGE_BYTES_KEY
 from streamfw_kafka.settings import Settings, client_arguments
 from streamfw_kafka.topic import Topic, name_mistake, topic_of, whole_name_pattern
@@ -52,7 +53,7 @@ from streamfw_kafka.topic import Topic, name_mistake, topic_of, whole_name_patte
 from .membership import GroupCommits, Membership
 from .new_topics import EarlierReaders, pattern_word
 from .recreated_topics import restart_recreated
-from .retention import check_retention
+from .retention import check_dead_letter_topic, check_retry_topic
 from .transactions import TransactionalProducers
 from .unassigned_partitions import watch_unassigned
 
@@ -87,7 +88,8 @@ class GroupJoiner:
         # The largest batch that the retry topic accepts, in bytes; None: unknown.
         self.retry_max_bytes: int | None = None
         self.retry_retention: float | None = None  # in seconds; None: unknown
-        self._has_checked_dead_letter_retention = False  # the check runs only at the first join
+        self._has_checked_retention = False  # the dead letter topic is checked only at the first join
+        cluster.new_topic_configs.add_subscription(subscription, self.retry_topic_name)
         # The partitions that existed before the first join. With ``start="latest"`` each has its end at that time, and
         # otherwise None.
         self._initial_partitions: dict[TopicPartition, int | None] | None = None
@@ -211,6 +213,7 @@ class GroupJoiner:
                 await consumer.start()
         except DRIVER_ERRORS as error:
             raise translate_error(error, f"connecting to read {self.topic.name!r}") from error
+        consumer._fetcher._records.limit_unpacking(consumer, unpack_limit(self.settings))
 
     def _create_consumer(self) -> GroupConsumer:
         settings = self.settings
@@ -285,9 +288,10 @@ class GroupJoiner:
         return required
 
     async def check_topics(self) -> None:
-        """Raise what `_ensure_topics` would, and create nothing."""
+        """Raise what the first join would for its topics, and create nothing."""
         await self.cluster.check_topics(self._required_topics(), f"{self.subscription!r}")
         await self._check_partitions()
+        await self._check_retention()
 
     async def _check_partitions(self) -> None:
         """Refuse partition numbers that an existing topic does not have."""
@@ -310,13 +314,11 @@ class GroupJoiner:
         self.retry_max_bytes = int(value) if value is not None and value.isdecimal() else None
 
     async def _check_retention(self) -> None:
-        cluster = self.cluster
-        subscription = self.subscription
+        if not self._has_checked_retention:
+            await check_dead_letter_topic(self.cluster, self.subscription)
         if self.retry_topic_name is not None and self.retry_retention is None:
-            self.retry_retention = await check_retention(cluster, subscription, self.retry_topic_name, "retries")
-        if subscription.dead_letter is not None and not self._has_checked_dead_letter_retention:
-            self._has_checked_dead_letter_retention = True
-            await check_retention(cluster, subscription, subscription.dead_letter, "dead letters")
+            self.retry_retention = await check_retry_topic(self.cluster, self.subscription, self.retry_topic_name)
+        self._has_checked_retention = True
 
     # -- where to start
 

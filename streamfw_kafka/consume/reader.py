@@ -19,6 +19,7 @@ from aiokafka.errors import KafkaError, NoOffsetForPartitionError, OffsetOutOfRa
 from streamfw.brokerkit.patterns import is_unasked_copy
 from streamfw_kafka.errors import translate_error
 from streamfw_kafka.protocol.undecodable_headers import tolerate_undecodable_headers
+from streamfw_kafka.protocol.unpacking import PackedBatch, packed_dead_letter, unpack_limit
 
 from .damaged_partitions import DamagedPartitions
 from .group_joiner import GroupJoiner
@@ -49,6 +50,7 @@ class RecordReader:
         self._subscription = joiner.subscription
         self._pattern = joiner.topic.pattern
         self._retry_topic_name = joiner.retry_topic_name
+        self._unpack_limit = unpack_limit(joiner.settings)
         self._damaged = damaged
         self._waiting_retries = waiting_retries
         self._is_stopped = is_stopped
@@ -116,6 +118,8 @@ class RecordReader:
             batch = partition.without_foreign(batch, self._subscription.group)
         if self._pattern is not None:
             batch = self._without_copies(partition, batch)
+        if batch and type(batch[-1].body) is PackedBatch:  # a stand-in is always the last record of a read
+            self._end_stand_in(batch.pop())
 
         due = batch
         if partition.tp.topic == self._retry_topic_name:
@@ -124,6 +128,13 @@ class RecordReader:
         if partition.attempts.by_offset:
             partition.restore_attempts(batch)
         return due
+
+    def _end_stand_in(self, delivery: KafkaDelivery) -> None:
+        """Make a dead letter of a batch that is too large to unpack."""
+        outcome = packed_dead_letter(self._unpack_limit)
+        text = "%r: %s-%d is not handled at offset %d: %s"
+        log.error(text, self._subscription, *delivery.owned_partition.tp, delivery.offset, outcome.reason)
+        self._subscription.pump.end_unhandled(delivery, outcome)
 
     def _without_copies(self, partition: OwnedPartition, deliveries: list[KafkaDelivery]) -> list[KafkaDelivery]:
         """Settle the dead letters and retries that the pattern does not name, and return the other deliveries."""

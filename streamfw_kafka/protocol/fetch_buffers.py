@@ -5,7 +5,8 @@ as much as parsing. The parser's own records have the same attributes except ``t
 headers. `test_kafka_fetch_buffers.py` compares what is read here with what aiokafka reads.
 
 `FetchBuffers` replaces the dict in which aiokafka's fetcher keeps a `FetchResult` per partition. This module also
-repeats aiokafka's rules for skipping aborted transactions and control batches, in `readable_batches`.
+repeats aiokafka's rules for skipping aborted transactions and control batches, in `readable_batches`, which
+also limits how much is unpacked.
 """
 
 from __future__ import annotations
@@ -19,9 +20,13 @@ from aiokafka import TopicPartition
 from aiokafka.consumer.fetcher import READ_COMMITTED, FetchResult
 from aiokafka.errors import CorruptRecordException
 
+from .unpacking import MIN_UNPACK_LIMIT, locate_batch, stand_in, unpack_batch
+
 RecordConverter: TypeAlias = Callable[[TopicPartition, Iterable[Any]], "list[Any]"]
 """Converts each record of a partition to something with its ``offset``."""
 
+READ_BYTES: Final = 8 << 20
+"""After unpacking so many bytes, a read returns. Its source then compares the bodies with ``max_bytes``."""
 _ABORT_MARKER: Final = b"\0\0"  # the type in the key of a control record, after two bytes for its version
 _FETCH_API_KEY: Final = 1
 # Byte positions in a batch of any format. The length has 4 bytes, and counts what follows it. The format is Kafka's
@@ -30,18 +35,80 @@ _LENGTH_AT = 8
 _FORMAT_AT = 16
 
 
+class UnpackBudget:
+    """Limits what one read unpacks. `limit` is that of a single batch; see `unpacking`.
+
+    A read ends after the batch that uses up `bytes_left`, so it unpacks at most `READ_BYTES` and one batch.
+    """
+
+    def __init__(self, limit: int) -> None:
+        self.limit = limit
+        self.bytes_left = READ_BYTES
+        self.spent = 0  # by all reads
+        # The size of each batch above `READ_BYTES` that is partly read, the latest last.
+        self.large: dict[TopicPartition, int] = {}
+
+    def spend(self, tp: TopicPartition, size: int) -> None:
+        """Count a batch that was unpacked."""
+        self.bytes_left -= size
+        self.spent += size
+        self.large.pop(tp, None)
+        if size > READ_BYTES:
+            self.large[tp] = size
+
+
 class FetchBuffers(dict[TopicPartition, Any]):
     """The fetched records of a consumer by partition. Replaces the dict of aiokafka's fetcher."""
 
     def __init__(self, convert: RecordConverter) -> None:
         self._convert = convert
+        self._budget = UnpackBudget(MIN_UNPACK_LIMIT)
+        self._response_data: dict[tuple[str, int], bytes] = {}  # of the response that aiokafka is storing
+
+    def limit_unpacking(self, consumer: Any, limit: int) -> None:
+        """Unpack the batches of a started consumer here, each up to `limit` bytes.
+
+        aiokafka's parser does not reveal a batch's bytes, so they are taken from each response. aiokafka stores a
+        response without a suspension, so nothing else may wrap the client's ``send`` afterwards.
+        """
+        self._budget.limit = limit
+        send = consumer._client.send
+        fetcher = consumer._fetcher
+        fetched_records = fetcher.fetched_records
+
+        async def fetch(node: int, request: Any, **options: object) -> Any:
+            response = await send(node, request, **options)
+            # A result begins with its partition, and ends with the records' bytes.
+            self._response_data = {(topic, row[0]): row[-1] for topic, rows in response.topics for row in rows}
+            return response
+
+        def send_observed(node: int, request: Any, **options: object) -> object:
+            return (fetch if request.API_KEY == _FETCH_API_KEY else send)(node, request, **options)
+
+        def begin_read(*arguments: object, **options: object) -> object:
+            self._budget.bytes_left = READ_BYTES
+            # Many partitions must not each keep a large batch unpacked. The dropped ones are fetched again.
+            while self._budget.large and sum(self._budget.large.values()) > limit:
+                del self[next(iter(self._budget.large))]
+                fetcher._notify(fetcher._wait_consume_future)
+            return fetched_records(*arguments, **options)
+
+        consumer._client.send = send_observed
+        fetcher.fetched_records = begin_read
 
     def __setitem__(self, tp: TopicPartition, fetched: Any) -> None:
         """Store a fetch result, and replace its ``getall`` by the faster `_take`."""
         if type(fetched) is FetchResult:  # otherwise it is an error
-            records = chain.from_iterable(readable_batches(tp, fetched._partition_records))
+            data = self._response_data.pop(tp, b"")
+            records = chain.from_iterable(readable_batches(tp, fetched._partition_records, data, self._budget))
             fetched.getall = partial(self._take, tp, fetched, records)
         super().__setitem__(tp, fetched)
+
+    def __delitem__(self, tp: TopicPartition) -> None:
+        """Drop a fetch result. Its ``getall`` refers to it, and would keep an unpacked batch until a collection."""
+        self._budget.large.pop(tp, None)
+        if (fetched := self.pop(tp, None)) is not None:
+            vars(fetched).pop("getall", None)
 
     def failed_partitions(self) -> list[TopicPartition]:
         """Return the partitions whose records have raised an error. aiokafka removes other ended buffers at once."""
@@ -54,7 +121,7 @@ class FetchBuffers(dict[TopicPartition, Any]):
 
         Replaces `FetchResult.getall`.
         """
-        if not fetched.has_more() or not fetched.check_assignment(tp):
+        if not fetched.has_more() or not fetched.check_assignment(tp) or self._budget.bytes_left <= 0:
             return []
         try:
             taken = self._convert(tp, islice(records, max_records))
@@ -102,27 +169,50 @@ def cut_at_format_change(data: bytes) -> bytes:
     return data[:position] if position else data
 
 
-def readable_batches(tp: TopicPartition, response: Any) -> Iterator[Iterable[Any]]:
+def readable_batches(tp: TopicPartition, response: Any, data: bytes, budget: UnpackBudget) -> Iterator[Iterable[Any]]:
     """Yield the records of each batch that may be read, and move the position of `response` past each finished batch.
 
-    `response` is aiokafka's `PartitionRecords`. Control batches are left out, and with ``read_committed`` so are
-    aborted ones.
+    `response` is aiokafka's `PartitionRecords`, and `data` has its bytes. Without them, aiokafka unpacks. Control
+    batches are left out, and with ``read_committed`` so are aborted ones.
+
+    The batches end early when `budget` is used up, and the next fetch gets the rest. A stand-in uses it up, so
+    no record follows one in the same read.
     """
     batches = response._records
+    end = 0
+    is_packed = False
     while batches.has_next():
         batch = batches.next_batch()
+        start = end
+        if data:
+            end, is_packed = locate_batch(data, start)
         if response._check_crcs and not batch.validate_crc():
             raise CorruptRecordException(f"Invalid CRC - {tp}")
         old_format = batch.producer_id is None
         aborted = not old_format and response._isolation_level == READ_COMMITTED and _is_aborted(batch, response)
         if not (aborted or batch.is_control_batch):
             next_offset = response.next_fetch_offset
+            records = _unpacked_records(tp, batch, memoryview(data)[start:end], budget) if is_packed else batch
             # The server sends whole batches, so the first one may start before the requested offset.
             if old_format or batch.base_offset < next_offset:
-                yield (record for record in batch if record.offset >= next_offset)
+                yield (record for record in records if record.offset >= next_offset)
             else:
-                yield batch
+                yield records
+            if is_packed and budget.bytes_left <= 0:
+                response.next_fetch_offset = batch.next_offset
+                return
         response.next_fetch_offset = batch.next_offset
+
+
+def _unpacked_records(tp: TopicPartition, batch: Any, raw: memoryview, budget: UnpackBudget) -> Iterable[Any]:
+    """Return the records of a compressed batch, or its stand-in."""
+    unpacked = unpack_batch(batch, raw, budget.limit)
+    if unpacked is None:
+        budget.bytes_left = 0
+        return (stand_in(batch, raw),)
+    records: Iterable[Any] = unpacked[0]
+    budget.spend(tp, unpacked[1])
+    return records
 
 
 def _is_aborted(batch: Any, response: Any) -> bool:

@@ -17,6 +17,7 @@ epoch. The word has the committed offset, the epoch, and the end of the last fet
 from __future__ import annotations
 
 import logging
+import math
 import re
 import struct
 import time
@@ -75,15 +76,18 @@ class _OffsetForLeaderEpochRequest(Request[_EpochEndStruct]):  # type: ignore[mi
         return request_struct_class(-1, self._rows)  # the replica id -1: a client
 
 
-def last_batch(data: bytes) -> tuple[int, int]:
-    """Return the epoch and the end of the last whole batch in a fetch response. Old message formats have no epoch."""
+def last_batch(data: bytes, before: float = math.inf) -> tuple[int, int]:
+    """Return the epoch and the end of a fetch response's last whole batch that begins before the offset `before`.
+
+    Old message formats have no epoch.
+    """
     epoch_and_end = (NO_EPOCH, 0)
     position = 0
     size = len(data)
     while position + _BATCH_HEADER.size <= size:
         first_offset, length, epoch, magic, distance = _BATCH_HEADER.unpack_from(data, position)
         position += _UNCOUNTED_BYTES + length
-        if length <= 0 or position > size:
+        if length <= 0 or position > size or first_offset >= before:
             break
         if magic >= 2:  # `magic` is the version of the format
             epoch_and_end = epoch, first_offset + distance + 1

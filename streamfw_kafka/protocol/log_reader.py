@@ -10,6 +10,7 @@ A *span* is the range of offsets to read in one partition. Typical use::
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Final, TypeAlias
@@ -26,6 +27,9 @@ from .client_patches import longest_throttle, use_links
 from .fetch_buffers import FetchBuffers
 from .nodes import Nodes
 from .undecodable_headers import tolerate_undecodable_headers
+from .unpacking import PackedBatch, describe_excess, unpack_limit
+
+log = logging.getLogger("streamfw.kafka")
 
 Spans: TypeAlias = "Mapping[TopicPartition, tuple[int, int]]"
 """The first offset of each partition, and the offset to stop before."""
@@ -42,6 +46,7 @@ class LogReader:
         self._consumer = consumer
         self._spans = dict(spans)
         self._next_offsets = {tp: start for tp, (start, _) in spans.items()}
+        self._unpack_limit = unpack_limit(settings)
         self._timeout = 2 * settings.request_timeout
 
     def stop_partition(self, tp: TopicPartition) -> None:
@@ -51,6 +56,8 @@ class LogReader:
     async def next_records(self) -> list[Any]:
         """Return the next records (aiokafka's), in order within each partition. Empty at the end.
 
+        A batch that is too large to unpack is one record; see `unpacking`.
+
         Raises a `BrokerError`, also if nothing arrives for twice `request_timeout`.
         """
         try:
@@ -58,7 +65,7 @@ class LogReader:
                 while unfinished := [
                     tp for tp in self._spans if await self._consumer.position(tp) < self._spans[tp][1]
                 ]:
-                    by_partition = await self.poll(unfinished)
+                    by_partition = await self._poll(unfinished, _MAX_RECORDS_PER_POLL)
                     if records := [
                         record
                         for tp, polled in by_partition.items()
@@ -80,7 +87,18 @@ class LogReader:
     async def poll(
         self, partitions: Sequence[TopicPartition], max_records: int = _MAX_RECORDS_PER_POLL
     ) -> dict[TopicPartition, list[Any]]:
-        """Return the records that arrive within a moment. Raises a `BrokerError`."""
+        """Return the records that arrive within a moment, for replies and broadcasts. Raises a `BrokerError`.
+
+        These have no dead letters, so a batch that is too large to unpack is skipped.
+        """
+        by_partition = await self._poll(partitions, max_records)
+        for tp, records in by_partition.items():
+            if type(records[-1].value) is PackedBatch:
+                text = "Kafka: %s-%d is skipped at offset %d: %s"
+                log.error(text, *tp, records.pop().offset, describe_excess(self._unpack_limit))
+        return {tp: records for tp, records in by_partition.items() if records}
+
+    async def _poll(self, partitions: Sequence[TopicPartition], max_records: int) -> dict[TopicPartition, list[Any]]:
         try:
             by_partition: dict[TopicPartition, list[Any]] = await self._consumer.getmany(
                 *partitions, timeout_ms=_POLL_TIMEOUT_MS, max_records=max_records
@@ -139,7 +157,9 @@ async def reading(nodes: Nodes, spans: Spans, fetch_wait: float = 0.1) -> AsyncI
                 await consumer.start()
         except (KafkaError, OSError, TimeoutError) as error:
             raise translate_error(error, "connecting to read a topic") from error
-        consumer._fetcher._records = FetchBuffers(_to_consumer_records)  # a faster replacement for aiokafka's buffers
+        buffers = FetchBuffers(_to_consumer_records)  # a faster replacement for aiokafka's buffers
+        buffers.limit_unpacking(consumer, unpack_limit(settings))
+        consumer._fetcher._records = buffers
         consumer.assign(list(spans))
         for tp, (start, _) in spans.items():
             consumer.seek(tp, start)

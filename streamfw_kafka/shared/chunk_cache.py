@@ -13,8 +13,9 @@ records of evicted chunks whose messages are still unfinished.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
+from itertools import chain, islice
 from typing import Final, Protocol
 
 import msgspec
@@ -33,15 +34,17 @@ from streamfw.contracts.logs import OFFSET_BITS, OFFSET_MASK
 from streamfw.errors import BrokerUnavailable
 from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.errors import response_error, translate_error
-from streamfw_kafka.protocol.fetch_buffers import cut_at_format_change, readable_batches
+from streamfw_kafka.protocol.fetch_buffers import UnpackBudget, cut_at_format_change, readable_batches
 from streamfw_kafka.protocol.leader_epochs import NO_EPOCH, first_lost_offsets, last_batch
 from streamfw_kafka.protocol.requests import FetchRequest
 from streamfw_kafka.protocol.undecodable_headers import tolerate_undecodable_headers
+from streamfw_kafka.protocol.unpacking import PackedBatch, unpack_limit
 
 CACHE_BYTES = 32 << 20  # for each of the two caches of a reader
 SEQUENTIAL_FETCH_BYTES = 1 << 20
 SINGLE_RECORD_FETCH_BYTES = 32 << 10
 _RECORD_OVERHEAD_BYTES: Final = 400  # the memory of a cached record beside its value
+_MAX_CHUNK_RECORDS: Final = 200_000  # more than a fetch has, unless they are packed
 
 
 class FetchedRecord(Protocol):
@@ -73,6 +76,8 @@ class ChunkCache:
         self._isolation = int(read_committed)
         self._action = f"reading topic {topic!r}"
         self.unfinished_addresses: Callable[[], set[int]] = set  # set by the owner; these records survive an eviction
+        self.unpack_limit = unpack_limit(cluster.nodes.settings)
+        self.has_stand_ins = False  # a batch was too large to unpack; see `unpacking`
         self.average_record_bytes = 1000.0
         self.clear()
 
@@ -183,26 +188,29 @@ class ChunkCache:
         offset = address & OFFSET_MASK
         # The arguments after `aborted`: start at offset 0 to keep whole batches, no deserializers, and check the
         # checksums.
-        batches = PartitionRecords(
-            tp, fetcher.MemoryRecords(cut_at_format_change(raw)), aborted, 0, None, None, True, self._isolation
-        )
+        raw = cut_at_format_change(raw)
+        batches = PartitionRecords(tp, fetcher.MemoryRecords(raw), aborted, 0, None, None, True, self._isolation)
+        budget = UnpackBudget(self.unpack_limit)
         records: list[FetchedRecord] = []
         try:
-            for batch in readable_batches(tp, batches):
-                records += [*batch]  # all of a batch, or none
+            for batch in readable_batches(tp, batches, raw, budget):
+                records += _limited_records(batch, offset)  # none of a damaged batch
+                if len(records) >= _MAX_CHUNK_RECORDS and records[-1].offset >= offset:
+                    batches.next_fetch_offset = records[-1].offset + 1
+                    break
         except (CorruptRecordException, UnsupportedCodecError) as error:
             if batches.next_fetch_offset <= offset:
                 advice = "pip install cramjam" if isinstance(error, UnsupportedCodecError) else "to skip it, seek"
                 text = f"Kafka: {tp.topic}-{tp.partition} cannot be read from offset {offset} on: {error}; {advice}"
                 raise BrokerUnavailable(text) from error
-        # Estimate the chunk's memory. Decompressed values may be larger than the fetched bytes.
-        size = max(len(raw), sum([len(record.value or b"") for record in records])) + _RECORD_OVERHEAD_BYTES * (
-            len(records) + 1
-        )
+        if records and type(records[-1].value) is PackedBatch:
+            self.has_stand_ins = True
+        size = max(len(raw), budget.spent) + _RECORD_OVERHEAD_BYTES * (len(records) + 1)  # an estimate of its memory
         # Batches come whole, so the first record may be before `address`.
         first = min(address, base + records[0].offset) if records else address
         by_address = {base + record.offset: record for record in records}
-        return Chunk(first, base + batches.next_fetch_offset, by_address, size, last_batch(raw)[0])
+        epoch, _ = last_batch(raw, batches.next_fetch_offset)
+        return Chunk(first, base + batches.next_fetch_offset, by_address, size, epoch)
 
     async def find_lost(self, leader: int, epochs: Mapping[int, int]) -> list[int]:
         """Ask the node `leader` whether partitions have lost records that were read. Return the first lost address of
@@ -237,3 +245,12 @@ class ChunkCache:
         if not results or any(result[1] for result in results):
             raise BrokerUnavailable(f"Kafka: {self._action}: a partition has changed")
         return any(result[-1] for result in results)
+
+
+def _limited_records(batch: Iterable[FetchedRecord], offset: int) -> list[FetchedRecord]:
+    """Return a batch's records. Of millions of tiny ones, return only the first portion that reaches `offset`."""
+    remaining = chain(batch)  # aiokafka's batch allows only one call of `iter`
+    portion = [*islice(remaining, _MAX_CHUNK_RECORDS)]
+    while len(portion) == _MAX_CHUNK_RECORDS and portion[-1].offset < offset:
+        portion = [*islice(remaining, _MAX_CHUNK_RECORDS)]
+    return portion

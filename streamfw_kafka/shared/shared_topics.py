@@ -22,12 +22,13 @@ from streamfw.features.shared.handover import forget_group
 from streamfw.features.shared.inspection import group_status, inspect_group, retrying_messages, waiting_messages
 from streamfw.features.shared.options import Shared
 from streamfw.features.shared.replica import Replica
-from streamfw.features.shared.source import SharedLogConnection
+from streamfw.features.shared.source import SharedLogConnection, SharedSource
 from streamfw.message import Message
 from streamfw_kafka.admin.cluster import Cluster, MissingTopic
 from streamfw_kafka.admin.groups import withdraw
 from streamfw_kafka.admin.mirrors import FORGOTTEN_AT, Mirror, mirrors_in_use, read_mirrors, write_mirrors
 from streamfw_kafka.admin.topic_id import fetch_topic_id
+from streamfw_kafka.consume.retention import check_dead_letter_topic
 from streamfw_kafka.settings import Settings
 from streamfw_kafka.topic import Topic
 
@@ -59,6 +60,11 @@ class SharedTopics(SharedLogConnection):
     settings: Settings
     cluster: Cluster
 
+    async def open_shared(self, subscription: Subscription) -> SharedSource:
+        """Open a subscription to a `Shared`, unless its dead letter topic would lose records."""
+        await check_dead_letter_topic(self.cluster, subscription)
+        return await super().open_shared(subscription)
+
     async def open_log(self, log: object, subscription: Subscription | None = None) -> TopicLog:
         """Open the `Topic` `log` for a shared reader; see `Logs.open_log`.
 
@@ -66,6 +72,7 @@ class SharedTopics(SharedLogConnection):
         """
         assert isinstance(log, Topic)
         if subscription is not None:
+            self.cluster.new_topic_configs.add_subscription(subscription)
             await self.cluster.ensure_topics([log.name, *filter(None, [subscription.dead_letter])], repr(subscription))
             if isinstance(subscription.source, Shared):
                 self.listed_groups[log.name, subscription.group] = subscription.source

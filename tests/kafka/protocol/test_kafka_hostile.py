@@ -178,7 +178,7 @@ async def test_damage_that_was_on_the_way_is_read_again(kafka: Kafka, monkeypatc
     batches = fetch_buffers.readable_batches
     faults = [700, 30, 3, 0]  # records that are read before it
 
-    def sometimes(tp: Any, response: Any) -> Iterator[Iterator[Any]]:
+    def sometimes(*arguments: Any) -> Iterator[Iterator[Any]]:
         good, counts = faults.pop(0) if faults else -1, itertools.count()
 
         def checked(record: Any) -> Any:
@@ -186,7 +186,7 @@ async def test_damage_that_was_on_the_way_is_read_again(kafka: Kafka, monkeypatc
                 raise CorruptRecordException("noise")
             return record
 
-        return (map(checked, batch) for batch in batches(tp, response))
+        return (map(checked, batch) for batch in batches(*arguments))
 
     handled: list[int] = []
 
