@@ -86,6 +86,7 @@ class OwnedPartition:
         "is_paused",
         "last_batch",
         "last_commit",
+        "log_start",
         "offset_in_doubt",
         "pattern_word",
         "start",
@@ -109,6 +110,7 @@ class OwnedPartition:
         # Which offsets were finished before this epoch, as a digit per offset from `start` on (0: finished).
         self.finished_earlier = finished_in(text, start)
         self.has_requeued = False  # the deliveries that were just made include a requeued dead letter
+        self.log_start = 0  # the server is known to have deleted the records before it; see `deleted_records`
         self.gaps = 0  # how many offsets had no message (transaction markers, compacted records)
         self.blocking_offset = UNKNOWN  # the oldest open offset at the last `update_blocking`
         self.blocking_since = 0.0  # when it became the oldest, in seconds since 1970

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate
 
 from .partition import KafkaDelivery
@@ -35,6 +35,15 @@ class ReadAhead:
     def put_back(self, deliveries: Sequence[KafkaDelivery]) -> None:
         """Queue deliveries before the others, because a fetch does not return them after all."""
         self.queue.extendleft(reversed(deliveries))
+
+    def pop_matching(self, wanted: Callable[[KafkaDelivery], bool]) -> list[KafkaDelivery]:
+        """Remove and return the matching deliveries."""
+        matching = [delivery for delivery in self.queue if wanted(delivery)]
+        if matching:
+            others = [delivery for delivery in self.queue if not wanted(delivery)]
+            self.queue.clear()  # in place, because `CrashRecovery` may be waiting with it
+            self.queue.extend(others)
+        return matching
 
     def clear(self) -> None:
         """Drop all deliveries."""

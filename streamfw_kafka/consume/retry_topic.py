@@ -23,7 +23,7 @@ import heapq
 import logging
 import math
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, TypeAlias
 
 from streamfw.broker import Delivery, Settlement
@@ -262,6 +262,10 @@ class WaitingRetries:
         if self._oldest_written_ms >= before * 1000:
             return []
         return self._remove([entry for entry in self._heap if entry[3] < before * 1000][:max_count])
+
+    def pop_matching(self, wanted: Callable[[KafkaDelivery], bool]) -> list[KafkaDelivery]:
+        """Remove and return the matching deliveries."""
+        return [delivery for delivery, _ in self._remove([entry for entry in self._heap if wanted(entry[2])])]
 
     def _remove(self, taken: Sequence[_HeapEntry]) -> list[tuple[KafkaDelivery, int]]:
         serials = {entry[1] for entry in taken}

@@ -35,6 +35,7 @@ from streamfw_kafka.protocol.attempts import AttemptState
 
 from .crash_recovery import CrashRecovery
 from .damaged_partitions import DamagedPartitions
+from .deleted_records import DeletedRecords
 from .group_joiner import GroupJoiner
 from .membership import Membership
 from .monitor import MemberMonitor, StallHistory
@@ -79,6 +80,7 @@ class KafkaSource(Source):
         self._reader = RecordReader(joiner, self._damaged, self._waiting_retries, self._is_stopped)
         self._read_ahead = ReadAhead()
         self._retry_writer = RetryWriter(joiner)
+        self._deleted_records = DeletedRecords(joiner, self._waiting_retries, self._read_ahead)
         self._stall_history: StallHistory = {}
 
         # Only a fetch sets these. They tell a stop, the monitor and `due_messages` what it is doing.
@@ -124,6 +126,7 @@ class KafkaSource(Source):
             raise
         membership.background_tasks.repeat("committing", membership.committer.commit_periodically, retry=POLL_SECONDS)
         membership.background_tasks.repeat("monitoring the partitions", monitor.step, retry=0.0)
+        self._deleted_records.watch(membership)
 
     # -- fetching
 
@@ -203,6 +206,7 @@ class KafkaSource(Source):
             delivery.offset, delivery.attempt, AttemptState.WAITING, delay, delivery.last_error
         )
         self.membership.committer.record_settled(1)
+        self._deleted_records.check_new_retry(delivery)
 
     def can_retry(self, delivery: Delivery) -> bool:
         """Return whether a copy of the delivery fits into the retry topic."""
@@ -270,10 +274,13 @@ class KafkaSource(Source):
 
     async def stop(self) -> None:
         """Stop fetching, and interrupt a fetch that waits. Settlements are still accepted."""
-        if self._stage is _SourceStage.RUNNING:
+        was_running = self._stage is _SourceStage.RUNNING
+        if was_running:
             self._stage = _SourceStage.STOPPED
         if self._latest_member is not None:
             await self._interrupt_fetch()
+            if was_running:
+                await self._deleted_records.save_all(self.membership)
 
     async def _interrupt_fetch(self) -> None:
         """Interrupt a fetch that waits for the assignment, or in ``getmany`` for records or a rebalance."""

@@ -5,6 +5,7 @@ A *pump* is the loop of one subscriber. The messages are collected on request, s
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 from streamfw.broker import Delivery
@@ -76,20 +77,29 @@ class FetchedMessages:
         The later messages of their keys go on.
         """
 
-        def is_removed(delivery: Delivery) -> bool:
-            return removal.takes(delivery.message_id) and not delivery.lost
+        def outcome_of(last_error: str) -> Outcome:
+            return Drop("deleted by an operator") if removal.letter is None else removal.outcome(last_error)
 
-        delayed, behind = self._lanes.cancel_delays(is_removed)
-        self._parts.queue.put_first(behind)
-        removed = [*delayed, *self._parts.queue.remove_unstarted(is_removed)]
-        for delivery in removed:
-            outcome: Outcome = Drop("deleted by an operator")
-            if removal.letter is not None:
-                outcome = removal.outcome(self._parts.known_retries.last_error(delivery))
-            self._postponed.forget(delivery)
-            delivery.attempt = max(1, delivery.attempt - 1)  # the attempt that it waited for has not run
-            self._parts.dispatcher.dispatch(delivery, self._plan.policy.outcome(delivery, outcome))
-        self._parts.known_retries.forget(removed)
-        self._parts.settler.hurry()
-        self._parts.budget.wake_fetcher()
-        return len(removed)
+        return end_waiting(self._plan, self._parts, lambda delivery: removal.takes(delivery.message_id), outcome_of)
+
+
+def end_waiting(
+    plan: PumpPlan, parts: PumpParts, wanted: Callable[[Delivery], bool], outcome_of: Callable[[str], Outcome]
+) -> int:
+    """End the matching deliveries that do not run, and return their number. Implements `PumpControl.end_waiting`."""
+
+    def is_removed(delivery: Delivery) -> bool:
+        return wanted(delivery) and not delivery.lost
+
+    delayed, behind = parts.lanes.cancel_delays(is_removed)
+    parts.queue.put_first(behind)
+    removed = [*delayed, *parts.queue.remove_unstarted(is_removed)]
+    for delivery in removed:
+        outcome = outcome_of(parts.known_retries.last_error(delivery))
+        parts.checks.postponed.forget(delivery)
+        delivery.attempt = max(1, delivery.attempt - 1)  # the attempt that it waited for has not run
+        parts.dispatcher.dispatch(delivery, plan.policy.outcome(delivery, outcome))
+    parts.known_retries.forget(removed)
+    parts.settler.hurry()
+    parts.budget.wake_fetcher()
+    return len(removed)

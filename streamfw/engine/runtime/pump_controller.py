@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from streamfw.broker import Delivery
 from streamfw.contracts.solo import Solo
@@ -21,6 +22,7 @@ from streamfw.deprecated.members import renamed_method
 from streamfw.errors import BrokerError
 from streamfw.outcome import DeadLetter, Drop, Outcome
 
+from .fetched_messages import end_waiting
 from .key_handover import Handover
 from .prefetch_release import PrefetchRelease
 from .pump_lifecycle import Lifecycle
@@ -70,6 +72,7 @@ class PumpController:
         self.cancel_ordered = pauses.cancel_ordered
         self.take_back = pauses.take_back
         self.take_waiting = pauses.take_waiting
+        self.end_waiting = partial(end_waiting, plan, parts)
         self.pause_for_solo = pauses.pause_for_solo
         self.resume_after_solo = pauses.resume_after_solo
         self.freeze_retries = parts.local_retries.freeze
