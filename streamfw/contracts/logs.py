@@ -33,6 +33,7 @@ from streamfw.contracts.optional import Contract
 from streamfw.contracts.subscription import Subscription
 from streamfw.errors import ArgumentError, BrokerRefused, BrokerUnavailable
 from streamfw.message import ORIGIN_OFFSET, ORIGIN_PARTITION, Headers, Message
+from streamfw.outcome import DeadLetter
 
 PARTITIONS: Final = 1 << 15  # the most partitions, so that an address fits into 63 bits
 OFFSET_BITS: Final = 48
@@ -240,6 +241,10 @@ class ReadableLog(ABC):
     @abstractmethod
     async def locate(self, to: Position) -> list[int]:
         """Return the addresses of a position. Raises `ValueError` if the log has no such partition."""
+
+    def refusals(self, deliveries: Sequence[SharedDelivery]) -> Sequence[tuple[SharedDelivery, DeadLetter]]:
+        """Return those results of `read` that no handler may get, each with its outcome."""
+        return ()
 
     def has_epoch(self, epoch: str) -> bool:
         """Return whether the addresses of a journal with this epoch belong to this log."""

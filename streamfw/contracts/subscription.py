@@ -197,6 +197,12 @@ class PumpControl(Protocol):
     def end_unhandled(self, delivery: Delivery, outcome: DeadLetter) -> None:
         """Make a dead letter of a delivery that was not fetched, for sources without `Capabilities.dead_letter`."""
 
+    def end_waiting(self, wanted: Callable[[Delivery], bool], outcome_of: Callable[[str], Outcome]) -> int:
+        """End the matching deliveries that do not run, and return their number. The later ones of their keys go on.
+
+        `outcome_of` gets a delivery's last error, or an empty string, and returns a `DeadLetter` or a `Drop`.
+        """
+
     async def ending(self, delivery: Delivery, outcome: DeadLetter) -> DeadLetter:
         """Report that the source is about to end a message that no handler gets, so that the record of its job is
         stored first. Return the outcome to use, which may have more `details`. Raises `BrokerError`."""
@@ -442,6 +448,9 @@ class NoPump:
     def crowded(self, why: str | None) -> None: ...
 
     def end_unhandled(self, delivery: Delivery, outcome: DeadLetter) -> None: ...
+
+    def end_waiting(self, wanted: Callable[[Delivery], bool], outcome_of: Callable[[str], Outcome]) -> int:
+        return 0
 
     async def ending(self, delivery: Delivery, outcome: DeadLetter) -> DeadLetter:
         return outcome

@@ -234,6 +234,9 @@ class SharedSource(Source):
             for delivery in batch:
                 delivery.lane = delivery.key
         self._leases.add(batch)
+        for refused, outcome in self.reader.log.refusals(batch):
+            batch = [delivery for delivery in batch if delivery is not refused]
+            self.pump.end_unhandled(refused, outcome)
         self._in_crash_recovery = any([delivery.recovered for delivery in batch])  # noqa: C419 - a list is faster
         return await self._apply_suspect_rules(batch) if self._in_crash_recovery else batch
 
