@@ -175,7 +175,11 @@ class MemberMonitor:
             return Health(False, "; ".join(text for _, text in problems), state)
         if membership.phase in (MemberPhase.JOINING, MemberPhase.REBALANCING):
             # Health must not fail: a probe would restart the process, and cause the next rebalance.
-            return Health(True, self._describe_rebalance(), "blocked")
+            reason = (
+                "a rebalance of its consumer group waits for running handlers, or for the session of a killed process "
+                f"to end (session_timeout={self._settings.session_timeout:g} s)"
+            )
+            return Health(True, reason, "blocked")
         summary = self._summarize(lambda name: name != self._joiner.retry_topic_name)
         if self._joiner.retry_topic_name is not None:
             summary += f"; retry topic: {self._summarize(lambda name: name == self._joiner.retry_topic_name)}"
@@ -183,13 +187,6 @@ class MemberMonitor:
         if not membership.is_assigned or not membership.partitions:
             return Health(True, detail, "standby")
         return Health(True, detail, "limited" if self._consumer.throttled else None)
-
-    def _describe_rebalance(self) -> str:
-        elapsed = 0.0 if self._unassigned_since is None else self.clock - self._unassigned_since
-        return (
-            f"a rebalance of its consumer group has lasted {elapsed:.0f} s; the group waits for running handlers, and "
-            f"for a killed process until session_timeout={self._settings.session_timeout:g} s is over"
-        )
 
     async def unread_positions(self) -> list[tuple[TopicPartition, int]]:
         """Return the positions of our partitions that have more records and are not full.
