@@ -47,6 +47,7 @@ from streamfw_kafka.admin.mirrors import MIRROR_SUFFIX
 from streamfw_kafka.admin.queues import mark_hidden_queues, read_queues, read_waiting
 from streamfw_kafka.consume.group_joiner import GroupJoiner
 from streamfw_kafka.consume.groupless_sources import BroadcastSource, ReplySource, reply_topic_of
+from streamfw_kafka.consume.retention import check_dead_letter_topic
 from streamfw_kafka.consume.source import KafkaSource
 from streamfw_kafka.consume.stored_retries import read_retries
 from streamfw_kafka.consume.transactions import TransactionalProducers
@@ -83,6 +84,8 @@ class KafkaConnection(Administration, Details, Retrying, Discarding, Preflight, 
 
     async def expect(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
         """See `Connection.expect`."""
+        for subscription in subscriptions:  # a publish may create a dead letter topic before its subscriber starts
+            self.cluster.new_topic_configs.add_subscription(subscription)
         return await self.check_server(subscriptions)
 
     async def check_subscription(self, subscription: Subscription) -> None:
@@ -93,6 +96,7 @@ class KafkaConnection(Administration, Details, Retrying, Discarding, Preflight, 
         elif isinstance(subscription.source, Shared):
             topics = [subscription.name, *filter(None, [subscription.dead_letter])]
             await self.cluster.check_topics(topics, repr(subscription))
+            await check_dead_letter_topic(self.cluster, subscription)
         else:
             await GroupJoiner(subscription, self.settings, self.cluster, self.publisher.publish).check_topics()
 

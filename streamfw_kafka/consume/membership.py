@@ -139,6 +139,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         self._pattern_word = pattern_word
         self._make_deliveries = _delivery_factory_for(subscription)
         self.is_manual = is_manual
+        self.before_handover: Callable[[], Awaitable[None]] | None = None  # called while the pump is paused
 
         # The partitions that the member owns, or owned before the current rebalance.
         self.partitions: dict[TopicPartition, OwnedPartition] = {}
@@ -312,6 +313,8 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         was_owner = self.owns_partitions
         started_at = time.monotonic()
         self._subscription.pump.hold()
+        if self.before_handover is not None:
+            await self.before_handover()
         if was_owner:
             await self._drain(started_at)
         if self._subscription.ordered_by is None:
@@ -574,6 +577,8 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         again to the next membership."""
         if self.owns_partitions and self.is_assigned:
             self._subscription.pump.hold()
+            if self.before_handover is not None:
+                await self.before_handover()
             await self._hand_over(time.monotonic())
             await self.committer.commit()
 

@@ -47,6 +47,7 @@ from streamfw.contracts.logs import (
 from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw.message import TOMBSTONE, Headers
+from streamfw.outcome import DeadLetter
 from streamfw_kafka.admin.cluster import Cluster, MissingTopic
 from streamfw_kafka.admin.group_status import REBALANCE_STATES
 from streamfw_kafka.admin.groups import partitions_of, resolve_position
@@ -57,6 +58,7 @@ from streamfw_kafka.protocol.finished_offsets import MAX_MAPPED_OFFSETS, TEXT_LE
 from streamfw_kafka.protocol.link import LinkConnector
 from streamfw_kafka.protocol.records import MESSAGE_ID, key_of, message_id_in, visible_headers
 from streamfw_kafka.protocol.requests import MetadataRequest
+from streamfw_kafka.protocol.unpacking import PackedBatch, packed_dead_letter
 from streamfw_kafka.topic import Topic
 
 from .chunk_cache import CACHE_BYTES, SEQUENTIAL_FETCH_BYTES, SINGLE_RECORD_FETCH_BYTES, Chunk, ChunkCache
@@ -507,6 +509,13 @@ class TopicLog(ReadableLog):
                 )
             )  # fmt: skip
         return deliveries
+
+    def refusals(self, deliveries: Sequence[SharedDelivery]) -> Sequence[tuple[SharedDelivery, DeadLetter]]:
+        """Return the batches that are too large to unpack, which become dead letters."""
+        if not self._chunks.has_stand_ins:
+            return ()
+        limit = self._chunks.unpack_limit
+        return [(delivery, packed_dead_letter(limit)) for delivery in deliveries if type(delivery.body) is PackedBatch]
 
     def _fetch_size_for(self, address: int, addresses: Sequence[int]) -> int:
         """Return the bytes to fetch at `address`: a large chunk only if 8 or more wanted addresses lie within the next
