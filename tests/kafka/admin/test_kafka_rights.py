@@ -71,7 +71,7 @@ class User:
 
     def __init__(self, guarded: Guarded, root: KafkaConnection) -> None:
         self.name, self._root = guarded.unused.pop(), root
-        self.kafka = replace(guarded.kafka, bootstrap=f"{self.name}:secret@{guarded.kafka.proxied}")
+        self.kafka = replace(guarded.kafka, bootstrap=f"{self.name}:secret@{guarded.kafka.proxied}/?sasl=PLAIN")
 
     async def may(self, operations: str, kind: str, *names: str) -> None:
         for name in names:
