@@ -15,14 +15,15 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import psutil
-import redis
-from redis.backoff import NoBackoff
-from redis.retry import Retry
 
 from ._command import run_with
 from ._homes import Service, fail, free_port, register, run_directory, running
+
+if TYPE_CHECKING:
+    import redis
 
 __all__ = ["DURABLE", "Redis", "own"]
 
@@ -51,7 +52,11 @@ class Redis(Service):
         return f"redis://:{self.password}@127.0.0.1:{port}"
 
     def client(self) -> redis.Redis:
-        """A client that is independent of streamfw."""
+        """A client that is independent of streamfw. The demo starts this server without having that library."""
+        import redis
+        from redis.backoff import NoBackoff
+        from redis.retry import Retry
+
         return redis.Redis("127.0.0.1", self.port, password=self.password, protocol=2, retry=Retry(NoBackoff(), 0))
 
     def version(self) -> str:
@@ -73,7 +78,10 @@ class Redis(Service):
         if program is None:
             fail("the tests need Redis: apt-get install redis-server")
         ports = {"port": 0, "tls_port": port} if "tls_cert_file" in self._settings else {"port": port}
-        settings = {"bind": "127.0.0.1", **ports, "requirepass": self.password, "save": '""', **self._settings}
+        # Apps refuse a server without an append-only file. A sentinel has none.
+        storage = {} if "sentinel monitor" in self._settings else {"appendonly": "yes"}
+        settings = {"bind": "127.0.0.1", **ports, "requirepass": self.password, "save": '""', **storage}
+        settings |= self._settings
         (self.home / "conf").write_text("".join(f"{k.replace('_', '-')} {v}\n" for k, v in settings.items()))
         mode, ready = (["--sentinel"], "+monitor") if "sentinel monitor" in settings else ([], "Server initialized")
         with (self.home / "log").open("wb") as log:
