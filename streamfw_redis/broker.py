@@ -55,8 +55,9 @@ class RedisBroker(Broker):
     - `lease` (30.0): the longest outage, in seconds, that repeats no message. The messages of a dead process go to
       others after at most 4/3 of that time.
     - `poll` (1.0): time between two checks for messages that other processes have delayed or left behind.
-    - `trim` (true): removes the entries that every group has finished. Switch it off if clients without a group read
-      the stream.
+    - `trim` (none): whether entries that every group has finished are removed. By default, they are removed only from
+      streams that streamfw has created. Switch it off if clients without a group read those.
+    - `accept_data_loss` (false): uses streams even on a server that has no append-only file, or that may evict any key.
     - `max_body` (16777216): largest body that can be published.
 
     Raises `ValueError`, which names the option, for a wrong value.
@@ -102,6 +103,7 @@ class RedisBroker(Broker):
         lease: float | None = None,
         poll: float | None = None,
         trim: bool | None = None,
+        accept_data_loss: bool | None = None,
         max_body: int | None = None,
     ) -> None:
         # Collect the keyword arguments that are fields of `Settings`. None means that the argument was not given.

@@ -33,11 +33,12 @@ from .argument_limit import MAX_ARGUMENTS, UNFOLD_LUA, fold_arguments
 from .cluster import ClusterDiscovery
 from .discovery import PrimaryDiscovery
 from .errors import Cut, NotWriting, Oversized, Redirected, translate_error
-from .layout import PRELUDE_LUA, SHARED_KEYS
+from .layout import PRELUDE_LUA, SHARED_KEYS, to_bytes
 from .login import format_address, log_in
+from .replicas import Replicas, Send
 from .sentinel import SentinelDiscovery
 from .settings import Settings
-from .slots import HashSlot
+from .slots import DEFAULT_TAG, HashSlot
 from .wire import Argument, Socket, pack_command
 
 __all__ = ["Argument", "RedisClient", "Script"]
@@ -77,6 +78,15 @@ class _NoScript(NotWriting):
     """The server does not know the script."""
 
 
+def _channel_suffix(settings: Settings) -> bytes:
+    """Return what keeps the channels of a database or hash tag apart from the others, which Redis does not."""
+    if settings.db:
+        return b"@db:%d" % settings.db
+    if settings.hash_tag in (None, DEFAULT_TAG):
+        return b""
+    return to_bytes(f"@tag:{settings.hash_tag}")
+
+
 class RedisClient:
     """The connections to one server: the one in the URL, the primary that the sentinels name, or the primary of our
     slot in a cluster.
@@ -97,6 +107,10 @@ class RedisClient:
             self._discovery = ClusterDiscovery(settings, self._hash_slot, owner)
             self.cluster = self._discovery
             self.server = f"the Redis Cluster of {format_address(settings.hosts[0])}"
+        self.channel_suffix = _channel_suffix(settings)  # follows the name of each Pub/Sub channel
+        self._replicas: Replicas | None = None  # None if nothing fails over
+        if self._discovery is not None:
+            self._replicas = Replicas(settings, self._discovery, self.call_on, self.server, self._tasks)
         self._sockets: dict[int, Socket] = {}  # by index; see `_SHARED_SOCKETS`
         self._opening: dict[int, asyncio.Task[Socket | BrokerError]] = {}  # the attempts that are under way, by index
         self._large_lock = asyncio.Lock()  # for the connection of large arguments
@@ -146,11 +160,36 @@ class RedisClient:
         except _NoScript:
             return await self.call("EVAL", script.text, *eval_arguments)
 
+    async def run_replicated(self, script: Script, keys: Sequence[bytes], *arguments: Argument) -> Any:
+        """Like `run`, but with Sentinel or a cluster, wait until the replicas have the script's writes.
+
+        The script returns a list, whose first element says whether there are any. Raises `Cut` if the wait fails.
+        """
+        if self._replicas is None:
+            return await self.run(script, keys, *arguments)
+        script, eval_arguments = self.build_eval(script, keys, arguments)
+        try:
+            return await self._call(("EVALSHA", script.sha, *eval_arguments), self._call_and_confirm)
+        except _NoScript:
+            return await self._call(("EVAL", script.text, *eval_arguments), self._call_and_confirm)
+
+    async def _call_and_confirm(self, socket: Socket, packed: bytes) -> Any:
+        assert self._replicas is not None
+        with socket.held():
+            reply = await self.call_on(socket, packed)
+            if reply[0]:
+                await self._replicas.confirm(socket)
+        return reply
+
     async def call(self, *command: Argument) -> Any:
         """Send a command, and return the server's reply.
 
         Raises `BrokerError`, and `Cut` if it may have taken effect.
         """
+        return await self._call(command, self.call_on)
+
+    async def _call(self, command: tuple[Argument, ...], send: Send) -> Any:
+        """Choose a connection on which to `send` a command, and follow redirections."""
         packed = pack_command(command)
         largest_argument = 0
         if len(packed) > _LARGE_BYTES:
@@ -160,8 +199,8 @@ class RedisClient:
         while True:
             try:
                 if largest_argument > _LARGE_BYTES:
-                    return await self._call_large(packed, largest_argument)
-                return await self.call_on(await self.socket(), packed)
+                    return await self._call_large(packed, largest_argument, send)
+                return await send(await self.socket(), packed)
             except Redirected:
                 now = time.monotonic()
                 deadline = min(deadline, now + self._settings.command_timeout)
@@ -196,7 +235,7 @@ class RedisClient:
             option = " (command_timeout)" if isinstance(error, TimeoutError) else ""
             raise Cut(f"the connection to {self.server} broke: {error}{option}") from None
 
-    async def _call_large(self, packed: bytes, size: int) -> Any:
+    async def _call_large(self, packed: bytes, size: int, send: Send) -> Any:
         """Send a command with an argument of `size` bytes on a connection of its own. A server closes the connection of
         an argument that exceeds its limits, so no other command shares it.
 
@@ -208,7 +247,7 @@ class RedisClient:
                 raise Oversized(self.server, size)
             socket = await self._ensure_socket(_SHARED_SOCKETS)
             try:
-                return await self.call_on(socket, packed)
+                return await send(socket, packed)
             except Cut as error:
                 if _BULK_LENGTH_ERROR in str(error) or await self._refuses_size(size):
                     self._safe_size = _LARGE_BYTES

@@ -131,6 +131,7 @@ class ClusterDiscovery(PrimaryDiscovery):
                 _log.info("%s", moved)
             else:
                 _log.warning("%s; if that was a failover, what the old primary had not replicated is lost", moved)
+        self.replicas = next(holders[1:] for slots, holders in self._slot_map if self._slot.number in slots)
         self._close_unlisted(nodes)
         return primary
 

@@ -35,13 +35,14 @@ from .admin.dead_letters import RedisDeadLetters
 from .admin.discard_watch import watch_discards
 from .admin.outside_streams import OutsideStreams
 from .admin.removal import GroupRemoval
-from .admin.server_checks import data_warnings, require_usable
+from .admin.server_checks import require_usable
 from .client import RedisClient, Script
 from .consume.channel import Channel, ChannelSource
 from .consume.scripts import CREATE_GROUP, FIRST_GROUPS
 from .consume.source import StreamSource
 from .consume.standby import StandbySources
 from .consume.watcher import StreamWatcher
+from .durability import Durability
 from .layout import UNTRIMMED_PREFIX, name_mistake, script_keys, to_bytes
 from .name_kinds import check_name_kind
 from .publish.publisher import StreamPublisher
@@ -71,6 +72,7 @@ class RedisConnection(Administration, Retrying, Discarding, Preflight, Connectio
         self._client = RedisClient(settings, supervisor_of(self))
         self._background_tasks = supervisor_of(self).child()
         self._publisher = StreamPublisher(self._client, settings.max_body)
+        self._durability = Durability(self._client, settings.accept_data_loss)
         self._watcher = StreamWatcher(self._client, self._background_tasks)  # wakes idle sources when entries arrive
         # Wakes the sources that leave new entries to other processes.
         self._standby = StandbySources(self._client, self._background_tasks)
@@ -107,10 +109,8 @@ class RedisConnection(Administration, Retrying, Discarding, Preflight, Connectio
         return warnings
 
     async def check_server(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
-        """Return the server's settings that lose messages, unless the app only listens to channels."""
-        if subscriptions and all(isinstance(subscription.source, Channel) for subscription in subscriptions):
-            return self._warnings
-        return [*self._warnings, *await data_warnings(self._client)]
+        """See `Preflight.check_server`. Refuse settings with which the server loses the streams of subscribers."""
+        return [*self._warnings, *await self._durability.check(subscriptions)]
 
     async def check_subscription(self, subscription: Subscription) -> None:
         """See `Preflight.check_subscription`."""
@@ -153,6 +153,8 @@ class RedisConnection(Administration, Retrying, Discarding, Preflight, Connectio
         self._client.check_open()
         for mistake in subscription_mistakes(subscription):
             raise BrokerRefused(mistake)
+        if self._durability.loss is not None:  # a template's subscriptions come after the start
+            await self._durability.check([subscription])
         source: StreamSource | ChannelSource
         if isinstance(subscription.source, Channel):
             source = ChannelSource(self._client, subscription, self._settings.command_timeout, self.forget_source)
@@ -188,6 +190,13 @@ class RedisConnection(Administration, Retrying, Discarding, Preflight, Connectio
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         """See `Connection.publish`. An accepted message is as durable as the server's ``appendfsync`` makes it."""
         self._client.check_open()
+        if self._durability.loss is None:
+            return await self._publish(messages)
+        refusals = await self._durability.refusals(messages)
+        others = iter(await self._publish([message for index, message in enumerate(messages) if index not in refusals]))
+        return [refusals[index] if index in refusals else next(others) for index in range(len(messages))]
+
+    async def _publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         results = await self._publisher.publish(messages)
         if self._outside_streams is not None:
             self._outside_streams.check_names({message.name for message in messages})
@@ -259,5 +268,6 @@ class RedisConnection(Administration, Retrying, Discarding, Preflight, Connectio
 
     async def withdraw(self, name: str, group: str) -> int:
         """See `Administration.withdraw`."""
-        # The last argument allows deleting entries. The stream of a reply inbox is always ours to delete.
-        return await queues.withdraw(self._client, name, group, self._settings.trim or name.startswith(REPLY_PREFIX))
+        # The stream of a reply inbox is always ours to delete.
+        trim = True if name.startswith(REPLY_PREFIX) else self._settings.trim
+        return await queues.withdraw(self._client, name, group, trim)

@@ -40,6 +40,7 @@ class PrimaryDiscovery(ABC):
         self._failed_rounds = 0  # how often all nodes have failed
         self._outage: BrokerError | None = None  # the error of the last round, if it has failed
         self._primary: Address | None = None  # as the last successful round has found it
+        self.replicas: list[Address] = []  # those that could replace the primary, by the last successful round
         self._tasks = owner.child()
         self._trouble = Trouble(_log, "watching for a failover")
 

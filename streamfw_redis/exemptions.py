@@ -39,7 +39,8 @@ def differences(subscription: Subscription) -> Iterator[tuple[str, str]]:
     """Yield the ways in which Redis differs from the usual broker: each a subject and a phrase."""
     yield (
         "accepted messages",
-        "can be lost in a failover, and in a crash without appendonly and appendfsync always; Tracked prevents both",
+        "can be lost in a failover without a connected replica, and in a crash without appendonly and appendfsync "
+        "always; Tracked prevents both",
     )
     if subscription.ordered_by is not None:
         yield "processes", "one works, and the others stand by"

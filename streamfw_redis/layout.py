@@ -19,6 +19,7 @@ The other keys:
   not be back yet.
 - ``streamfw:names`` and ``streamfw:channels``, sets: the names that `status` shows, and those that are Pub/Sub
   channels.
+- ``streamfw:foreign``, a set: those of the names whose stream another program has created. They are not trimmed.
 - ``streamfw:large``, a hash: for each stream, the id of its last entry with a body above 64 KiB.
 - ``streamfw:bell:ID``, a stream that expires: an entry in it ends the blocking read of one process.
 - ``streamfw:sequence``, a counter: orders delayed entries that are due together.
@@ -50,7 +51,13 @@ ENVELOPE_MAGIC: Final = b"\xffstreamfw\x01"
 _ENVELOPE_LENGTHS: Final = struct.Struct(">III")
 _HEADERS_DECODER: Final = msgspec.msgpack.Decoder(tuple[tuple[bytes, bytes | None], ...])
 
-SHARED_KEYS: Final = (b"streamfw:names", b"streamfw:channels", b"streamfw:large", b"streamfw:sequence")
+SHARED_KEYS: Final = (
+    b"streamfw:names",
+    b"streamfw:foreign",
+    b"streamfw:channels",
+    b"streamfw:large",
+    b"streamfw:sequence",
+)
 """The last keys of every script. In a cluster the prefix follows, as a key that never exists; see `cluster`."""
 LATER_PREFIX: Final = b"streamfw:later:"
 UNTRIMMED_PREFIX: Final = b"streamfw:untrimmed:"
@@ -58,19 +65,22 @@ UNTRIMMED_PREFIX: Final = b"streamfw:untrimmed:"
 # Every script begins with this Lua code. It defines:
 # - ``PREFIX``: the prefix of keys in a cluster, which is then removed from ``KEYS``. Otherwise empty. ``name_of(key)``
 #   strips it.
-# - ``NAMES``, ``CHANNELS``, ``LARGE``, ``SEQUENCE``: the `SHARED_KEYS`.
+# - ``NAMES``, ``FOREIGN``, ``CHANNELS``, ``LARGE``, ``SEQUENCE``: the `SHARED_KEYS`.
 # - ``LATER``: a table from a stream's key to the key of its delayed entries, which the script must fill.
 # - ``RELEASED``: the name of the consumer that holds the entries that no process has.
 # - ``now``: the server's time in milliseconds.
 # - ``groups_of(stream)``, ``group_of(stream, name)``: the reply to ``XINFO GROUPS``, as one table per group.
 # - ``failed(answer)``: the error in a reply of ``pcall``, if it is one.
+# - ``enlist(stream)``: adds a name to ``NAMES``, and to ``FOREIGN`` if its stream is there already. So it must come
+#   before any command that may create the stream.
+# - ``is_ours(stream)``: whether streamfw has created the stream.
 # - ``add(stream, fields, pause)``: appends an entry, or with a pause in milliseconds stores it as a delayed one. A
 #   delayed entry is 16 digits of a sequence number and then its fields in MessagePack, with its due time as the score.
 PRELUDE_LUA: Final = """
 local call, pcall = redis.call, redis.pcall
 local PREFIX = KEYS[#KEYS] == 'streamfw:sequence' and '' or table.remove(KEYS)
 local function name_of(key) return key:sub(1, #PREFIX) == PREFIX and key:sub(#PREFIX + 1) or key end
-local NAMES, CHANNELS, LARGE, SEQUENCE = unpack(KEYS, #KEYS - 3)
+local NAMES, FOREIGN, CHANNELS, LARGE, SEQUENCE = unpack(KEYS, #KEYS - 4)
 local LATER, RELEASED = {}, 'released'  -- a script that delays entries fills in the key for each stream
 local clock = call('TIME')
 local now = clock[1] * 1000 + math.floor(clock[2] / 1000)
@@ -86,6 +96,17 @@ local function group_of(stream, name)
   for _, one in ipairs(groups_of(stream)) do if one.name == name then return one end end
 end
 local function failed(answer) return type(answer) == 'table' and answer.err end
+local function is_reply(stream) return name_of(stream):sub(1, 15) == 'streamfw.reply.' end
+local function enlist(stream)
+  if is_reply(stream) or call('SISMEMBER', NAMES, stream) == 1 then return end
+  local kind = call('TYPE', stream).ok
+  if kind ~= 'stream' and kind ~= 'none' then return end
+  call(kind == 'stream' and 'SADD' or 'SREM', FOREIGN, stream)
+  call('SADD', NAMES, stream)
+end
+local function is_ours(stream)
+  return is_reply(stream) or call('SISMEMBER', FOREIGN, stream) == 0 and call('SISMEMBER', NAMES, stream) == 1
+end
 local function add(stream, fields, pause)  -- the body is the first field
   if pause == 0 then
     local id = pcall('XADD', stream, '*', unpack(fields))
@@ -108,6 +129,13 @@ def to_bytes(value: str) -> bytes:
 def to_text(value: bytes) -> str:
     """The inverse of `to_bytes`."""
     return value.decode("utf-8", "surrogateescape")
+
+
+def trim_mode(trim: bool | None) -> str:
+    """Return the argument that tells a script which streams it may trim, for the option `trim`."""
+    if trim is None:
+        return "ours"
+    return "any" if trim else "none"
 
 
 def name_mistake(name: str) -> str | None:

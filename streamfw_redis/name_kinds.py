@@ -14,12 +14,17 @@ from streamfw_redis.layout import to_bytes
 _READ_KIND: Final = Script("return {call('SISMEMBER', CHANNELS, KEYS[1]), #groups_of(KEYS[1])}", flags="no-writes")
 
 
+async def is_channel(client: RedisClient, name: str) -> bool:
+    """Return whether a subscriber has marked the name as a channel."""
+    return bool(await client.call("SISMEMBER", client.key(b"streamfw:channels"), client.key(to_bytes(name))))
+
+
 async def check_name_kind(client: RedisClient, name: str, *, wants_channel: bool) -> None:
     """Raise `BrokerRefused` if the server has the name as the other kind. Writes nothing."""
-    is_channel, group_count = await client.run(_READ_KIND, (to_bytes(name),))
+    is_marked, group_count = await client.run(_READ_KIND, (to_bytes(name),))
     if wants_channel and group_count:
         raise stream_refusal(name)
-    if is_channel and not wants_channel:
+    if is_marked and not wants_channel:
         raise channel_refusal(name, client.server)
 
 

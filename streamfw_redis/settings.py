@@ -102,7 +102,8 @@ class Settings(BrokerOptions, frozen=True, kw_only=True):
     health_check_interval: float = 30.0
     lease: float = 30.0
     poll: float = 1.0
-    trim: bool = True
+    trim: bool | None = None
+    accept_data_loss: bool = False
     max_body: int = 16 * 1024 * 1024
 
     def __post_init__(self) -> None:

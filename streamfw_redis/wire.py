@@ -10,13 +10,19 @@ import asyncio
 import math
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, TypeAlias, cast
 
 import hiredis
 
 Argument: TypeAlias = bytes | str | int
 pack_command = cast("Callable[[tuple[Argument, ...]], bytes]", hiredis.pack_command)  # its stub allows one element
+
+
+def parse_info(reply: bytes) -> dict[str, str]:
+    """Return the values in a reply to ``INFO``, whose lines are ``name:value``."""
+    return dict(line.partition(":")[::2] for line in reply.decode(errors="replace").splitlines())
 
 
 def _is_auth_reply(reply: object) -> bool:
@@ -34,6 +40,7 @@ class Socket(asyncio.Protocol):
         self.pending: deque[tuple[asyncio.Future[Any], asyncio.TimerHandle]] = deque()
         self.broken: OSError | None = None  # why the connection has ended
         self.is_retired = False  # it ends after its last reply
+        self._holders = 0  # callers within `held`
         self.last_received_at = time.monotonic()  # when the server has last sent anything
         self.hello: dict[bytes, Any] = {}  # the reply to HELLO
         # Gets data that is no reply to a command. By default, that is an error such as the one at ``maxclients``.
@@ -59,6 +66,17 @@ class Socket(asyncio.Protocol):
             return await reply
         finally:
             if self.is_retired:  # closes it if this was the last reply
+                self.retire()
+
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        """Keep the connection open for several commands in a row, even if it is retired meanwhile."""
+        self._holders += 1
+        try:
+            yield
+        finally:
+            self._holders -= 1
+            if self.is_retired:
                 self.retire()
 
     async def log_in_again(self, auth: bytes, timeout: float) -> None:
@@ -111,7 +129,7 @@ class Socket(asyncio.Protocol):
     def retire(self) -> None:
         """Close as soon as no caller waits for a reply."""
         self.is_retired = True
-        if all(future.done() for future, _ in self.pending):
+        if not self._holders and all(future.done() for future, _ in self.pending):
             self.drop()
 
     def _abort(self, error: OSError) -> None:

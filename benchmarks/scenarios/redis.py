@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -35,8 +34,7 @@ def scenario(loop: str) -> Scenario:
 
     @contextmanager
     def cases() -> Iterator[Sequence[Case]]:
-        logging.getLogger("streamfw").setLevel(logging.ERROR)  # the server's lack of persistence is meant
-        with service.own(run_directory(f"bench-{os.getpid()}")) as server, server.client() as client:
+        with service.own(run_directory(f"bench-{os.getpid()}"), appendonly="no") as server, server.client() as client:
             facts["Redis"] = client.info()["redis_version"]
             assert server.process is not None
             stream = Stream(server, server.process.pid)
@@ -59,7 +57,7 @@ class Stream(Backlog):
         self._server, self.pid = server, pid
 
     def broker(self) -> RedisBroker:
-        return RedisBroker(self._server.url)
+        return RedisBroker(self._server.url, accept_data_loss=True, trim=True)
 
     async def fill(self, rows: int, *, for_the_peer: bool = False) -> None:
         with self._server.client() as client:

@@ -12,12 +12,17 @@ from .work import AT_ONCE, PREFETCH, Plan, Work
 
 async def fill(work: Work, components: Callable[[], Sequence[Component]] = tuple) -> None:
     plan = work.plan
-    logging.disable(logging.WARNING)  # Redis's lack of persistence is meant
-    async with App(subscribed(work), name="default", broker=plan.url, components=components()).running():
+    logging.disable(logging.WARNING)
+    async with App(subscribed(work), name="default", broker=_url(plan), components=components()).running():
         pass  # creates the group
-    async with App(broker=plan.url, components=components()).running() as app:
+    async with App(broker=_url(plan), components=components()).running() as app:
         for chunk in work.chunks():
             await app.publish_many(plan.name, chunk)
+
+
+def _url(plan: Plan) -> str:
+    """Return the URL, which on Redis accepts that the server has no persistence."""
+    return f"{plan.url}?accept_data_loss=true" if plan.url.startswith("redis") else plan.url
 
 
 def consume(work: Work) -> None:
@@ -43,4 +48,4 @@ def _source(plan: Plan) -> object:
 def run(plan: Plan, handler: Callable[..., object], *components: Component) -> None:
     os.environ["STREAMFW_UVLOOP"] = str(plan.loop == "uvloop").lower()
     os.environ["STREAMFW_LOG_LEVEL"] = "error"
-    App(handler, name="default", broker=plan.url, components=components).run()
+    App(handler, name="default", broker=_url(plan), components=components).run()

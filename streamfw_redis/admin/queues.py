@@ -22,16 +22,16 @@ from streamfw.contracts.administration import QueueStatus
 from streamfw.message import Message
 from streamfw_redis.client import RedisClient, Script
 from streamfw_redis.consume.scripts import GROUP_LUA
-from streamfw_redis.layout import message_of, name_mistake, script_keys, to_bytes, to_text
+from streamfw_redis.layout import message_of, name_mistake, script_keys, to_bytes, to_text, trim_mode
 
 CHANNEL_GROUP: Final = "(channel)"
 """What `queues` shows as the group of a channel."""
 _PAGE_SIZE: Final = 100
 
-# Returns the groups of a name, or the number of subscribers of a channel.
+# Returns the groups of a name, or the number of subscribers of a channel. Argument: the name as a channel.
 _LIST_GROUPS: Final = Script(
     """
-if call('SISMEMBER', CHANNELS, KEYS[1]) == 1 then return call('PUBSUB', 'NUMSUB', name_of(KEYS[1]))[2] end
+if call('SISMEMBER', CHANNELS, KEYS[1]) == 1 then return call('PUBSUB', 'NUMSUB', ARGV[1])[2] end
 local names = {}
 for i, one in ipairs(groups_of(KEYS[1])) do names[i] = one.name end
 return names
@@ -56,36 +56,82 @@ local function free_entries(stream, consumer, most)
 end
 """
 )
+# Helpers that count what is still in a stream, whatever other clients have trimmed or deleted.
+# - ``info_of(stream)``: the reply to ``XINFO STREAM``, as a table.
+# - ``is_gone(stream, info, id)``: whether a pending entry is no longer in the stream.
+# - ``unread_count(stream, info, one)``: the entries that a group has not read, and whether that number is exact.
+# The server's ``lag`` is missing after a deletion, and can be too high after a trim has overtaken the group. So the
+# entries on both sides of the group's position are counted in turns, until one side ends. Only if both sides exceed
+# 10,000 entries, or 16 MiB have been read, the server's number is taken, provided that it agrees with that count.
+_REMAINING_LUA: Final = """
+local function info_of(stream)
+  local list, info = call('XINFO', 'STREAM', stream), {}
+  for at = 1, #list, 2 do info[list[at]] = list[at + 1] end
+  return info
+end
+local function is_gone(stream, info, id)
+  if info.length == 0 or padded(id) < padded(info['first-entry'][1]) then return true end
+  return padded(id) <= padded(info['max-deleted-entry-id']) and #call('XRANGE', stream, id, id) == 0
+end
+local function unread_count(stream, info, one)
+  if one.lag and info['entries-added'] == info.length then return one.lag, true end
+  local position, step, bytes = one['last-delivered-id'], 1, 0
+  local read, unread = {count = 0, from = '-', to = position}, {count = 0, from = '(' .. position, to = '+'}
+  local function has_ended(side)
+    local page = call('XRANGE', stream, side.from, side.to, 'COUNT', step)
+    side.count = side.count + #page
+    for _, entry in ipairs(page) do
+      for at = 2, #entry[2], 2 do bytes = bytes + #entry[2][at] end
+    end
+    if #page < step then return true end
+    side.from = '(' .. page[#page][1]
+  end
+  while unread.count < 10000 and bytes < 16777216 do
+    if has_ended(unread) then return unread.count, true end
+    if has_ended(read) then return info.length - read.count, true end
+    step = math.min(2 * step, 128)
+  end
+  if one.lag and one.lag >= unread.count and one.lag <= info.length - read.count then return one.lag, true end
+  return unread.count, false
+end
+"""
 # Counts a group's messages into ``waiting``, ``delayed`` and ``in_work``, and sets ``oldest`` to the time since which
 # the oldest one is due. For each of the two streams:
 # 1. Delayed entries count as waiting if they are due, and else as delayed.
-# 2. Unread entries (the group's lag) count as waiting. The server knows no lag after entries were deleted from the
-#    middle. Then up to 10,000 are counted, and ``exact`` is false if there may be more.
-# 3. Pending entries count as in work, except the free ones, which count as waiting.
+# 2. Unread entries (the group's lag) count as waiting. ``exact`` is false if there may be more.
+# 3. Pending entries count as in work, except the free ones, which count as waiting if they still exist.
 # 4. In a stream without any group, all entries count as waiting.
 _COUNTS_LUA: Final = (
     _FREE_LUA
+    + _REMAINING_LUA
     + """
 local waiting, delayed, in_work, oldest, exact = 0, 0, 0, now, true
 local function since(first) if first then oldest = math.min(oldest, first[1]:match('%d+')) end end
 local expired = {}  -- by id: the entries whose crash is not counted yet
+local gone = {}  -- by id: the free entries that another client has removed
 for _, stream in ipairs(streams) do
   oldest = math.min(oldest, call('ZRANGE', LATER[stream], 0, 0, 'WITHSCORES')[2] or now)
   local one, due = group_of(stream, group), call('ZCOUNT', LATER[stream], '-inf', now)
   waiting, delayed = waiting + due, delayed + call('ZCARD', LATER[stream]) - due
   if one then
     local unread = '(' .. one['last-delivered-id']
-    local lag = one.lag and math.min(one.lag, call('XLEN', stream))
-    lag = lag or #call('XRANGE', stream, unread, '+', 'COUNT', 10000)
-    waiting, in_work, exact = waiting + lag, in_work + one.pending, exact and (one.lag or lag < 10000)
+    local info = info_of(stream)
+    local lag, is_exact = unread_count(stream, info, one)
+    waiting, in_work, exact = waiting + lag, in_work + one.pending, exact and is_exact
     since(call('XRANGE', stream, unread, '+', 'COUNT', 1)[1])
-    for _, holder in ipairs(call('XPENDING', stream, group)[4] or {}) do
+    local _, lowest, _, holders = unpack(call('XPENDING', stream, group))
+    local has_gaps = lowest and (is_gone(stream, info, lowest) or padded(lowest) < padded(info['max-deleted-entry-id']))
+    for _, holder in ipairs(holders or {}) do
       local free = holder[1] == RELEASED and holder[2] or #free_entries(stream, holder[1], ALL)
       waiting, in_work = waiting + free, in_work - free
-      for _, pending in ipairs(free_entries(stream, holder[1], 1000)) do
+      for _, pending in ipairs(free_entries(stream, holder[1], has_gaps and ALL or 1000)) do
         local id = prefix[stream] .. pending[1]
-        oldest = math.min(oldest, math.max(now - pending[3] + free_after(holder[1]), call('ZSCORE', DUE, id) or 0))
-        expired[id] = holder[1] ~= RELEASED
+        if has_gaps and is_gone(stream, info, pending[1]) then
+          waiting, gone[id] = waiting - 1, true
+        else
+          oldest = math.min(oldest, math.max(now - pending[3] + free_after(holder[1]), call('ZSCORE', DUE, id) or 0))
+          expired[id] = holder[1] ~= RELEASED
+        end
       end
     end
   elseif call('TYPE', stream).ok == 'stream' and #groups_of(stream) == 0 then
@@ -109,7 +155,7 @@ _STATUS: Final = Script(
 for _, retry in ipairs(call('ZRANGE', DUE, '(' .. now, '+inf', 'BYSCORE', 'LIMIT', 0, 10000)) do
   local stream, id = place(retry)  -- the retries of an ordered source stay pending; 'k' begins a key
   local claim = id:byte(1) ~= 107 and pcall('XPENDING', stream, group, id, id, 1)[1]
-  if claim then
+  if claim and not gone[retry] then
     delayed = delayed + 1
     if claim[3] >= (free_after(claim[2]) or math.huge) then waiting = waiting - 1 else in_work = in_work - 1 end
   end
@@ -132,11 +178,10 @@ return {exact and waiting, delayed, in_work, now - oldest, consumers, last and n
 """,
     flags="no-writes",
 )
-# Removes a group with its keys, and returns the number of its unfinished messages. Argument: "1" if entries may be
-# deleted.
+# Removes a group with its keys, and returns the number of its unfinished messages. Argument: the trim mode.
 # If other groups remain, the shared stream is only trimmed. Otherwise the name is forgotten too, and its stream is
-# deleted if that is allowed or no group has ever read it. The empty group stands for the messages of a name without
-# groups.
+# deleted if it may be trimmed, or if it is ours and no group has ever read it. The empty group stands for the messages
+# of a name without groups.
 _WITHDRAW: Final = Script(
     _COUNTS_LUA
     + """
@@ -145,15 +190,18 @@ if known then call('XGROUP', 'DESTROY', STREAM, group); others = others - 1 end
 call('UNLINK', OWN, LATER[OWN], MEMBERS, RECOVERED, DUE, RETURNED)
 call('HDEL', LARGE, OWN)
 if others > 0 then
-  if ARGV[3] == '1' then trim(STREAM) end
+  if may_trim(ARGV[3]) then trim(STREAM) end
   return known and waiting + delayed + in_work or 0
 end
 if call('SISMEMBER', CHANNELS, STREAM) == 1 then waiting = 0  -- a stream of its name may be another client's
 elseif not known and group ~= '' then return 0
-elseif call('TYPE', STREAM).ok == 'stream' and (ARGV[3] == '1' or not known) then call('UNLINK', STREAM) end
+elseif may_trim(ARGV[3]) or not known and is_ours(STREAM) then
+  if call('TYPE', STREAM).ok == 'stream' then call('UNLINK', STREAM) end
+elseif not known then waiting = 0 end  -- its entries stay
 call('UNLINK', LATER[STREAM])
 call('HDEL', LARGE, STREAM)
 call('SREM', NAMES, STREAM)
+call('SREM', FOREIGN, STREAM)
 call('SREM', CHANNELS, STREAM)
 return waiting + delayed + in_work
 """
@@ -218,12 +266,11 @@ async def queues(client: RedisClient, subscriptions: Sequence[Subscription]) -> 
     keys = await client.call("SMEMBERS", client.key(b"streamfw:names"))
     # The set has the names in use, except those of replies. `withdraw` removes a name with its last group.
     for name in sorted(to_text(client.layout_key(key)) for key in keys):
-        groups = await client.run(_LIST_GROUPS, (to_bytes(name),))
+        channel = to_bytes(name) + client.channel_suffix
+        groups = await client.run(_LIST_GROUPS, (to_bytes(name),), channel)
         if isinstance(groups, int):  # a channel, with its number of subscribers
             if client.cluster is not None:  # a node counts only its own subscribers
-                groups = sum(
-                    count for _, count in await client.cluster.call_all_nodes("PUBSUB", "NUMSUB", to_bytes(name))
-                )
+                groups = sum(count for _, count in await client.cluster.call_all_nodes("PUBSUB", "NUMSUB", channel))
             group = next(
                 (subscription.group for subscription in subscriptions if subscription.name == name), CHANNEL_GROUP
             )
@@ -252,7 +299,7 @@ async def peek(client: RedisClient, name: str, group: str, limit: int) -> list[M
     return [message_of(name, *entry) for entry in next_entries]
 
 
-async def withdraw(client: RedisClient, name: str, group: str, trim: bool) -> int:
+async def withdraw(client: RedisClient, name: str, group: str, trim: bool | None) -> int:
     """Remove a group, and return the number of its unfinished messages; see `Administration.withdraw`.
 
     A channel becomes a plain name again.
@@ -260,5 +307,5 @@ async def withdraw(client: RedisClient, name: str, group: str, trim: bool) -> in
     return (
         0
         if name_mistake(name)
-        else int(await client.run(_WITHDRAW, script_keys(name, group), to_bytes(group), "", int(trim)))
+        else int(await client.run(_WITHDRAW, script_keys(name, group), to_bytes(group), "", trim_mode(trim)))
     )

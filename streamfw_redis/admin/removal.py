@@ -38,6 +38,7 @@ from streamfw_redis.layout import (
     script_keys,
     to_bytes,
     to_text,
+    trim_mode,
 )
 
 from .discard_watch import DROP_WITHIN_SECONDS, discarded_key
@@ -48,7 +49,7 @@ _MAX_SEARCHED: Final = 100_000  # unread entries among which one is searched, be
 
 # The start of most scripts here; `_run_script` passes its keys and arguments.
 # Keys after those of the group: 10 the set of discarded ids, 11 the stream of dead letters, then the script's own.
-# Arguments after group and consumer: 3 whether to trim, 4 whether to take claimed entries, 5 the number of fields of a
+# Arguments after group and consumer: 3 the trim mode, 4 whether to take claimed entries, 5 the number of fields of a
 # dead letter, then those fields, and from ``ITEMS`` on the script's own.
 # ``NOTICE`` is the time in milliseconds that a process needs to learn of a removal. ``bury()`` adds the dead letter, if
 # there is one. ``tidy()`` trims both streams.
@@ -59,13 +60,13 @@ _REMOVAL_LUA: Final = (
 local DISCARDED, DEAD, ITEMS = KEYS[10], KEYS[11], 6 + ARGV[5]
 local function bury()  -- before the removal, because it may fail
   if ITEMS == 6 then return end
+  enlist(DEAD)
   local answer = add(DEAD, {unpack(ARGV, 6, ITEMS - 1)}, 0)
   if failed(answer) then error(answer) end
-  call('SADD', NAMES, DEAD)
 end
 local function tidy()
   trim(OWN)
-  if ARGV[3] == '1' then trim(STREAM) end
+  if may_trim(ARGV[3]) then trim(STREAM) end
 end
 """
 )
@@ -167,7 +168,7 @@ for i = ITEMS + 1, #ARGV do
   local due = call('ZSCORE', later, ARGV[i])
   if due then
     bury()
-    for at = 12, #KEYS - 4 do call('ZADD', KEYS[at], due, ARGV[i]) end
+    for at = 12, #KEYS - 5 do call('ZADD', KEYS[at], due, ARGV[i]) end
     call('ZREM', later, ARGV[i])
   end
   table.insert(gone, due and 1 or 0)
@@ -209,10 +210,10 @@ class _Match(msgspec.Struct):
 class GroupRemoval:
     """One removal of a subscription's messages. Iterate over `portions` to run it; see `Discarding.remove`.
 
-    `trim`: whether entries that all groups have finished are deleted from the stream.
+    `trim`: the broker's option, which says whether entries that all groups have finished are deleted from the stream.
     """
 
-    def __init__(self, client: RedisClient, subscription: Subscription, removal: Removal, trim: bool) -> None:
+    def __init__(self, client: RedisClient, subscription: Subscription, removal: Removal, trim: bool | None) -> None:
         self._client = client
         self._subscription = subscription
         self._removal = removal
@@ -251,7 +252,7 @@ class GroupRemoval:
         """Run a script that begins with `_REMOVAL_LUA`, with the keys and arguments that all of those share."""
         dead_letter_key = to_bytes(self._subscription.dead_letter or self._name)
         all_keys = (*self._keys, discarded_key(self._name, self._group), dead_letter_key, *keys)
-        flags = int(self._trim), int(self._removal.claimed)
+        flags = trim_mode(self._trim), int(self._removal.claimed)
         return await self._client.run(script, all_keys, to_bytes(self._group), "", *flags, len(letter), *letter, *items)
 
     def _match(

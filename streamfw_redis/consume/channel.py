@@ -4,7 +4,9 @@ A publisher knows only a name, and by default writes to the stream of that name.
 name as a channel, by adding it to a set on the server. The script that publishes checks that mark. Messages from before
 the mark are in the stream, and a subscriber takes them out.
 
-All databases and hash tags share the channels. Messages of sharded Pub/Sub (``SPUBLISH``) are not received.
+All databases and hash tags of a server share its channels. So ours have `RedisClient.channel_suffix` behind their name.
+Other clients know only the plain name, so a `Channel` listens to that too, and there ignores streamfw's own messages,
+which are those of database 0. Messages of sharded Pub/Sub (``SPUBLISH``) are not received.
 """
 
 from __future__ import annotations
@@ -19,11 +21,12 @@ from hiredis import ReplyError
 
 from streamfw.broker import Delivery, Health, Settlement, Source, Subscription
 from streamfw.brokerkit.signal import Signal
+from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.errors import BrokerClosed, BrokerUnavailable, SettleError, Unsupported
 from streamfw.message import new_message_id
 from streamfw.outcome import Ack, Drop
 from streamfw_redis.client import RedisClient, Script
-from streamfw_redis.layout import EntryContent, parse_channel_message, parse_entry, to_bytes
+from streamfw_redis.layout import ENVELOPE_MAGIC, EntryContent, parse_channel_message, parse_entry, to_bytes
 from streamfw_redis.name_kinds import stream_refusal
 from streamfw_redis.wire import Socket, pack_command
 
@@ -35,8 +38,10 @@ _MARK_CHANNEL: Final = Script(
     """
 if #groups_of(KEYS[1]) > 0 then return nil end
 call('SADD', CHANNELS, KEYS[1])
-call('SADD', NAMES, KEYS[1])
+enlist(KEYS[1])
+call('SADD', NAMES, KEYS[1])  -- also if the key is no stream
 local ours = {}
+if not is_ours(KEYS[1]) then return ours end
 for _, entry in ipairs(ARGV[1] == '0' and {} or pcall('XRANGE', KEYS[1], '-', '+', 'COUNT', ARGV[1])) do
   if entry[2][1] ~= 'body' or entry[2][3] ~= 'id' then break end
   call('XDEL', KEYS[1], entry[1])
@@ -69,6 +74,7 @@ class ChannelSource(Source):
     ) -> None:
         self._client = client
         self._name = subscription.name
+        self._channel = to_bytes(self._name) + client.channel_suffix
         self._ping_timeout = ping_timeout
         self._on_close = on_close
         self.subscription = subscription
@@ -99,7 +105,9 @@ class ChannelSource(Source):
             # Ignore a failure. The renewal reports a server without RESP3, and SUBSCRIBE reports a lost connection.
             with suppress(ReplyError, OSError):
                 await socket.execute(pack_command(("HELLO", 3)), self._ping_timeout)
-        await self._client.call_on(socket, pack_command(("SUBSCRIBE", to_bytes(self._name))))
+        channels = {self._channel} if is_broadcast(self._name) else {self._channel, to_bytes(self._name)}
+        # The server confirms each channel. The first confirmation is the reply, and the second goes to `_on_push`.
+        await self._client.call_on(socket, pack_command(("SUBSCRIBE", *channels)))
         socket.subscribed = True
         await self._mark_channel(0)
         self._broken = None
@@ -120,6 +128,8 @@ class ChannelSource(Source):
         assert self._socket is not None
         self._awaits_pong = False
         if isinstance(push, list) and push[0] == b"message":  # "message", the channel, the payload
+            if push[1] != self._channel and push[2].startswith(ENVELOPE_MAGIC):
+                return
             self._buffer.append(content := parse_channel_message(push[2]))
             self._buffered_bytes += len(content.body)
             self._arrived.set()

@@ -27,7 +27,16 @@ from streamfw.errors import BrokerError, BrokerRefused
 from streamfw_redis.argument_limit import MAX_ARGUMENTS, split_into_parts
 from streamfw_redis.client import Argument, RedisClient, Script
 from streamfw_redis.errors import Cut
-from streamfw_redis.layout import ERROR_FIELD, UNTRIMMED_PREFIX, fields_of, group_keys, script_keys, to_bytes, to_text
+from streamfw_redis.layout import (
+    ERROR_FIELD,
+    UNTRIMMED_PREFIX,
+    fields_of,
+    group_keys,
+    script_keys,
+    to_bytes,
+    to_text,
+    trim_mode,
+)
 from streamfw_redis.name_kinds import channel_refusal
 from streamfw_redis.settings import Settings
 
@@ -96,7 +105,7 @@ class PendingEntries:
         self._client = client
         self._in_flight = in_flight
         self._subscription = subscription
-        self._trim = int(settings.trim)  # 1 if finished entries are removed from the stream
+        self._trim = trim_mode(settings.trim)
         self._group = to_bytes(subscription.group)
         self._consumer = f"{subscription.member or 'streamfw'}-{secrets.token_hex(6)}"
         # In a cluster, keys have a prefix. The client adds it for a script, but a plain command must take `keys`.

@@ -46,6 +46,7 @@ It also adds these helpers:
 - ``padded``: an id in a form that can be compared as text.
 - ``recently_lost``: whether the server has lost the stream's groups, and some may not be back yet.
 - ``trim``: deletes the entries that all groups have finished.
+- ``may_trim(mode)``: whether a `layout.trim_mode` allows that for the shared stream.
 - ``pause_of``: the remaining delay of a pending retry, or of the key that it holds.
 - ``key_waits``, ``was_waiting``: whether an entry waits for its key's delay, or for that or its own.
 """
@@ -103,6 +104,7 @@ local function trim(stream)  -- up to the first entry that some group has not fi
   end
   if first then call('XTRIM', stream, 'MINID', first) end
 end
+local function may_trim(mode) return mode == 'any' or mode == 'ours' and is_ours(STREAM) end
 local function pause_of(id) return math.max((call('ZSCORE', DUE, id) or 0) - now, 0) end
 local function key_waits(fields)
   for at = 1, #fields, 2 do if fields[at] == 'key' then return pause_of('k' .. fields[at + 1]) > 0 end end
@@ -125,9 +127,8 @@ end
 FIRST_GROUPS: Final = Script(
     """
 if call('SISMEMBER', CHANNELS, KEYS[1]) == 1 or #groups_of(KEYS[1]) > 0 then return end
-for i = 2, #ARGV do
-  if not failed(pcall('XGROUP', 'CREATE', KEYS[1], ARGV[i], '0', 'MKSTREAM')) then call('SADD', NAMES, KEYS[1]) end
-end
+enlist(KEYS[1])
+for i = 2, #ARGV do pcall('XGROUP', 'CREATE', KEYS[1], ARGV[i], '0', 'MKSTREAM') end
 if ARGV[1] == '1' then call('SET', KEYS[2], 1, 'EX', 300) end
 """
 )
@@ -156,8 +157,8 @@ CREATE_GROUP: Final = Script(
     + _CREATE_LUA
     + """
 if call('SISMEMBER', CHANNELS, STREAM) == 1 then return 'channel' end
+enlist(STREAM)
 for _, stream in ipairs(streams) do create(stream, false) end
-call('SADD', NAMES, STREAM)
 """
 )
 
@@ -172,6 +173,7 @@ JOIN: Final = Script(
     + """
 if call('SISMEMBER', CHANNELS, STREAM) == 1 then return 'channel' end
 if (member(me) or 0) > tonumber(ARGV[3]) then return end
+enlist(STREAM)
 local kept = {}
 for i = 8, #ARGV do kept[ARGV[i]] = true end
 for _, stream in ipairs(streams) do
@@ -182,12 +184,11 @@ for _, stream in ipairs(streams) do
     else give_back(stream, pending[1], pending[4]) end
   end
 end
-if name_of(STREAM):sub(1, 15) ~= 'streamfw.reply.' then call('SADD', NAMES, STREAM) end
 alive(ARGV[3], ARGV[4], ARGV[5])
 """
 )
 
-# Releases the consumer's entries, and removes it. Arguments: whether to trim, and pairs of the id of an
+# Releases the consumer's entries, and removes it. Arguments: the trim mode, and pairs of the id of an
 # interrupted entry and the time since which it is due.
 LEAVE: Final = Script(
     GROUP_LUA
@@ -203,7 +204,7 @@ for _, stream in ipairs(streams) do
 end
 call('HDEL', MEMBERS, me)
 if not waiting then call('UNLINK', RETURNED) end
-if ARGV[3] == '1' then trim(STREAM) end
+if may_trim(ARGV[3]) then trim(STREAM) end
 """
 )
 
@@ -214,7 +215,7 @@ if ARGV[3] == '1' then trim(STREAM) end
 # 3. Counts the other consumers that are present, and removes those that have been gone for an hour and have no entries.
 # 4. Removes due times that have passed, and trims the stream. The keys of a reply inbox are set to expire an hour after
 #    its process.
-# Arguments: 3 epoch, 4 lease, 5 how long it counts as present, 6 whether to trim, 7 the server's time when it was sent,
+# Arguments: 3 epoch, 4 lease, 5 how long it counts as present, 6 the trim mode, 7 the server's time when it was sent,
 # and from 8 on some groups, whose own streams are the keys from 10 on.
 # Returns all groups of the stream, those of the given ones that are streamfw's (they have an own stream), the number of
 # other consumers that are present, and the time. Returns nil if the group is missing.
@@ -250,8 +251,8 @@ for _, id in ipairs(call('ZRANGE', DUE, '-inf', now, 'BYSCORE')) do
   call('ZREM', DUE, id)
   call('HDEL', RECOVERED, 'e' .. id)
 end
-if ARGV[6] == '1' then trim(STREAM) end
-if name_of(STREAM):sub(1, 15) == 'streamfw.reply.' then for i = 1, 5 do call('EXPIRE', KEYS[i], 3600) end end
+if may_trim(ARGV[6]) then trim(STREAM) end
+if is_reply(STREAM) then for i = 1, 5 do call('EXPIRE', KEYS[i], 3600) end end
 local all, ours = {}, {}
 for i, one in ipairs(groups_of(STREAM)) do all[i] = one.name end
 for i = 8, #ARGV do
@@ -384,7 +385,7 @@ return found
 """
 )
 
-# Acknowledges entries, whichever consumer has them, because their work is done. Arguments: whether to trim, and the
+# Acknowledges entries, whichever consumer has them, because their work is done. Arguments: the trim mode, and the
 # ids. Returns how many were pending.
 ACK: Final = Script(
     GROUP_LUA
@@ -397,7 +398,7 @@ end
 for stream, some in pairs(ids) do
   if #some > 0 then
     count = count + call('XACK', stream, group, unpack(some))
-    if stream == OWN or ARGV[3] == '1' then trim(stream) end
+    if stream == OWN or may_trim(ARGV[3]) then trim(stream) end
   end
 end
 if call('EXISTS', RECOVERED) == 1 then call('HDEL', RECOVERED, unpack(ARGV, 4)) end
@@ -408,7 +409,7 @@ return count
 # Writes outcomes for the entries that are still ours, and returns their ids. The outcome "release" gives an entry back.
 # "drop" acknowledges it. "retry" and "dead" first add a copy to the own stream or to the dead letters, and then
 # acknowledge it.
-# Key 10 is the stream for dead letters, if there are any. Arguments: 3 whether to trim, 4 whether that key is given,
+# Key 10 is the stream for dead letters, if there are any. Arguments: 3 the trim mode, 4 whether that key is given,
 # and then for each entry its id, the outcome, a delay (for a release: since when it is due), the number of fields of
 # its copy, and those fields.
 SETTLE: Final = Script(
@@ -424,10 +425,10 @@ while i <= #ARGV do
   if count and outcome == 'release' then
     give_back(stream, id, count, ARGV[i + 2])
   elseif count then
+    if outcome == 'dead' then enlist(DEAD) end
     if outcome ~= 'drop' then
       local answer = add(outcome == 'dead' and DEAD or OWN, {unpack(ARGV, i + 4, last)}, tonumber(ARGV[i + 2]))
       if failed(answer) then return answer end
-      if outcome == 'dead' then call('SADD', NAMES, DEAD) end
     end
     call('XACK', stream, group, id)
     call('HDEL', RECOVERED, ARGV[i])
@@ -436,7 +437,7 @@ while i <= #ARGV do
   i = last + 1
 end
 trim(OWN)
-if ARGV[3] == '1' then trim(STREAM) end
+if may_trim(ARGV[3]) then trim(STREAM) end
 return done
 """
 )

@@ -38,18 +38,20 @@ _MAX_MESSAGES = MAX_ARGUMENTS // 9  # messages of one script, each with seven ar
 _MAX_BYTES = 8 * 1024 * 1024  # of one script, because the server does nothing else meanwhile
 _HEADROOM = 16 * 1024 * 1024  # bytes that handlers may add to a full server, or a tenth of its memory if that is more
 
-# Keys: two per name, its stream and its set of delayed entries. (The last four keys are the shared ones.)
-# Arguments: seven per message, from `_script_arguments`.
+# Keys: two per name, its stream and its set of delayed entries. (The last five keys are the shared ones.)
+# Arguments: the suffix of channels, and then seven per message, from `_script_arguments`.
 # - To a channel, it publishes the message in our envelope (see `layout.ENVELOPE_MAGIC`). A delay is refused with
 #   "NODELAY".
 # - To a stream, it adds an entry, at once or as a delayed one.
 # A message that must not be ``kept`` for later fails if nobody reads its name. That is not checked for a channel in a
 # cluster, where a node does not know the subscribers on other nodes.
-# Returns the failed messages, each as its index and the server's error, or '' if nobody reads its name.
+# Returns 1 if it has stored any message, and the failed messages, each as its index and the server's error, or '' if
+# nobody reads its name.
 _LUA: Final = r"""
 local failures, channel, read, listed, streams = {}, {}, {}, {}, {}
-for i = 1, #KEYS - 4, 2 do streams[name_of(KEYS[i])], LATER[KEYS[i]] = KEYS[i], KEYS[i + 1] end
-for i = 1, #ARGV, 7 do
+for i = 1, #KEYS - 5, 2 do streams[name_of(KEYS[i])], LATER[KEYS[i]] = KEYS[i], KEYS[i + 1] end
+local stores = 0
+for i = 2, #ARGV, 7 do
   local name, pause, kept, id, key, headers, body = unpack(ARGV, i, i + 6)
   local stream = streams[name]
   if channel[name] == nil then channel[name] = call('SISMEMBER', CHANNELS, stream) == 1 end
@@ -58,7 +60,7 @@ for i = 1, #ARGV, 7 do
     answer = {err = 'NODELAY'}
   elseif channel[name] then
     local lengths = struct.pack('>I4I4I4', #id, #key, #headers)
-    answer = pcall('PUBLISH', name, '\255streamfw\1' .. lengths .. id .. key .. headers .. body)
+    answer = pcall('PUBLISH', name .. ARGV[1], '\255streamfw\1' .. lengths .. id .. key .. headers .. body)
     if answer == 0 and kept == '0' and PREFIX == '' then answer = {err = ''} end
   else
     if kept == '0' and read[name] == nil then read[name] = #groups_of(stream) > 0 end
@@ -66,12 +68,13 @@ for i = 1, #ARGV, 7 do
     if key ~= '' then fields[5], fields[6] = 'key', key:sub(2) end
     if headers ~= '' then table.insert(fields, 'streamfw-headers'); table.insert(fields, headers) end
     if pause ~= '0' then table.insert(fields, 'streamfw-time'); table.insert(fields, string.format('%d', now)) end
+    if kept == '1' and not listed[name] then listed[name] = true; enlist(stream) end
     answer = (kept == '1' or read[name]) and add(stream, fields, tonumber(pause)) or {err = ''}
-    if kept == '1' and not listed[name] and not failed(answer) then listed[name] = call('SADD', NAMES, stream) end
+    if not failed(answer) then stores = 1 end
   end
-  if failed(answer) then table.insert(failures, {(i - 1) / 7, answer.err}) end
+  if failed(answer) then table.insert(failures, {(i - 2) / 7, answer.err}) end
 end
-return failures
+return {stores, failures}
 """
 _PUBLISH: Final = Script(_LUA, flags="")
 _PUBLISH_TO_DRAIN: Final = Script(_LUA)  # unlike `_PUBLISH`, it may also write on a full server
@@ -84,7 +87,8 @@ def _stream_key(name: str) -> bytes:
     return to_bytes(name)
 
 
-def _publish_error(error_type: type[PublishError], reason: object, message: Outgoing) -> PublishError:
+def publish_error(error_type: type[PublishError], reason: object, message: Outgoing) -> PublishError:
+    """Return a message's error. `reason` is a text or the error that has caused it."""
     error = error_type(str(reason), name=message.name, message_id=message.message_id)
     error.__cause__ = reason if isinstance(reason, BrokerError) else None
     return error
@@ -141,7 +145,7 @@ class StreamPublisher:
             except TooLarge as error:
                 results[position] = error
             except ValueError as error:
-                results[position] = _publish_error(Rejected, error, message)
+                results[position] = publish_error(Rejected, error, message)
             if batch and (position == len(messages) - 1 or len(batch) == _MAX_MESSAGES or size > _MAX_BYTES):
                 try:
                     await self._send(script, batch, messages, results)
@@ -150,9 +154,9 @@ class StreamPublisher:
                 except BrokerError as error:  # later ones are not sent, so that none overtakes
                     error_type = Blocked if isinstance(error, NotWriting) else Unavailable
                     for index in (*batch, *range(position + 1, len(messages))):
-                        # The connection broke after this batch was sent.
+                        # The connection broke after this batch was sent, or the replicas have not confirmed it.
                         is_in_doubt = isinstance(error, Cut) and index <= position
-                        results[index] = _publish_error(
+                        results[index] = publish_error(
                             OutcomeUnknown if is_in_doubt else error_type, error, messages[index]
                         )
                     break
@@ -181,7 +185,10 @@ class StreamPublisher:
             indexes = list(part)
             try:
                 keys = [key for name in names for key in (name, LATER_PREFIX + name)]
-                for index, reason in await self._client.run(script, keys, *chain.from_iterable(part.values())):
+                _, failures = await self._client.run_replicated(
+                    script, keys, self._client.channel_suffix, *chain.from_iterable(part.values())
+                )
+                for index, reason in failures:
                     results[indexes[index]] = self._refusal(to_text(reason), messages[indexes[index]])
                 if script is _PUBLISH:
                     self._memory_ceiling = None  # the server is no longer full
@@ -193,7 +200,7 @@ class StreamPublisher:
                     if error.size <= max(map(len, (*arguments, LATER_PREFIX + arguments[0])))
                 ]
                 for index in indexes:
-                    results[index] = _publish_error(TooLarge, error, messages[index])
+                    results[index] = publish_error(TooLarge, error, messages[index])
             except Forbidden as error:
                 if len(names) > 1:
                     one_name_at_a_time = True
@@ -201,7 +208,7 @@ class StreamPublisher:
                 # Run it without keys. If that is forbidden too, the name is not the reason, and this raises.
                 await self._client.run(script, ())
                 for index in indexes:
-                    results[index] = _publish_error(Rejected, error, messages[index])
+                    results[index] = publish_error(Rejected, error, messages[index])
             for index in indexes:
                 del batch[index]
 
@@ -231,11 +238,11 @@ class StreamPublisher:
     def _refusal(self, reason: str, message: Outgoing) -> PublishError:
         """Return the error for a message that the script has reported with this text."""
         if not reason:
-            return _publish_error(Unroutable, "no group has subscribed to this queue", message)
+            return publish_error(Unroutable, "no group has subscribed to this queue", message)
         if reason.endswith("NODELAY"):
-            return _publish_error(Rejected, "a channel has no delays", message)
+            return publish_error(Rejected, "a channel has no delays", message)
         if reason.startswith("WRONGTYPE"):
             reason = "the key of this queue holds something else than a stream; use another name or another database"
-            return _publish_error(Rejected, f"{self._client.server}: {reason}", message)
+            return publish_error(Rejected, f"{self._client.server}: {reason}", message)
         error = translate_error(reason, self._client.server)
-        return _publish_error(Unavailable if error.transient else Rejected, error, message)
+        return publish_error(Unavailable if error.transient else Rejected, error, message)

@@ -135,9 +135,6 @@ async def test_a_failover_under_traffic(services_directory, fault, caplog):
             publishing = asyncio.create_task(traffic())
             stack.callback(publishing.cancel)
             await eventually(lambda: len(handled) > 10 and heard)
-            replicated = set(accepted)
-            at_old.set("marker", 1)
-            await eventually(lambda: at_new.get("marker"))
             if fault == "killed":
                 old.kill()
                 at_sentinel.execute_command("SENTINEL SET shop down-after-milliseconds 1000 failover-timeout 3000")
@@ -151,7 +148,7 @@ async def test_a_failover_under_traffic(services_directory, fault, caplog):
             first = len(accepted) + 1  # the answer for one may have arrived just before
             await eventually(lambda: len(accepted) > first + 20 and max(heard) > accepted[first])
             publishing.cancel()
-            safe = replicated | set(accepted[first:])
+            safe = set(accepted)
             await eventually(lambda: safe <= handled and safe <= set(in_order))
             assert [one for one in dict.fromkeys(in_order) if one in safe] == sorted(safe)
             assert (await app.connection().check()).ok

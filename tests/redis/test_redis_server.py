@@ -20,7 +20,6 @@ from streamfw.observe.promises import has_declared
 from streamfw.outcome import ACK, RELEASE
 from streamfw.testing.conformance._kit import numbered, outgoing
 from streamfw_redis import Channel, RedisBroker
-from streamfw_redis.client import RedisClient
 from streamfw_redis.errors import translate_error
 from tests.helpers import eventually
 from tests.services import redis
@@ -211,7 +210,7 @@ async def test_tls(services_directory, tmp_path):
             assert [one.body for one in await source.fetch(1, 1000)] == [b"x"]
         url += "?ssl_certfile={cert}&ssl_keyfile={key}".format(**ours)
         for option in (f"ssl_ca_certs={ca}", "ssl_cert_reqs=none", "ssl_cert_reqs=CERT_NONE"):
-            assert await warnings_of(f"{url}&{option}") == ["appendonly is off"]
+            assert await warnings_of(f"{url}&{option}") == ["appendfsync is everysec"]
         misnamed = url.replace("127.0.0.1", "127.1") + f"&ssl_ca_certs={ca}"
         with pytest.raises(BrokerRefused, match="ssl_check_hostname=false"):
             await warnings_of(misnamed)
@@ -223,36 +222,6 @@ async def test_tls(services_directory, tmp_path):
 async def warnings_of(url, *subscriptions):
     async with RedisBroker(url).connect() as connection:
         return [warning.split(":")[0] for warning in await connection.expect(subscriptions)]
-
-
-async def test_warnings_about_settings_that_lose_data(own_redis, client):
-    assert await warnings_of(own_redis.url) == []
-    client.config_set("appendfsync", "everysec", "maxmemory-policy", "allkeys-lru")
-    assert await warnings_of(own_redis.url) == ["appendfsync is everysec"]
-    client.config_set("appendonly", "no", "maxmemory", "1gb")
-    both = ["appendonly is off", "maxmemory-policy is allkeys-lru"]
-    assert await warnings_of(own_redis.url) == both
-    assert await warnings_of(own_redis.url, Subscription("prices", source=Channel("prices"))) == []
-    client.execute_command("ACL SETUSER default -config")
-    assert await warnings_of(own_redis.url) == both
-    client.execute_command("ACL SETUSER default -info")
-    assert "were not checked" in (await warnings_of(own_redis.url))[0]
-
-
-async def test_a_server_that_shows_only_some_settings(own_redis, client, monkeypatch):
-    call = RedisClient.call
-
-    async def with_few_settings(self, *command):
-        return await call(self, *(("CONFIG", "GET", "maxmemory") if command[0] == "CONFIG" else command))
-
-    monkeypatch.setattr(RedisClient, "call", with_few_settings)
-    client.config_set("appendonly", "no", "maxmemory", "1gb", "maxmemory-policy", "allkeys-lru")
-    assert await warnings_of(own_redis.url) == ["appendonly is off", "maxmemory-policy is allkeys-lru"]
-
-
-async def test_a_server_without_the_command_config(services_directory):
-    with redis.own(services_directory, rename_command='CONFIG ""') as server:
-        assert await warnings_of(server.url) == ["appendonly is off"]
 
 
 async def test_the_documented_permissions_are_enough(own_redis, client):
@@ -320,7 +289,7 @@ async def test_handlers_that_publish_drain_a_full_server(own_redis, client, thre
     for number in range(180):
         client.xadd("orders", {"body": number})
     client.config_set("maxmemory", 1)
-    async with App(handler, name="default", broker=broker_of(own_redis)).running() as app:
+    async with App(handler, name="default", broker=broker_of(own_redis, trim=True)).running() as app:
         await eventually(lambda: client.xlen("orders") == 0)
         with pytest.raises(Blocked):
             await app.publish("copies", 0)

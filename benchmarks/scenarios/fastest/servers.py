@@ -123,7 +123,7 @@ class Redis(Server):
     """A server without persistence."""
 
     def __init__(self, stack: ExitStack) -> None:
-        running = stack.enter_context(redis.own(run_directory(f"bench-{os.getpid()}")))
+        running = stack.enter_context(redis.own(run_directory(f"bench-{os.getpid()}"), appendonly="no"))
         assert running.process is not None
         self._client = stack.enter_context(running.client())
         self._url = running.url

@@ -36,8 +36,8 @@ def scenario(loop: str) -> Scenario:
 
     @contextmanager
     def cases() -> Iterator[Sequence[Case]]:
-        logging.getLogger("streamfw").setLevel(logging.ERROR)  # Redis's lack of persistence is meant
-        with queue.server() as postgres, redis.own(run_directory(f"bench-{os.getpid()}")) as cache:
+        logging.getLogger("streamfw").setLevel(logging.ERROR)
+        with queue.server() as postgres, redis.own(run_directory(f"bench-{os.getpid()}"), appendonly="no") as cache:
             with cache.client() as client:
                 facts.update(asyncio.run(queue.settings_of(postgres.facts.dsn)), Redis=client.info()["redis_version"])
             servers, found = Servers(postgres.facts.dsn, postgres.server.pid() or 0, cache), list[Case]()

@@ -72,7 +72,8 @@ async def with_streamfw(on_redis: bool, servers: Servers, rows: int) -> Sample:
     tally, records = Tally(rows, servers.pid, warm=rows // 10), Jobs(NAME)
     if on_redis:
         tally.window = Window(servers.pid, [servers.redis_pid])
-    brokers = {"default": servers.redis.url, "db": servers.dsn} if on_redis else {"default": servers.dsn}
+    redis_url = f"{servers.redis.url}?accept_data_loss=true"
+    brokers = {"default": redis_url, "db": servers.dsn} if on_redis else {"default": servers.dsn}
 
     @subscriber(NAME, workers=AT_ONCE)
     async def total(job: Job) -> dict[str, int]:

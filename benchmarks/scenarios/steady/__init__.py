@@ -79,9 +79,9 @@ class _Bench(ExitStack):
             self._runner.run(migrate(MySqlBroker(url := f"{server.facts.create().url}?ssl_mode=disabled")))
             return url, server.process.pid
         if name == "Redis":
-            streams = self.enter_context(redis.own(home))
+            streams = self.enter_context(redis.own(home, appendonly="no"))
             assert streams.process is not None
-            return streams.url, streams.process.pid
+            return f"{streams.url}?accept_data_loss=true", streams.process.pid
         postgres = self.enter_context(queue.server(shared_preload_libraries="pg_stat_statements"))
         self._facts.update(self._runner.run(_prepared(postgres.facts.dsn)))
         return postgres.facts.dsn, postgres.server.pid() or 0

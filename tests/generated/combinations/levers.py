@@ -101,11 +101,13 @@ class Levers:
         return lambda: self.postgres.restore(copy, new_timeline=True)
 
     def _standby_of_redis(self):
-        with self.redis.client() as client:
-            client.save()
+        files = self.redis.home / "appendonlydir"
+        earlier = {file: file.read_bytes() for file in files.iterdir()}
 
         def promote():
             self.redis.kill()
+            for file, content in earlier.items():
+                file.write_bytes(content)
             self.redis.start()
             if self._case.neighbours == "login":
                 logins.on_redis(self.redis.url, self._site.name)

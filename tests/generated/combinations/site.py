@@ -220,7 +220,7 @@ async def _in_thread(stack, context):
 async def _with_own_servers(case, servers, levers, stack):
     """Return the servers of a case. A fault of a whole server needs one that no other case uses."""
     if case.source == "redis" and case.has("failover", "refusal"):
-        levers.redis = await _in_thread(stack, redis.own(servers.directory))
+        levers.redis = await _in_thread(stack, redis.own(servers.directory, **redis.DURABLE))
         return replace(servers, redis=levers.redis.url)
     if case.broker_fails_over or not case.has("failover"):
         return servers
