@@ -67,8 +67,8 @@ class RabbitBroker(Broker):
       does neither.
     - `keep_queues` (true): keeps the queues for retries and dead letters in use, so that an ``expires`` policy of the
       server does not delete them. This takes one more connection.
-    - `delivery_limit` (20): how often a queue delivers an unsettled message before it becomes a dead letter; see
-      `RabbitQueue`.
+    - `delivery_limit` (none): how often a quorum queue delivers an unsettled message before it becomes a dead letter.
+      By default that is 1,000,000, or 20 without retry queues; see `RabbitQueue`.
     - `max_body` (16777216): largest body that can be published. The server has its own limit, ``max_message_size``.
     - `window` (1000): highest number of unconfirmed messages.
     - `window_bytes` (8388608): highest total size of the bodies of unconfirmed messages.
@@ -78,9 +78,8 @@ class RabbitBroker(Broker):
     - `priorities` (0): highest AMQP priority to publish with. streamfw's priority 0 becomes the middle of that range.
       Classic queues must be declared with priorities (``RabbitQueue(priorities=..)``). Quorum queues have priorities
       from RabbitMQ 4.3 on. They give priority 4 to a message that has none, so set 8 to make that the middle.
-    - `consumer_timeout` (1800.0): set it to the server's time limit for an unacknowledged message. An unordered
-      subscriber then lets no message wait in the process for more than half of that time. It warns if messages take
-      longer.
+    - `consumer_timeout` (1800.0): set it to the server's time limit for an unacknowledged message. Within half of that
+      time, a subscriber returns a waiting message or exempts it from the limit. Handlers may run for longer.
     - `json_content_type` (false): publishes JSON with the content type ``application/json``, which Kombu and some other
       clients need. A payload of ``bytes`` gets none.
 
@@ -185,7 +184,7 @@ class RabbitBroker(Broker):
 
     def exemptions_of(self, subscription: Subscription) -> Sequence[Exemption]:
         """See `Broker.exemptions_of`."""
-        return list(exemptions(subscription, self.capabilities_of(subscription)))
+        return list(exemptions(subscription, self.capabilities_of(subscription), self._settings))
 
     def differences_of(self, subscription: Subscription) -> Mapping[str, str]:
         """See `Broker.differences_of`."""

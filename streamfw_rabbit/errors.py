@@ -106,6 +106,7 @@ _INEQUIVALENT_ARGUMENT_TEXT: Final = re.compile(
 _ADVICE_BY_ARGUMENT: Final = {
     "x-queue-type": "Say RabbitQueue(.., type=) as it is, or delete the queue when it is empty",
     "x-dead-letter-exchange": "It is what dead_letter= of the subscriber says",
+    "x-delivery-limit": "State the limit that it has, as delivery_limit= of the RabbitQueue or of the broker",
     "x-single-active-consumer": "It is what ordered_by= of the subscriber, or single_active=, says",
 }
 

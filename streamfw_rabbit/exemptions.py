@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from streamfw.broker import Capabilities, Exemption, Subscription
+from streamfw_rabbit.settings import HIGH_DELIVERY_LIMIT, Settings
 from streamfw_rabbit.stream.stream import Stream
 from streamfw_rabbit.topology.queue import RabbitQueue
 
@@ -32,17 +33,17 @@ _NO_ATTEMPT_LOG: Final = Exemption(
 _FIRST_CRASH: Final = Exemption(
     ("crash counts",), "the first crash is not counted, because that would cost a write per message"
 )
-# This exemption and the next are for an ordered quorum queue. Its messages must keep their positions, so they cannot be
-# published again to reset the server's delivery count.
+# This exemption and the next are for an ordered quorum queue with a low delivery limit. Its messages must keep their
+# positions, so they cannot be published again to reset the server's delivery count.
 _RESTARTS_COUNT: Final = Exemption(
     ("many restarts",),
-    "the queue counts each restart as a delivery, so a retry that waits through more than delivery_limit= (20) "
+    "the queue counts each restart as a delivery, so a retry that waits through more than delivery_limit= "
     "restarts becomes a dead letter, and so do the fetched messages behind it",
 )
 _CRASHES_COUNT: Final = Exemption(
     ("many killers",),
-    "the queue counts each crash as a delivery of every fetched message, and allows delivery_limit= (20) deliveries. "
-    "About 15 messages that kill their process reach that limit, and the fetched messages behind them become dead "
+    "the queue counts each crash as a delivery of every fetched message, and allows delivery_limit= deliveries. "
+    "About 15 messages that kill their process reach a limit of 20, and the fetched messages behind them become dead "
     "letters too",
 )
 # For a queue without an order, whose retries wait in retry queues on the server.
@@ -71,7 +72,7 @@ _WHOLE_HISTORY: Final = Exemption(
 )
 
 
-def exemptions(subscription: Subscription, capabilities: Capabilities) -> Iterator[Exemption]:
+def exemptions(subscription: Subscription, capabilities: Capabilities, settings: Settings) -> Iterator[Exemption]:
     """Yield the exemptions of a subscription with these capabilities."""
     yield _NO_ATTEMPT_LOG if capabilities.attempts == "process" else _FIRST_CRASH
     if subscription.ordered_by == "key":
@@ -79,7 +80,7 @@ def exemptions(subscription: Subscription, capabilities: Capabilities) -> Iterat
     if isinstance(subscription.source, Stream):
         yield from _stream_exemptions(subscription.source)
     else:
-        yield from _queue_exemptions(subscription)
+        yield from _queue_exemptions(subscription, capabilities, settings)
 
 
 def _stream_exemptions(stream: Stream) -> Iterator[Exemption]:
@@ -89,13 +90,17 @@ def _stream_exemptions(stream: Stream) -> Iterator[Exemption]:
         yield _WHOLE_HISTORY
 
 
-def _queue_exemptions(subscription: Subscription) -> Iterator[Exemption]:
+def _queue_exemptions(
+    subscription: Subscription, capabilities: Capabilities, settings: Settings
+) -> Iterator[Exemption]:
     # None: a plain name, which gets a quorum queue.
     queue = subscription.source if isinstance(subscription.source, RabbitQueue) else None
     ordered = subscription.ordered_by is not None
+    stated_limit = (queue.delivery_limit if queue is not None else None) or settings.delivery_limit
+    has_low_limit = capabilities.attempts == "process" if stated_limit is None else stated_limit < HIGH_DELIVERY_LIMIT
     if not ordered:
         yield _RETRIES_NOT_LISTED
-    elif queue is None or queue.type == "quorum":
+    elif has_low_limit and (queue is None or queue.type == "quorum"):
         yield _RESTARTS_COUNT
         yield _CRASHES_COUNT
     if ordered or (queue is not None and queue.single_active):
@@ -110,9 +115,7 @@ def differences(subscription: Subscription) -> Iterator[tuple[str, str]]:
     yield "names", "110 characters with the group"
     yield "a killed process", "frees its messages at once"
     yield "waiting retries", "cannot be started early"
-    if subscription.ordered_by is None:
-        yield "long handlers", "are repeated after consumer_timeout (30 minutes)"
-    else:
+    yield "long handlers", "may run for any time, also beyond consumer_timeout"
+    if subscription.ordered_by is not None:
         yield "processes", "one works, and the others stand by"
-        yield "long handlers", "may run for any time, also beyond consumer_timeout"
         yield "long pauses", "take at most half of consumer_timeout; a longer Retry(after=) is shortened"

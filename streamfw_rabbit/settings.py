@@ -22,9 +22,11 @@ from streamfw_rabbit.amqp.connecting import ConnectionOptions
 
 Declare: TypeAlias = Literal["declare", "passive", "off"]
 
-# The lowest delivery limit allowed, and the default. RabbitMQ also counts a lost connection as a delivery, even for
-# messages that only waited in the process.
+# The lowest delivery limit allowed. RabbitMQ also counts a lost connection as a delivery, even for messages that only
+# waited in the process. It is the default without an attempt log, where only this limit ends a crash loop.
 MIN_DELIVERY_LIMIT: Final = 20
+# The default with an attempt log, which counts the crashes. Restarts cannot reach it.
+HIGH_DELIVERY_LIMIT: Final = 1_000_000
 
 Auth: TypeAlias = Literal["plain", "external"]
 TransportOption: TypeAlias = Literal["auto", "aiormq", "fast"]
@@ -56,7 +58,7 @@ class Settings(BrokerOptions, frozen=True, kw_only=True):
     transport: TransportOption = "auto"
     declare: Declare = "declare"
     keep_queues: bool = True
-    delivery_limit: int = MIN_DELIVERY_LIMIT
+    delivery_limit: int | None = None
     max_body: int = 16 * 1024 * 1024
     window: int = 1000
     window_bytes: int = 8 * 1024 * 1024
@@ -67,9 +69,10 @@ class Settings(BrokerOptions, frozen=True, kw_only=True):
     json_content_type: bool = False
 
     def __post_init__(self) -> None:
-        refuse(
-            (*_choice_mistakes(self), *range_mistakes(self, _RANGES, _INTEGER_OPTIONS), *_combination_mistakes(self))
-        )
+        ranges = dict(_RANGES)
+        if self.delivery_limit is None:  # it then depends on the queue
+            del ranges["delivery_limit"]
+        refuse((*_choice_mistakes(self), *range_mistakes(self, ranges, _INTEGER_OPTIONS), *_combination_mistakes(self)))
         if self.tls:
             tls_context(self.ca, self.cert, self.key)  # only to fail early if a file is unusable
 

@@ -48,6 +48,8 @@ FieldValue: TypeAlias = "_Scalar | list[FieldValue] | dict[str, FieldValue]"
 `bytearray` is a byte array. A `datetime` has whole seconds. A value that was read is written again unchanged."""
 FieldTable: TypeAlias = Mapping[str, FieldValue]
 
+MUCH_DATA_BYTES: Final = 1024 * 1024
+
 SEQUENCE_HEADER: Final = _tables.SEQUENCE_HEADER
 """Header of every mandatory publish, which identifies the message when the server returns it. `Properties.headers`
 leaves it out, so a copy does not carry an outdated number."""
@@ -99,10 +101,10 @@ class RawDelivery(Protocol):
 
     __slots__ = ()
 
+    body: bytes
+
     @property
     def tag(self) -> int: ...
-    @property
-    def body(self) -> bytes: ...
     @property
     def consumer_tag(self) -> str: ...
     @property
@@ -245,6 +247,8 @@ class Channel(Protocol):
 
     on_delivery: Callable[[], None] | None
     """Called once after a read that brought deliveries, if the inbox was empty before."""
+    on_much_data: Callable[[], None] | None
+    """Called after each `MUCH_DATA_BYTES` that the connection has received, if the inbox is not empty."""
     on_cancelled: Callable[[str], None] | None
     """Called with the consumer tag if the *server* ends a consumer, because its queue was deleted or lost its leader.
     The channel stays open, and its deliveries can still be settled."""
@@ -312,13 +316,21 @@ class Channel(Protocol):
         limit. From 4.3 on, they do not count a `nack` that requeues."""
         ...
 
-    async def commit(self, acks: Sequence[tuple[int, bool]], *, park: bool, rejected: Sequence[int] = ()) -> None:
+    async def commit(
+        self,
+        acks: Sequence[tuple[int, bool]],
+        *,
+        park: bool,
+        rejected: Sequence[int] = (),
+        requeued: Sequence[int] = (),
+    ) -> None:
         """Send and commit acknowledgements in an AMQP transaction. Raises `BrokerError`.
 
         - `acks`: pairs of tag and ``multiple``, as for `ack`. No others are committed.
         - `park`: afterwards, acknowledge all other deliveries without a commit. That stops the server's
           ``consumer_timeout`` for them.
         - `rejected`: tags to reject first, without a requeue.
+        - `requeued`: tags to return to the queue first.
 
         After the first call, the channel can only settle this way.
         """

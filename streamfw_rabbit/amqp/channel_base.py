@@ -90,6 +90,7 @@ class BaseChannel(ABC):
         self.on_closed: Callable[[CloseReason], None] | None = None  # called once, when the channel ends
         self.counters = ChannelCounters()
         self.on_delivery: Callable[[], None] | None = None  # called after a read that filled an empty inbox
+        self.on_much_data: Callable[[], None] | None = None  # called while the inbox may grow large
         # Called with the tag of a consumer that the server has ended.
         self.on_cancelled: Callable[[str], None] | None = None
         self.on_silence: Callable[[], None] | None = None  # called while the server is unresponsive
@@ -204,7 +205,14 @@ class BaseChannel(ABC):
         self._send(frame)
         return True
 
-    async def commit(self, acks: Sequence[tuple[int, bool]], *, park: bool, rejected: Sequence[int] = ()) -> None:
+    async def commit(
+        self,
+        acks: Sequence[tuple[int, bool]],
+        *,
+        park: bool,
+        rejected: Sequence[int] = (),
+        requeued: Sequence[int] = (),
+    ) -> None:
         """See `Channel.commit`. All frames are sent in one write.
 
         To *park* deliveries is to acknowledge them in a transaction that stays uncommitted. That stops the server's
@@ -215,6 +223,7 @@ class BaseChannel(ABC):
         self._is_transactional = True
         frames = [marshal(first_method, self.number)]
         frames += [_frames.reject_frame(self.number, tag, False) for tag in rejected]
+        frames += [_frames.nack_frame(self.number, tag, False, True) for tag in requeued]
         frames += [_frames.ack_frame(self.number, tag, multiple) for tag, multiple in acks]
         frames.append(marshal(commands.Tx.Commit(), self.number))
         if park:

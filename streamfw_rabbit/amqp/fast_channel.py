@@ -32,7 +32,7 @@ import aiormq
 from streamfw_rabbit.errors import CloseReason
 
 from . import frame_parser as _wire
-from .channel import RawDelivery, Transport
+from .channel import MUCH_DATA_BYTES, RawDelivery, Transport
 from .channel_base import BaseChannel, call_listener
 from .connection import ServerConnection
 from .transport import SocketFactory, SocketProtocol
@@ -71,7 +71,7 @@ class _FastProtocol(SocketProtocol):
             self.fake_heartbeats += 1
             self.reader.feed_data(_wire.HEARTBEAT_FRAME)
         if self.connection is not None:
-            self.connection.after_read(parser)
+            self.connection.after_read(parser, len(data))
 
 
 class _FastWriter(asyncio.StreamWriter):
@@ -155,6 +155,7 @@ class FastConnection(ServerConnection):
         self._write_buffer: list[bytes] = []  # frames for the next `_flush`
         self._buffered_channels: set[BaseChannel] = set()  # the channels that have frames in the buffer
         self._is_flush_scheduled = False
+        self._received_bytes = 0  # since the channels' `on_much_data` was called
         protocol.on_lost = self.mark_lost
         protocol.connection = self
         writer.connection = self
@@ -170,8 +171,8 @@ class FastConnection(ServerConnection):
 
     # Reading
 
-    def after_read(self, parser: _wire.FrameParser) -> None:
-        """Call the listeners of the channels that a read brought something for.
+    def after_read(self, parser: _wire.FrameParser, size: int) -> None:
+        """Call the listeners of the channels that a read of `size` bytes brought something for.
 
         End the connection if parsing failed.
         """
@@ -182,6 +183,12 @@ class FastConnection(ServerConnection):
                 channel = self.channels.get(sink.number)
                 if isinstance(channel, FastChannel):
                     channel.notify_delivery()
+        self._received_bytes += size
+        if self._received_bytes >= MUCH_DATA_BYTES:
+            self._received_bytes = 0
+            for open_channel in list(self.channels.values()):
+                if open_channel.inbox:
+                    call_listener(open_channel.on_much_data)
         if self.confirmed_channels:
             confirmed = self.confirmed_channels
             self.confirmed_channels = set()

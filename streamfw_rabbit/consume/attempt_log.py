@@ -8,7 +8,8 @@ prefetch there.
 A writer publishes its changed records as one message, a *page*, and does not need to read first. A reader takes all
 pages, and the newest record of each name counts. It then *compacts* the log: it publishes the result as one page, and
 acknowledges the old ones. A page that is taken is invisible to others, so readers exclude each other with an exclusive
-queue as a lock.
+queue as a lock. While returned messages keep arriving, a process reads only once, and then *follows* the log; see
+`LogFollower`.
 
 The records are an aid. If they cannot be read or written, messages are handled without them, and a warning says so. Log
 lines call them "notes".
@@ -20,7 +21,8 @@ import asyncio
 import logging
 import random
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Annotated, Final
 
 import msgspec
@@ -34,11 +36,12 @@ from streamfw_rabbit.admin.dead_letters import QueueBrowser
 from streamfw_rabbit.amqp.channel import FieldValue, Properties
 from streamfw_rabbit.amqp.declaring_channel import DeclaringChannel
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
-from streamfw_rabbit.errors import ChannelGone, NotFound
+from streamfw_rabbit.errors import AccessRefused, ChannelGone, NotFound
 from streamfw_rabbit.publish.publisher import RabbitPublisher
 from streamfw_rabbit.topology.retry_queues import RetryLadder
 
 from .consumer import may_be_queue_damage
+from .log_follower import LogFollower
 
 log = logging.getLogger("streamfw.rabbit")
 
@@ -84,6 +87,7 @@ class AttemptRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 _decode_page: Final = msgspec.msgpack.Decoder(dict[str, AttemptRecord]).decode
+_DECODE_ERRORS: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 
 def _merge_newest(records: dict[str, AttemptRecord], page: Mapping[str, AttemptRecord]) -> None:
@@ -105,12 +109,18 @@ class AttemptLog:
     """The records of one queue, or of one group of a stream. Its own queue is created with the first record.
 
     `ladder` is the subscription's chain of retry queues. It only supplies the names of the log's queue and of its lock.
-    With `read_only`, reading does not compact the log.
+    With `read_only`, reading does not compact the log. With `may_follow`, `look_up` follows the log.
     """
 
     def __init__(
-        self, ladder: RetryLadder, supervisor: ConnectionSupervisor, publisher: RabbitPublisher, read_only: bool = False
+        self,
+        ladder: RetryLadder,
+        supervisor: ConnectionSupervisor,
+        publisher: RabbitPublisher,
+        read_only: bool = False,
+        may_follow: bool = False,
     ) -> None:
+        self._ladder = ladder
         self._read_only = read_only
         self._queue = ladder.attempt_log_queue
         self._lock_queue = ladder.attempt_log_lock
@@ -128,6 +138,10 @@ class AttemptLog:
         self._has_confirmed = False  # the server has confirmed the latest page
         self._is_declared = False  # reset by every failure
         self._is_disabled = False  # after a permanent error, or `close`
+        self._may_follow = may_follow
+        self._follower = LogFollower(self._on_followed_page, self._forget_followed)
+        self._followed: dict[str, AttemptRecord] = {}  # by name, with removals; only while the follower is live
+        self._has_all_records = False  # `_followed` has the result of a whole read, and all later pages
 
     def _record_failure(self, error: BrokerError) -> None:
         """Report a transient error or a missing queue as an ongoing failure. Any other error turns the log off."""
@@ -144,6 +158,7 @@ class AttemptLog:
         """Store the remaining records, if that is possible soon."""
         await self.flush()
         self._is_disabled = True
+        self._follower.stop()
         await self._tasks.close(timeout=1.0)
 
     # Writing
@@ -154,6 +169,8 @@ class AttemptLog:
             return
         self._latest_written = max(time.time(), self._latest_written + 1e-6)
         self._unwritten[name] = msgspec.structs.replace(record, written=self._latest_written)
+        if self._follower.is_live:
+            self._followed[name] = self._unwritten[name]
         self._tasks.repeat("writing notes", self._keep_writing)  # starts the writer, unless it runs already
 
     def remove(self, name: str) -> None:
@@ -245,29 +262,79 @@ class AttemptLog:
 
     # Reading
 
+    async def look_up(self, names: Sequence[str]) -> dict[str, AttemptRecord]:
+        """Return the records with these names, like `read`. That needs no round trip while the log is followed."""
+        records = self._followed
+        if not self._has_all_records:
+            await self._start_following()
+            records, is_whole = await self._read_with_removals()
+            _merge_newest(records, self._followed)
+            if is_whole and self._follower.is_live:
+                self._followed = records
+                self._has_all_records = True
+        if self._follower.is_live:
+            self._follower.record_use()
+        found = {name: records[name] for name in names if name in records}
+        self._follow_clocks(found)
+        return {name: record for name, record in found.items() if record.count}
+
+    async def _start_following(self) -> None:
+        """Start the follower, if that is possible soon. Otherwise each `look_up` reads the log."""
+        connection = self._supervisor.current
+        if connection is None or not self._may_follow or self._is_disabled or self._follower.is_live:
+            return
+        if len(connection.channels) >= connection.channel_max // 2:
+            return  # the free channels are needed for declarations
+        try:
+            async with asyncio.timeout(_TIMEOUT_SECONDS):
+                await self._declare()
+                await self._follower.start(connection, self._queue, self._ladder.new_follower_queue())
+        except (BrokerError, TimeoutError) as error:
+            log.debug("following queue %r: %r", self._queue, error)
+            self._is_declared = False
+            self._may_follow = not isinstance(error, AccessRefused)
+
+    def _on_followed_page(self, body: bytes) -> None:
+        with suppress(*_DECODE_ERRORS):  # the next read reports it
+            _merge_newest(self._followed, _decode_page(body))
+        if len(self._followed) > 2 * _MAX_RECORDS:
+            self._follower.stop()  # the next read leaves out the removed records
+
+    def _forget_followed(self) -> None:
+        self._followed = {}
+        self._has_all_records = False
+
+    def _follow_clocks(self, records: Mapping[str, AttemptRecord]) -> None:
+        """Make our later records newer than these, whatever the clocks of their writers say."""
+        self._latest_written = max([self._latest_written, *(record.written for record in records.values())])
+
     async def read(self) -> dict[str, AttemptRecord]:
         """Return the records of all processes by name, as far as they can be read."""
+        records, _ = await self._read_with_removals()
+        return {name: record for name, record in records.items() if record.count}
+
+    async def _read_with_removals(self) -> tuple[dict[str, AttemptRecord], bool]:
+        """Return the records including removed ones, and whether all pages were read."""
         records: dict[str, AttemptRecord] = {}
         if self._is_disabled:
-            return records
+            return records, False
         # Our own unwritten records count too, in case they do not reach the queue in time.
         merged = self._sending | self._unwritten
         await self.flush()
         # Wait only until the pages are read. The compaction goes on in the background.
-        pages_read = asyncio.Event()
+        pages_read: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         reading = self._tasks.spawn("reading notes", self._read_and_compact(records, pages_read))
-        reading.add_done_callback(lambda _: pages_read.set())
-        try:
-            async with asyncio.timeout(2 * _TIMEOUT_SECONDS):
-                await pages_read.wait()
-        except TimeoutError:
+        done, _ = await asyncio.wait(
+            (pages_read, reading), timeout=2 * _TIMEOUT_SECONDS, return_when=asyncio.FIRST_COMPLETED
+        )
+        if not done:
             log.warning("queue %r does not answer; messages are handled without their notes", self._queue)
         _merge_newest(merged, records)
-        self._latest_written = max([self._latest_written, *(record.written for record in merged.values())])
-        return {name: record for name, record in merged.items() if record.count}
+        self._follow_clocks(merged)
+        return merged, pages_read.done()
 
-    async def _read_and_compact(self, records: dict[str, AttemptRecord], pages_read: asyncio.Event) -> None:
-        """Fill `records`, set `pages_read`, and replace the pages by one.
+    async def _read_and_compact(self, records: dict[str, AttemptRecord], pages_read: asyncio.Future[None]) -> None:
+        """Fill `records`, resolve `pages_read`, and replace the pages by one.
 
         Tries again while another reader has the lock.
         """
@@ -302,7 +369,7 @@ class AttemptLog:
                     return
 
     async def _read_and_compact_locked(
-        self, channel: DeclaringChannel, records: dict[str, AttemptRecord], pages_read: asyncio.Event
+        self, channel: DeclaringChannel, records: dict[str, AttemptRecord], pages_read: asyncio.Future[None]
     ) -> None:
         """Take the lock, merge all pages into `records`, and compact the log unless it is read-only.
 
@@ -317,12 +384,13 @@ class AttemptLog:
         for page in pages:
             try:
                 _merge_newest(records, _decode_page(page.body))
-            except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+            except _DECODE_ERRORS as error:
                 log.warning("a message in queue %r is no page of notes, and is dropped: %s", self._queue, error)
         if self._read_only:
             await browser.requeue_remaining()
         else:
-            pages_read.set()
+            if not pages_read.done():  # an earlier try may have failed in its compaction
+                pages_read.set_result(None)
             if await self._rewrite(records):
                 for page in pages:
                     await browser.ack(page)

@@ -171,11 +171,13 @@ class ChannelLifecycle:
             server_version=server_version,
             timeout=self._timeout_guard.seconds,
             lifts_timeout=lifts_timeout,
+            may_park=self._timeout_guard.may_park(server_version),
             recovery=self._recovery,
             on_acks_allowed=self._on_acks_allowed,
         )
         self._state.record_channel(unsettled)
         channel.on_delivery = self._state.wake_fetch
+        channel.on_much_data = unsettled.limit_memory
         channel.on_closed = partial(self._on_channel_closed, unsettled)
         channel.on_cancelled = partial(self._on_consumer_cancelled, unsettled)
         if self._subscription.ordered_by is not None:

@@ -29,7 +29,8 @@ starts when enough of the earlier deliveries are settled. Two mistakes would cha
 **Fixed prefetch.** Some queues must not be without our consumer even for a moment. A queue with a single active
 consumer would activate another process, and a temporary queue may delete itself. Their prefetch is fixed. It never
 shrinks, because a quorum queue would mix up the returned messages. It can grow on a new channel (see `PrefetchTuner`),
-and its messages are kept from the server's timeout (see `consumer_timeout`).
+and its messages are kept from the server's timeout (see `consumer_timeout`). Bodies beyond the byte limit wait in the
+`BodySpool`.
 """
 
 from __future__ import annotations
@@ -55,7 +56,6 @@ log = logging.getLogger("streamfw.rabbit")
 _INTERNAL_ERROR: Final = 541  # AMQP's reply code
 _FIXED_PREFETCH: Final = 100  # the prefetch where it cannot be changed later
 _ASSUMED_BODY_BYTES: Final = 128 * 1024  # until some bodies have arrived
-_WARN_AT_EXCESS: Final = 3.0  # a fixed prefetch that can hold this many times `max_bytes` gets a warning
 _GROWTH_FACTOR: Final = 8
 _MIN_SAMPLE_SIZE: Final = 8  # settled messages needed to measure the pace
 _MAX_SECONDS_AHEAD: Final = 1.0  # seconds of work that may wait in this process
@@ -112,8 +112,6 @@ class PrefetchWindow:
             is_sole_consumer and source.lasting and not source.exclusive_consumer and source.prefetch is None
         )
         """Whether a new channel may be opened for a larger prefetch."""
-        self.must_check_bytes = self.can_replace_channel
-        """Whether `warn_of_bytes` must be called after messages have arrived."""
         self.max_size = min(source.prefetch or subscription.prefetch, _MAX_PREFETCH)
         worker_capacity = subscription.workers * (subscription.batch or 1)
         self._min_size = min(self.max_size, worker_capacity)
@@ -155,21 +153,6 @@ class PrefetchWindow:
     def start_channel(self, agreed_size: int) -> None:
         """Switch to the prefetch of the `PrefetchAgreement`, if that is larger, because a new channel starts."""
         self.size = max(self.size, agreed_size)
-
-    def warn_of_bytes(self, where: str) -> None:
-        """Warn if the bytes of the whole prefetch would far exceed the limit. The warning ends `must_check_bytes`."""
-        excess = self.size * self._average_body_bytes / self._max_bytes
-        if excess < _WARN_AT_EXCESS:
-            return
-        self.must_check_bytes = False
-        log.warning(
-            "%s: bodies are so large that its prefetch of %d can hold %.0f times max_bytes; this prefetch cannot "
-            "shrink, so set prefetch=%d if memory is short",
-            where,
-            self.size,
-            excess,
-            self.max_size_by_bytes,
-        )
 
     def best_size(self, is_buffer_empty: bool, settled_count: int, now: float) -> int:
         """Return the prefetch that suits the current pace and body size. It is `size` if no change is worthwhile.

@@ -6,13 +6,13 @@ From 4.3 on, it ends the consumer instead, and only for quorum queues. The sourc
 cases.
 
 `TimeoutGuard` starts a check 32 times per timeout. `DeliveryAges` finds the deliveries that have used almost half of
-it. Usually the source then requeues the messages that no handler has started. A consumer that cannot requeue single
-messages, such as an ordered one, keeps the timeout from applying instead:
+it. The source then requeues the messages that no handler has started. It keeps the timeout from applying to running
+messages, and to all messages of a consumer that cannot requeue single ones, such as an ordered one:
 
 - Before 4.3, it *parks* them: it acknowledges them in a transaction that it does not commit (see `parking`). That fails
   in the rare case that the server checks at the very moment of an acknowledgement.
 - From 4.3 on, it *lifts* the timeout with a consumer argument (`LIFTED_TIMEOUT`). Otherwise the queue would take back
-  only the overdue messages, and give them to a standby process while their keys still run here.
+  the overdue messages, and give them to another process while they or their keys still run here.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class DeliveryAges:
 
     It warns if a delivery is unsettled for half of `timeout` seconds, once for all that have arrived by then. `where`
     names the subscriber, for the log. `is_exempt`: the server will not take the delivery back, because it is parked or
-    the timeout is lifted. `is_ordered`: the subscriber is ordered. Both only change the warning's text.
+    the timeout is lifted. Then there is no warning. `is_ordered`: the subscriber is ordered, which the warning says.
     """
 
     def __init__(self, where: str, timeout: float, is_exempt: bool, is_ordered: bool = False) -> None:
@@ -77,7 +77,8 @@ class DeliveryAges:
         arrivals = self._arrivals
         while arrivals and arrivals[0][1] < oldest_tag:  # forget the entries whose deliveries are all settled
             arrivals.popleft()
-        if arrivals and now - arrivals[0][0] >= self._timeout / 2 and oldest_tag > self._warned_through:
+        is_at_half = bool(arrivals) and now - arrivals[0][0] >= self._timeout / 2
+        if is_at_half and not self._is_exempt and oldest_tag > self._warned_through:
             self._warned_through = last_tag
             text = "%s: a message has been here for %.0f s and is not settled; %s"
             log.warning(text, self._where, now - arrivals[0][0], self._describe_consequence())
@@ -87,9 +88,6 @@ class DeliveryAges:
 
     def _describe_consequence(self) -> str:
         timeout_text = f"consumer_timeout, {self._timeout:.0f} s"
-        if self._is_exempt:
-            purpose = " to keep the order," if self._is_ordered else ""
-            return f"it stays here beyond {timeout_text},{purpose} and later messages may wait for it"
         text = f"RabbitMQ takes back what is here when it takes longer than {timeout_text}, for others"
         if self._is_ordered:
             text += ". On a quorum queue, that breaks the order: lower prefetch=, or raise that timeout"

@@ -4,6 +4,8 @@ A quorum queue counts how often a message comes back unsettled, such as by a cra
 queue dead-letters the message. Before RabbitMQ 4.3, a requeue counts too. So a message near the limit is published
 again through the retry queues instead, and that copy starts from zero.
 
+The default limit of a new queue with retry queues is out of reach. All this is for queues with a low one.
+
 That is not possible without retry queues, or for an ordered message, which must keep its position. The source warns of
 a high count, at most once per channel.
 """
@@ -16,7 +18,6 @@ import shlex
 from streamfw.broker import Subscription
 from streamfw.util.printable import one_line
 from streamfw_rabbit.amqp.channel import RawDelivery
-from streamfw_rabbit.settings import MIN_DELIVERY_LIMIT
 from streamfw_rabbit.topology.declarations import TopologyPlan
 
 from .delivery import DeliveryFactory, RabbitDelivery, return_count
@@ -29,10 +30,7 @@ log = logging.getLogger("streamfw.rabbit")
 
 def near_limit_count(plan: TopologyPlan) -> int:
     """Return the ``x-delivery-count`` from which a message is near the delivery limit of this queue."""
-    limit = plan.arguments.get("x-delivery-limit")
-    if not isinstance(limit, int):
-        limit = MIN_DELIVERY_LIMIT
-    return limit // 2
+    return plan.delivery_limit // 2
 
 
 class DeliveryLimit:
@@ -51,7 +49,6 @@ class DeliveryLimit:
         self._state = state
         self._make_delivery = make_delivery
         self._retry_publisher = retry_publisher
-        self._near_limit_count = near_limit_count(plan)
 
     # Requeueing
 
@@ -81,7 +78,7 @@ class DeliveryLimit:
             self._retry_publisher.republish(delivery)
 
     def _is_near_limit(self, raw: RawDelivery) -> bool:
-        return return_count(raw) >= self._near_limit_count
+        return return_count(raw) >= near_limit_count(self._plan)
 
     # Warning
 
@@ -90,7 +87,7 @@ class DeliveryLimit:
         unsettled = self._state.unsettled
         if unsettled is None or not deliveries:
             return
-        warn_at = self._near_limit_count
+        warn_at = near_limit_count(self._plan)
         if self._retry_publisher is not None and self._subscription.ordered_by is None:
             # Such a message is usually published again at that count, so only a higher one is worth a warning.
             warn_at = warn_at * 3 // 2
@@ -106,7 +103,7 @@ class DeliveryLimit:
         plan = self._plan
         subscription = self._subscription
         # The limit of a queue that others declare is unknown.
-        limit = plan.arguments.get("x-delivery-limit") if plan.declare == "declare" else "20 by default"
+        limit = plan.delivery_limit if plan.declare == "declare" else "20 by default"
         remedy = "Let it finish before more restarts"
         if delivery.message_id:
             words = ["streamfw", "discard", subscription.name, delivery.message_id, "--group", subscription.group]

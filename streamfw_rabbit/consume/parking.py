@@ -1,9 +1,10 @@
 """Keeps the server's ``consumer_timeout`` from applying to deliveries that must stay in this process.
 
 Theory of operation
-    For an ordered subscriber, messages wait here behind a slow or failing one of their key. They cannot be requeued
-    singly. If the server took them back, another process would start keys that still run here. A quorum queue would
-    also count a delivery for each message, until messages that never started became dead letters.
+    If the server took back a message whose handler runs, that handler would run again and again.
+
+    For an ordered subscriber, messages also wait here behind a slow or failing one of their key. They cannot be
+    requeued singly. If the server took them back, another process would start keys that still run here.
 
     Before 4.3, the timeout belongs to the channel, and covers the deliveries that have no acknowledgement. In an AMQP
     transaction, an acknowledgement reaches the queue only with the commit. So late deliveries are *parked*: they are
@@ -13,7 +14,7 @@ Theory of operation
 
     The server may check its timeout in the moment between the rollback and the parking. So all of it is one write, and
     such writes have a delay between them. A channel cannot leave transactions, so they begin with the first late
-    delivery.
+    delivery that cannot be requeued.
 """
 
 from __future__ import annotations
@@ -49,6 +50,7 @@ class Parking:
         self._channel = channel
         self._pending_acks: Acks = []
         self._pending_rejects: list[int] = []
+        self._pending_requeues: list[int] = []
         self._has_late_delivery = False
         self._is_commit_due = False  # the task has to commit once more
         self._parked_through = 0  # the last tag that had arrived at the last check
@@ -62,8 +64,9 @@ class Parking:
         if has_late_delivery and has_unparked:
             self.acknowledge([])  # an empty commit, which ends with parking
 
-    def acknowledge(self, acks: Acks, rejected: Sequence[int] = ()) -> None:
-        """Commit these acknowledgements and rejections soon."""
+    def acknowledge(self, acks: Acks, rejected: Sequence[int] = (), requeued: Sequence[int] = ()) -> None:
+        """Commit these acknowledgements, rejections and requeues soon."""
+        self._pending_requeues += requeued
         self._pending_rejects += rejected
         self._pending_acks += acks
         self._is_commit_due = True
@@ -78,7 +81,9 @@ class Parking:
                 self._is_commit_due = False
                 rejected = self._pending_rejects
                 self._pending_rejects = []
-                await self._channel.commit(acks, park=self._has_late_delivery, rejected=rejected)
+                requeued = self._pending_requeues
+                self._pending_requeues = []
+                await self._channel.commit(acks, park=self._has_late_delivery, rejected=rejected, requeued=requeued)
                 if self._has_late_delivery:
                     await asyncio.sleep(_COMMIT_INTERVAL_SECONDS)
 

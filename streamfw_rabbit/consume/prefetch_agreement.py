@@ -28,17 +28,17 @@ from .consumer import PrefetchWindow
 
 log = logging.getLogger("streamfw.rabbit")
 
-_PREFETCH_RECORD: Final = "prefetch"  # its name in the attempt log
+PREFETCH_RECORD: Final = "prefetch"  # its name in the attempt log
 
 
 def _stored_size(records: Mapping[str, AttemptRecord]) -> int:
     """Return the prefetch that these records of the attempt log name, or 0."""
-    record = records.get(_PREFETCH_RECORD)
+    record = records.get(PREFETCH_RECORD)
     return 0 if record is None else record.count
 
 
 def _put_size(attempt_log: AttemptLog, size: int) -> None:
-    attempt_log.put(_PREFETCH_RECORD, AttemptRecord(size, pause=math.inf))  # an infinite pause never expires
+    attempt_log.put(PREFETCH_RECORD, AttemptRecord(size, pause=math.inf))  # an infinite pause never expires
 
 
 class PrefetchAgreement:
@@ -79,7 +79,7 @@ class PrefetchAgreement:
             # That prefetch is no longer needed if the queue has no consumer, and its messages fit into our own.
             ready, consumers = await self._queue_counts()
             if not consumers and ready <= self._window.size:
-                attempt_log.remove(_PREFETCH_RECORD)
+                attempt_log.remove(PREFETCH_RECORD)
             records = await attempt_log.read()  # again, because a consumer that was counted may have removed it
 
         self.size = max(self.size, _stored_size(records), self._window.size)

@@ -32,10 +32,10 @@ these messages. It only makes the next process deliver them with a stride of 1.
 
 A message that cannot start, because its delay lasts or its key waits, is delivered without a write.
 
-**The delivery limit.** Each crash brings all messages of the process nearer to a quorum queue's delivery limit. Without
-ordering, messages near that limit are published again, which resets their count. With ordering they must keep their
-position. Then they run one by one, and a killer is condemned at its first crash alone, so that it costs the others only
-one return.
+**A low delivery limit.** Each crash brings all messages of the process nearer to a quorum queue's delivery limit.
+Without ordering, messages near that limit are published again, which resets their count. With ordering they must keep
+their position. Then they run one by one, and a killer is condemned at its first crash alone, so that it costs the
+others only one return.
 """
 
 from __future__ import annotations
@@ -112,8 +112,8 @@ class Recovery:
     ones. It reports what becomes of them with `record_settled`, `record_retry` and `record_released`. The `Isolator`
     stops the process's other handlers for a suspect, and calls `rests`, `note_begin` and `note_end`.
 
-    - `near_limit_count`: from this ``x-delivery-count`` on, the server's delivery limit is near. None: there is no
-      limit.
+    - `near_limit_count`: returns the ``x-delivery-count`` from which the server's delivery limit is near. None: there
+      is no limit.
     - `is_exclusive`: one process at a time has the messages.
     - `commit`: makes the source's settlements durable.
     - `republish`: publishes a copy of a message, and acknowledges the original. None: messages must keep their
@@ -125,7 +125,7 @@ class Recovery:
         subscription: Subscription,
         attempt_log: AttemptLog,
         *,
-        near_limit_count: int | None,
+        near_limit_count: Callable[[], int] | None,
         is_exclusive: bool,
         commit: Callable[[], Awaitable[None]],
         republish: Callable[[RabbitDelivery], None] | None = None,
@@ -167,10 +167,14 @@ class Recovery:
         self.queue += entries
         self.unread += [entry for entry in entries if entry.was_returned]
 
-    async def read_records(self) -> dict[str, AttemptRecord]:
-        """Apply the stored records to the `unread` deliveries, and return the other records by name."""
+    def room(self, max_bytes: int) -> int:
+        """Return what the bodies in the `queue` leave of `max_bytes`. Add nothing unless that is positive."""
+        return max_bytes - sum(len(entry.delivery.body) for entry in self.queue)
+
+    async def read_records(self, other_names: Iterable[str] = ()) -> dict[str, AttemptRecord]:
+        """Apply the stored records to the `unread` deliveries, and return the records with these other names."""
         interrupts = self._interrupt_count
-        records = await self.attempt_log.read()
+        records = await self.attempt_log.look_up([*other_names, *(entry.name for entry in self.unread)])
         if interrupts != self._interrupt_count:
             return records
         entries = self.unread
@@ -388,9 +392,8 @@ class Recovery:
         # The returns beyond the message's own crashes (`recovered % ALONE`) may be due to other killers, and more of
         # them may follow. A message that cannot be republished is therefore near the limit after half as many of those.
         foreign_returns = returns - entry.recovered % ALONE
-        return returns >= self._near_limit_count or (
-            self._republish is None and foreign_returns >= self._near_limit_count // 2
-        )
+        near_count = self._near_limit_count()
+        return returns >= near_count or (self._republish is None and foreign_returns >= near_count // 2)
 
     async def _republish_near_limit(self) -> bool:
         """Republish messages near the delivery limit before the next crash, unless they have run alone.

@@ -37,6 +37,7 @@ import logging
 import sys
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from operator import attrgetter
 from typing import Final
 
@@ -47,7 +48,7 @@ from streamfw.outcome import ACK, Ack, Drop, Reject, Retry
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.publish.publisher import RabbitPublisher
 from streamfw_rabbit.settings import Settings
-from streamfw_rabbit.topology.declarations import TopologyPlan, plan_warnings, queue_ladder
+from streamfw_rabbit.topology.declarations import TopologyPlan, plan_conflicts, queue_ladder
 from streamfw_rabbit.topology.route_monitor import RouteMonitor, RouteRestorer
 
 from . import rejections
@@ -56,6 +57,7 @@ from .channel_lifecycle import ChannelLifecycle
 from .consumer import PrefetchWindow
 from .delivery import RabbitDelivery, delivery_factory
 from .delivery_limit import DeliveryLimit, near_limit_count
+from .prefetch_agreement import PREFETCH_RECORD
 from .prefetch_tuner import PrefetchTuner
 from .queue_setup import QueueSetup
 from .recovery import Recovery
@@ -130,11 +132,11 @@ class RabbitSource(Source):
                 keeps_routing_key=plan.dead_letter is None,  # a dead letter exchange that we do not know may need it
                 owner=self._tasks,
             )
-            attempt_log = AttemptLog(ladder, consuming, publisher)
+            attempt_log = AttemptLog(ladder, consuming, publisher, may_follow=True)
             self._recovery = Recovery(
                 subscription,
                 attempt_log,
-                near_limit_count=near_limit_count(plan) if plan.source.type == "quorum" else None,
+                near_limit_count=partial(near_limit_count, plan) if plan.source.type == "quorum" else None,
                 is_exclusive="x-single-active-consumer" in plan.arguments,
                 commit=self.commit_finished,
                 republish=self._retry_publisher.republish if subscription.ordered_by is None else None,
@@ -172,7 +174,7 @@ class RabbitSource(Source):
     async def open(self) -> None:
         """Open the source for the first time. The server must be reachable. Raises a `BrokerError`."""
         await self._channels.open()
-        for warning in plan_warnings(self._plan, ordered=self._subscription.ordered_by is not None):
+        for warning in plan_conflicts(self._plan):  # of a queue that others declare
             log.warning("%s: %s", self._plan.where, warning)
         self._timeout_guard.start()
         self._stall_guard.start()
@@ -189,11 +191,16 @@ class RabbitSource(Source):
         while self._state.phase == "running":
             if await self._channels.replace_if_asked():
                 continue
-            arrived = self._take_arrived(limit, max_bytes)
-            self._warn_of_limits(arrived)
+            recovery = self._recovery
+            # Messages that wait in `recovery` must not be overtaken.
+            is_recovering = recovery is not None and bool(recovery.queue)
+            arrived = [] if is_recovering else self._take_arrived(limit, max_bytes)
+            has_returned = any(map(_is_redelivered, arrived))
+            if recovery is None and has_returned:
+                self._delivery_limit.check_return_counts(arrived)
 
-            if self._recovery is not None and _needs_recovery(self._recovery, arrived):
-                if may_start := await self._pass_through_recovery(self._recovery, arrived, limit):
+            if recovery is not None and (is_recovering or has_returned):
+                if may_start := await self._pass_through_recovery(recovery, arrived, limit, max_bytes):
                     return may_start
                 self._require_consumer()
             elif arrived:
@@ -219,26 +226,19 @@ class RabbitSource(Source):
                 return deliveries
         return []
 
-    def _warn_of_limits(self, arrived: list[RabbitDelivery]) -> None:
-        """Warn if the prefetch can hold far more than ``max_bytes``, or if a message is near the delivery limit."""
-        if self._window.must_check_bytes:
-            self._window.warn_of_bytes(self._plan.where)
-        # With a `Recovery`, `_pass_through_recovery` checks these messages together with all others that have arrived.
-        if self._recovery is None and any(map(_is_redelivered, arrived)):
-            self._delivery_limit.check_return_counts(arrived)
-
     async def _pass_through_recovery(
-        self, recovery: Recovery, arrived: list[RabbitDelivery], limit: int
+        self, recovery: Recovery, arrived: list[RabbitDelivery], limit: int, max_bytes: int
     ) -> list[RabbitDelivery]:
-        """Queue these messages and all others that have arrived. Return the next ones that may start.
+        """Queue these messages and all others that have arrived, within `max_bytes`. Return the next that may start.
 
         The result is empty if none may start yet. `Recovery` has then made progress or waited, so call again at once.
         """
-        deliveries = arrived + self._take_arrived(sys.maxsize, sys.maxsize)
+        room = recovery.room(max_bytes) - sum(len(delivery.body) for delivery in arrived)
+        deliveries = arrived + self._take_arrived(sys.maxsize, room) if room > 0 else arrived
         self._delivery_limit.check_return_counts(deliveries)
         recovery.add(deliveries, _is_redelivered)
         if recovery.unread:
-            other_records = await recovery.read_records()
+            other_records = await recovery.read_records([PREFETCH_RECORD])
             await self._channels.follow_stored_prefetch(other_records)
             return []
         return await recovery.take(limit)
@@ -441,8 +441,3 @@ class RabbitSource(Source):
         if await self._prefetch_tuner.is_passed_over(has_received=unsettled.last_tag() > 0):
             return [(unsettled.channel_id, unsettled.last_tag())]
         return ()
-
-
-def _needs_recovery(recovery: Recovery, arrived: list[RabbitDelivery]) -> bool:
-    """Return whether a message was delivered before, or earlier ones wait in `recovery` and must not be overtaken."""
-    return bool(recovery.queue) or any(map(_is_redelivered, arrived))

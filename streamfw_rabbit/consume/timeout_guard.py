@@ -15,6 +15,7 @@ from streamfw_rabbit.topology.server_versions import QUORUM_TIMEOUTS, Version
 
 from .consumer import PrefetchWindow
 from .consumer_timeout import CHECKS_PER_TIMEOUT
+from .parking import can_park
 from .source_state import RabbitSourceState
 
 log = logging.getLogger("streamfw.rabbit")
@@ -43,16 +44,20 @@ class TimeoutGuard:
         self._timer: asyncio.TimerHandle | None = None
 
     def should_lift(self, server_version: Version) -> bool:
-        """Return whether a new consumer should ask the queue never to take its messages back.
-
-        That is for a consumer that cannot requeue late messages, on a server whose quorum queues have the timeout.
-        """
-        if not self._settings.heartbeat:
-            return False  # then only the timeout frees the messages of a frozen process
-        if self._subscription.ordered_by is None and "x-consumer-timeout" in self._plan.source.arguments:
-            return False  # the user wants that timeout, and it breaks no order
+        """Return whether a new consumer should ask the queue never to take its messages back."""
         has_timeout = self._plan.source.type == "quorum" and server_version >= QUORUM_TIMEOUTS
-        return has_timeout and not self._window.can_replace_consumer
+        return has_timeout and not self._is_timeout_wanted
+
+    def may_park(self, server_version: Version) -> bool:
+        """Return whether a new channel should park its deliveries, once a late one cannot be requeued."""
+        return can_park(server_version) and not (self._is_timeout_wanted and self._window.can_replace_consumer)
+
+    @property
+    def _is_timeout_wanted(self) -> bool:
+        if not self._settings.heartbeat:
+            return True  # then only the timeout frees the messages of a frozen process
+        # The user has stated a timeout, and it breaks no order.
+        return self._subscription.ordered_by is None and "x-consumer-timeout" in self._plan.source.arguments
 
     def start(self) -> None:
         """Check now, and again at intervals until `stop`."""
@@ -82,9 +87,8 @@ class TimeoutGuard:
         was_late = unsettled is not None and unsettled.is_late(asyncio.get_running_loop().time())
         if server_timeout is not None or was_late:
             self._window.shrink()
-        if server_timeout and not self._window.can_replace_consumer:
-            # The prefetch of this consumer cannot shrink, so its deliveries must be parked in time.
-            self._adopt_server_timeout(server_timeout)
+        if server_timeout:
+            self._adopt_server_timeout(server_timeout)  # so that the next deliveries are parked in time
 
     def _adopt_server_timeout(self, server_seconds: float) -> None:
         """Follow the timeout that the server has named, if it is shorter and the checks have started."""

@@ -9,8 +9,8 @@ channel ends.
 - A *gap* is an unsettled tag that delays the acknowledgement of later ones. To *step over* it is to acknowledge the
   later tags singly; see `acknowledgements`.
 - A delivery is *late* or *overdue* if it has used almost half of the server's ``consumer_timeout``.
-- A consumer that cannot requeue late deliveries *parks* them, by an acknowledgement that is never committed; see
-  `Parking`.
+- Late deliveries that cannot be requeued are *parked*, by an acknowledgement that is never committed; see `Parking`.
+- The body of an unfetched delivery may be in the `BodySpool`.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from itertools import chain
 from typing import Final, cast
 
 from streamfw.broker import Delivery, Settlement, Subscription
@@ -29,10 +30,11 @@ from streamfw_rabbit.topology.declarations import TopologyPlan
 from streamfw_rabbit.topology.server_versions import Version
 
 from .acknowledgements import DeliveryTags
+from .body_spool import BodySpool
 from .consumer import Consumer, PrefetchWindow
 from .consumer_timeout import DeliveryAges
 from .delivery import RabbitDelivery
-from .parking import Parking, can_park
+from .parking import Parking
 from .recovery import Recovery
 from .rejections import LOST_ROUTING_KEY_REASON, must_withhold_rejection
 
@@ -51,6 +53,7 @@ class UnsettledDeliveries:
     - `on_acks_allowed`: called when the consumer allows acknowledgements again, after a change of its prefetch.
     - `recovery`: holds the redelivered messages that were taken from here, and have not reached the pump yet.
     - `lifts_timeout`: the consumer asks the queue never to take its messages back.
+    - `may_park`: late deliveries are parked, unless they are requeued.
     """
 
     __slots__ = (
@@ -66,6 +69,7 @@ class UnsettledDeliveries:
         "_recovery",
         "_rejected",
         "_settled_count",
+        "_spool",
         "_subscription",
         "_tags_to_requeue",
         "_timeout",
@@ -88,6 +92,7 @@ class UnsettledDeliveries:
         server_version: Version,
         timeout: float,
         lifts_timeout: bool,
+        may_park: bool,
         recovery: Recovery | None,
         on_acks_allowed: Callable[[], None],
     ) -> None:
@@ -114,8 +119,8 @@ class UnsettledDeliveries:
         self._subscription = subscription
         self._plan = plan
         self._timeout = timeout
-        self._may_park = not window.can_replace_consumer and can_park(server_version)
-        self._parking: Parking | None = None  # set from the first late delivery on
+        self._may_park = may_park
+        self._parking: Parking | None = None  # set from the first parked delivery on
         self._ages = DeliveryAges(
             plan.where,
             timeout,
@@ -127,6 +132,7 @@ class UnsettledDeliveries:
         self._rejected: set[int] = set()  # tags whose rejection is not sent yet
         self._recovery = recovery
         self._inbox: list[RawDelivery] = []  # taken from the channel, and not fetched yet
+        self._spool = BodySpool(plan.where, subscription.max_bytes)
         self._last_taken_tag = 0  # the last tag taken from the channel
         self._gap_timer: asyncio.TimerHandle | None = None  # runs while there is a gap
 
@@ -134,6 +140,7 @@ class UnsettledDeliveries:
         """Drop the inbox and stop all timers and commits, because the channel has ended."""
         self._has_ended = True
         self._inbox.clear()
+        self._spool.clear()
         if self._parking is not None:
             self._parking.stop()
         if self._gap_timer is not None:
@@ -157,6 +164,11 @@ class UnsettledDeliveries:
         inbox = self.channel.inbox
         return inbox[-1].tag if inbox else self._last_taken_tag
 
+    def limit_memory(self) -> None:
+        """Keep the unfetched bodies within ``max_bytes``. The channel calls this while much data arrives."""
+        if not self._has_ended:
+            self._spool.store_excess(chain(self._inbox, self.channel.inbox))
+
     def take(self, limit: int, max_bytes: int) -> list[RawDelivery]:
         """Return at most `limit` messages with at most `max_bytes` in total, but at least one if there is one.
 
@@ -166,18 +178,10 @@ class UnsettledDeliveries:
             self._inbox = self.channel.take()
             if self._inbox:
                 self._last_taken_tag = self._inbox[-1].tag
-                self._window.record_body_size(len(self._inbox[-1].body))  # one body per batch is enough for the average
+                # One body per batch is enough for the average.
+                self._window.record_body_size(self._spool.body_size(self._inbox[-1]))
             self.consumer.adjust_prefetch(is_buffer_empty=not self._inbox, settled_count=self._settled_count)
-        inbox = self._inbox
-        count = 0
-        for raw in inbox:
-            max_bytes -= len(raw.body)
-            if count == limit or (max_bytes < 0 and count):
-                break
-            count += 1
-        taken = inbox[:count]
-        del inbox[:count]
-        return taken
+        return self._spool.take(self._inbox, limit, max_bytes)
 
     def record_return_count(self, count: int) -> None:
         """Record the ``x-delivery-count`` of a message of this channel."""
@@ -185,10 +189,16 @@ class UnsettledDeliveries:
 
     def take_unfetched(self, matches: Callable[[RawDelivery], bool]) -> list[RawDelivery]:
         """Remove and return the matching messages that were not fetched. They stay unsettled."""
+        self._spool.restore(filter(matches, chain(self._inbox, self.channel.inbox)))
+        return self._remove_unfetched(matches)
+
+    def _remove_unfetched(self, matches: Callable[[RawDelivery], bool]) -> list[RawDelivery]:
+        """Like `take_unfetched`, but bodies may be missing."""
         self._last_taken_tag = self.last_tag()
         unfetched = [*self._inbox, *self.channel.take()]
         matching = [raw for raw in unfetched if matches(raw)]
         self._inbox = [raw for raw in unfetched if not matches(raw)] if matching else unfetched
+        self._spool.drop(matching)
         return matching
 
     def take_unstarted(self, is_wanted: Callable[[RabbitDelivery], bool]) -> list[RabbitDelivery]:
@@ -326,20 +336,21 @@ class UnsettledDeliveries:
         self._tags_to_requeue += [
             unstarted.tag for unstarted in self.take_unstarted(lambda delivery: matches(delivery.raw))
         ]
-        self._tags_to_requeue += [raw.tag for raw in self.take_unfetched(matches)]
+        self._tags_to_requeue += [raw.tag for raw in self._remove_unfetched(matches)]
         if self._recovery is not None:
             # Store first that their crash records are undone, or the next process would take the return for a crash.
             await self._recovery.attempt_log.flush()
-        if self._parking is not None:
-            return 0  # a channel in a transaction does not requeue; they return when it closes
         self.flush_acks(step_over=True)
         requeued_tags = self.tags.take_for_reject(sorted(self._tags_to_requeue), self._last_taken_tag)
         self._tags_to_requeue.clear()
         self._settled_count += len(requeued_tags)
         # A nack, because from RabbitMQ 4.3 on it does not count towards the delivery limit. Retries must not use it,
         # because they have to count.
-        for tag in requeued_tags:
-            self.channel.nack(tag, requeue=True)
+        if self._parking is not None:
+            self._parking.acknowledge([], requeued=requeued_tags)
+        else:
+            for tag in requeued_tags:
+                self.channel.nack(tag, requeue=True)
         return len(requeued_tags)
 
     async def step_down(self) -> None:
@@ -363,17 +374,25 @@ class UnsettledDeliveries:
                 self.channel.nack(tag, requeue=True)
 
     def check_timeout(self, now: float, may_requeue: bool) -> None:
-        """Warn about late deliveries, and park them. `now` is loop time.
+        """Requeue or park late deliveries, or else warn about them. `now` is loop time.
 
         With `may_requeue`, late deliveries whose handlers have not started are requeued, and the prefetch shrinks.
         """
         self._ages.check(now, self.tags.oldest_unsettled(), self.last_tag())
-        if self._may_park and self._parking is None and self.is_late(now):
-            self._parking = Parking(self.channel)
-        if self._parking is not None:
-            self._parking.check(self.is_late(now), self.last_tag())
         if may_requeue and not self.consumer.is_changing and self._take_overdue(now):
             self.consumer.shrink(self._requeue_overdue)
+        # A channel cannot leave transactions, so they begin only for a delivery that will stay.
+        if self._may_park and self._parking is None and self.is_late(now):
+            may_be_requeued = may_requeue and self.consumer.is_changing
+            if not may_be_requeued or self._has_late_handler(now):
+                self._parking = Parking(self.channel)
+        if self._parking is not None:
+            self._parking.check(self.is_late(now), self.last_tag())
+
+    def _has_late_handler(self, now: float) -> bool:
+        overdue_tag = self._ages.last_overdue_tag(now)
+        running = cast("Collection[RabbitDelivery]", self._subscription.pump.at_work())
+        return any(delivery.channel_id == self.channel_id and delivery.tag <= overdue_tag for delivery in running)
 
     def is_late(self, now: float) -> bool:
         """Return whether the server may soon take back a delivery."""
@@ -391,7 +410,8 @@ class UnsettledDeliveries:
         self._tags_to_requeue += [
             unstarted.tag for unstarted in self.take_unstarted(lambda delivery: delivery.tag <= overdue_tag)
         ]
-        return bool(self._tags_to_requeue) or bool(self._inbox and self._inbox[0].tag <= overdue_tag)
+        unfetched = self._inbox or self.channel.inbox
+        return bool(self._tags_to_requeue) or bool(unfetched and unfetched[0].tag <= overdue_tag)
 
     async def _requeue_overdue(self) -> None:
         """Requeue all deliveries that no handler has started. The consumer calls this once it is paused."""

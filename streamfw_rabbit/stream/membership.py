@@ -90,6 +90,7 @@ class GroupMembership:
         self._plan = stream_plan(subscription, stream, settings)
         self._lock_name = lock_name(stream.name, subscription.group)
         self._prefetch = min(stream.prefetch or subscription.prefetch, _MAX_PREFETCH)
+        self._max_bytes = subscription.max_bytes
         self._bookmark: Bookmark = stream.store.open(Place(settings.vhost, stream.name, subscription.group))
         self._open_lock = asyncio.Lock()  # keeps starting a reader and `move` apart
         self._store_lock = asyncio.Lock()  # one use of the bookmark at a time
@@ -123,7 +124,12 @@ class GroupMembership:
                 await declare_plan(self._consuming, self._plan, connection.server_version)
                 self._declared_on = connection
             reader = await StreamReader.acquire(
-                connection, self._stream.name, self._lock_name, self._prefetch, self._settings.connect_timeout
+                connection,
+                self._stream.name,
+                self._lock_name,
+                self._prefetch,
+                self._max_bytes,
+                self._settings.connect_timeout,
             )
             if reader is None:
                 await self._stand_by()

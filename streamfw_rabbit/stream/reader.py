@@ -33,6 +33,7 @@ import msgspec
 from streamfw.errors import BrokerError, BrokerUnavailable
 from streamfw_rabbit.amqp.channel import Channel, FieldValue, RawDelivery
 from streamfw_rabbit.amqp.supervisor import ServerConnection
+from streamfw_rabbit.consume.body_spool import BodySpool
 from streamfw_rabbit.errors import ChannelGone, CloseReason, NotFound
 
 from .stream import LOCK_TAG, STREAM_OFFSET, Start
@@ -146,7 +147,7 @@ class StreamReader:
     directly by the channel.
     """
 
-    def __init__(self, channel: Channel, stream: str, prefetch: int) -> None:
+    def __init__(self, channel: Channel, stream: str, prefetch: int, max_bytes: int) -> None:
         self.end_reason: str | None = None
         """Why reading has ended. None until then."""
         self.was_cancelled = False
@@ -159,12 +160,13 @@ class StreamReader:
         self._consumer_tag = ""  # of the stream's consumer, not the lock's
         self._is_consuming = False  # between `start` and `pause`
         self._buffer: list[RawDelivery] = []  # taken from the channel, and not by `take` yet
+        self._spool = BodySpool(f"stream {stream!r}", max_bytes)
         self._unacked_count = 0  # messages taken since the last acknowledgement
         self._last_taken_tag = 0  # the next acknowledgement covers everything up to it
 
     @classmethod
     async def acquire(
-        cls, connection: ServerConnection, stream: str, lock_queue: str, prefetch: int, timeout: float
+        cls, connection: ServerConnection, stream: str, lock_queue: str, prefetch: int, max_bytes: int, timeout: float
     ) -> StreamReader | None:
         """Take the lock and return a reader, or None if another process has it. Raises a `BrokerError`."""
         doing = f"locking the group's reader by queue {lock_queue!r}"
@@ -177,7 +179,7 @@ class StreamReader:
             raise
         channel = await connection.channel(timeout=timeout)
         try:
-            reader = cls(channel, stream, prefetch)
+            reader = cls(channel, stream, prefetch, max_bytes)
             await channel.consume(lock_queue, LOCK_TAG, no_ack=True, exclusive=True)
         except BaseException as error:
             await channel.close()
@@ -198,6 +200,7 @@ class StreamReader:
         channel = self._channel
         self._consumer_tag = f"{self._stream[:100]}-{secrets.token_hex(4)}"
         channel.on_delivery = self._on_channel_delivery
+        channel.on_much_data = self._limit_memory
         await channel.qos(self._prefetch)
         arguments: dict[str, FieldValue] = {STREAM_OFFSET: offset}
         await channel.consume(self._stream, self._consumer_tag, arguments=arguments)
@@ -215,6 +218,7 @@ class StreamReader:
         # Acknowledge the dropped messages too, or they would keep occupying the prefetch.
         self._record_taken(self._buffer)
         self._buffer.clear()
+        self._spool.clear()
         self._acknowledge()
 
     def _raise_if_ended(self) -> None:
@@ -225,6 +229,10 @@ class StreamReader:
 
     def _on_channel_delivery(self) -> None:
         self.on_delivery()
+
+    def _limit_memory(self) -> None:
+        if self.end_reason is None:
+            self._spool.store_excess([*self._buffer, *self._channel.inbox])
 
     def _on_channel_closed(self, closed: CloseReason) -> None:
         self._mark_ended(str(closed))
@@ -240,6 +248,7 @@ class StreamReader:
         if self.end_reason is None:
             self.end_reason = reason
             self._buffer.clear()
+            self._spool.clear()
             self.on_ended()
 
     # Taking messages
@@ -260,14 +269,7 @@ class StreamReader:
             return ()
         if not self._buffer:
             self._buffer = self._channel.take()
-        count = 0
-        for raw in self._buffer[:limit]:
-            max_bytes -= len(raw.body)
-            if max_bytes < 0 and count:
-                break
-            count += 1
-        taken = self._buffer[:count]
-        del self._buffer[:count]
+        taken = self._spool.take(self._buffer, limit, max_bytes)
         if taken:
             self._record_taken(taken)
             # Acknowledge in batches of half the prefetch.

@@ -64,7 +64,7 @@ class ServerOffsets(OffsetStore):
     - `ca`: PEM file of the certificates to trust (default: the system's).
     - `timeout`: seconds to wait for a reply.
 
-    Raises `ValueError` for an invalid URL.
+    Raises `ValueError` for an invalid URL, and for `ca` without TLS.
     """
 
     def __init__(
@@ -95,10 +95,12 @@ class ServerOffsets(OffsetStore):
         self.username = unquote(parts.username)
         self.vhost = unquote(parts.path[1:]) if len(parts.path) > 1 else None
         if parts.query:
-            log.warning("ServerOffsets: the options behind '?' in its URL have no effect; give them as arguments")
+            raise ValueError(
+                "ServerOffsets: its URL takes no options; delete all from '?' on, and give them as arguments"
+            )
         if ca is not None and not self.tls:
-            log.warning(
-                "ServerOffsets: ca= has no effect, and nothing is encrypted; write %s:// in its URL", _TLS_SCHEME
+            raise ValueError(
+                f"ServerOffsets: ca= needs TLS: write {_TLS_SCHEME}:// in its URL, or delete ca= to encrypt nothing"
             )
 
     def open(self, place: Place) -> Bookmark:

@@ -202,8 +202,8 @@ class StreamSource(Source):
 
         An empty result means that the caller should ask again. None means that `Recovery` has no messages.
         """
-        if len(recovery.queue) < _MAX_RECOVERY_QUEUE:
-            recovery.add(self._take_arrived(_MAX_RECOVERY_QUEUE, max_bytes), self._is_returned)
+        if len(recovery.queue) < _MAX_RECOVERY_QUEUE and (room := recovery.room(max_bytes)) > 0:
+            recovery.add(self._take_arrived(_MAX_RECOVERY_QUEUE, room), self._is_returned)
         if recovery.unread:
             await recovery.read_records()
             return ()

@@ -34,7 +34,7 @@ from streamfw.util.conversions import exact_text
 from streamfw_rabbit.amqp.channel import FieldValue
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.errors import AccessRefused, ChannelGone, NotFound, PreconditionFailed, TopologyMismatch
-from streamfw_rabbit.settings import Declare, Settings
+from streamfw_rabbit.settings import HIGH_DELIVERY_LIMIT, MIN_DELIVERY_LIMIT, Declare, Settings
 
 from .exchange import Binding, Exchange
 from .queue import MAX_EXCHANGE_NAME_LENGTH, RabbitQueue, name_mistake
@@ -44,6 +44,7 @@ from .server_versions import ACTIVE_BY_PRIORITY, QUORUM_PRIORITIES, Version, req
 log = logging.getLogger("streamfw.rabbit")
 
 _QUEUE_TYPE_ARGUMENT: Final = "x-queue-type"
+_LIMIT_ARGUMENT: Final = "x-delivery-limit"
 # With these, the server itself makes dead letters.
 _EVICTING_ARGUMENTS: Final = ("x-message-ttl", "x-max-length", "x-max-length-bytes")
 _KEPT_SUFFIX: Final = ".kept"
@@ -71,6 +72,15 @@ class TopologyPlan(msgspec.Struct, kw_only=True):
     exchange: str | None = None  # that of a plain name
     bindings: Sequence[Binding] = ()  # those of a `RabbitQueue`
     dead_letter: str | None = None  # the name to which the server sends the queue's dead letters
+    is_ordered: bool = False  # the subscriber has ``ordered_by=``
+    # The queue may exist with either default of the delivery limit. Declaring it puts the real one into `arguments`.
+    takes_either_limit: bool = False
+
+    @property
+    def delivery_limit(self) -> int:
+        """The delivery limit of a quorum queue. It is only assumed for a queue that others declare."""
+        limit = self.arguments.get(_LIMIT_ARGUMENT)
+        return limit if isinstance(limit, int) else MIN_DELIVERY_LIMIT
 
     @property
     def is_single_active_quorum(self) -> bool:
@@ -121,7 +131,10 @@ def plan_of(subscription: Subscription, settings: Settings) -> TopologyPlan:
     queue, source = _queue_name_and_options(subscription)
     is_plain_name = subscription.source is None
     is_ordered = subscription.ordered_by is not None
-    arguments = source.queue_arguments(settings.delivery_limit, is_ordered, subscription.listed_at)
+    has_attempt_log = can_use_retry_queues(subscription, settings)
+    stated_limit = source.delivery_limit or settings.delivery_limit
+    default_limit = HIGH_DELIVERY_LIMIT if has_attempt_log else MIN_DELIVERY_LIMIT
+    arguments = source.queue_arguments(stated_limit or default_limit, is_ordered, subscription.listed_at)
     failing = subscription.letters_of  # set only in the subscription of an ``on_dead_letter=`` handler
     if failing is not None and (key := plan_of(failing, settings).dead_letter_key) is not None:
         arguments["x-dead-letter-routing-key"] = key
@@ -135,6 +148,8 @@ def plan_of(subscription: Subscription, settings: Settings) -> TopologyPlan:
         exchange=exact_text(subscription.name) if is_plain_name else None,
         bindings=source.bindings(),
         dead_letter=subscription.listed_at if failing is None else None,
+        is_ordered=is_ordered,
+        takes_either_limit=has_attempt_log and stated_limit is None,
     )
 
 
@@ -174,18 +189,27 @@ def plain_name_mistakes(subscription: Subscription) -> list[str]:
     return mistakes
 
 
-def plan_warnings(plan: TopologyPlan, ordered: bool) -> Iterator[str]:
-    """Yield warnings about options that the server accepts, but that break what the subscriber asks for."""
+def plan_conflicts(plan: TopologyPlan) -> Iterator[str]:
+    """Yield the options that the server accepts, but that break what the subscriber asks for.
+
+    They are refused if we declare the queue. Otherwise the queue may differ from its options, so they get a warning.
+    """
     if plan.source.type != "quorum":
         return
-    if ordered and plan.arguments.get("x-delayed-retry-type", "disabled") != "disabled":
+    is_ours = plan.declare == "declare"
+    if plan.is_ordered and plan.arguments.get("x-delayed-retry-type", "disabled") != "disabled":
+        remedy = "Move to a new queue without that argument, and use backoff="
+        if is_ours:
+            remedy += ". To let this queue run empty, say declare='passive' and single_active=True"
         yield (
             "x-delayed-retry-type breaks the order of ordered_by=: after a restart, RabbitMQ delays the returned "
-            "messages, and later ones overtake them. Move to a new queue without that argument, and use backoff="
+            f"messages, and later ones overtake them. {remedy}"
         )
     if plan.source.exclusive_consumer and not plan.is_single_active_quorum:
         remedy = "Move to a new queue with single_active=True, or with type='classic'"
-        if plan.declare != "declare":
+        if is_ours:
+            remedy += ". To keep this queue as it works now, delete exclusive_consumer=True"
+        else:
             remedy += ". If this queue is a classic one, only say type='classic'"
         yield f"a quorum queue ignores exclusive_consumer=True, so several processes can work at once. {remedy}"
 
@@ -249,6 +273,8 @@ async def _check_requirements(supervisor: ConnectionSupervisor, plan: TopologyPl
     if plan.declare == "passive":
         await _check_exists(supervisor, plan, server)
     elif plan.declare == "declare":
+        if conflicts := list(plan_conflicts(plan)):
+            raise BrokerRefused(f"{plan.where}: {'; '.join(conflicts)}")
         require_arguments(server, str(plan.arguments["x-queue-type"]), plan.arguments, plan.where)
 
 
@@ -352,6 +378,27 @@ async def _declare_all(supervisor: ConnectionSupervisor, plan: TopologyPlan, ser
 
 
 async def _declare_queue(supervisor: ConnectionSupervisor, plan: TopologyPlan) -> None:
+    """Declare the queue. A delivery limit cannot change, so an existing queue keeps the default that it has."""
+    try:
+        await _declare_queue_as_planned(supervisor, plan)
+    except TopologyMismatch as error:
+        actual_limit = _default_limit_in(error)
+        if actual_limit is None or not plan.takes_either_limit:
+            raise
+        plan.arguments[_LIMIT_ARGUMENT] = actual_limit
+        await _declare_queue_as_planned(supervisor, plan)
+
+
+def _default_limit_in(error: TopologyMismatch) -> int | None:
+    """Return the existing queue's delivery limit, if the error is about that, and it is one of the defaults."""
+    if error.argument == _LIMIT_ARGUMENT:
+        for limit in (MIN_DELIVERY_LIMIT, HIGH_DELIVERY_LIMIT):
+            if f"'{limit}'" in error.actual:  # the server may add the value's type
+                return limit
+    return None
+
+
+async def _declare_queue_as_planned(supervisor: ConnectionSupervisor, plan: TopologyPlan) -> None:
     source = plan.source
     open_channel = supervisor.on_own_connection if _may_be_denied(plan) else supervisor.declarations
     doing = f"{plan.where}: declaring queue {plan.queue!r}"

@@ -50,9 +50,10 @@ class RabbitQueue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
       exclusive or deleted automatically.
     - `exchange`, `bind`: bindings: one or more keys of `exchange`, or pairs ``(exchange, key)``, or triples with the
       arguments of a ``headers`` exchange. An exchange that is given by name only is not declared.
-    - `delivery_limit`: how often a quorum queue delivers an unsettled message before it becomes a dead letter. Protects
-      against messages that kill their process. At least 20, because RabbitMQ also counts lost connections for messages
-      that only waited in the process. Before 4.3, it also counts messages that a stopping process returns.
+    - `delivery_limit`: how often a quorum queue delivers an unsettled message before it becomes a dead letter. At least
+      20, because RabbitMQ also counts restarts and lost connections for messages that only waited in the process. By
+      default a new queue gets 1,000,000, and an existing one may also have 20. Without retry queues the default is 20,
+      because only this limit then ends a message that kills its process.
     - `max_length`, `max_bytes`, `overflow`: capacity of the queue, and what happens when it is full.
     - `message_ttl`, `expires`: seconds until a message, or the unused queue, is deleted.
     - `priorities`: highest priority of a classic queue (1 to 255). A quorum queue supports 1 to 31 from RabbitMQ 4.3
@@ -60,17 +61,17 @@ class RabbitQueue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     - `single_active`: only one consumer is active, and the others stand by. Set automatically with ``ordered_by=``.
     - `dead_letter_strategy`: how the server itself moves dead letters of a quorum queue. ``at-least-once`` also sets
       ``overflow="reject-publish"``, because otherwise the server silently uses ``at-most-once``.
-    - `arguments`: other arguments, by their ``x-`` names. ``x-delayed-retry-type`` reorders messages.
+    - `arguments`: other arguments, by their ``x-`` names. ``x-delayed-retry-type`` is refused with ``ordered_by=``.
     - `declare`: ``declare`` creates what is missing, and refuses what exists with other arguments (`TopologyMismatch`).
       ``passive`` only checks that it exists. ``off`` does nothing. Default: the broker's option.
-    - `prefetch`: fixes the highest number of unsettled messages in this process, all of which may be in memory at once.
+    - `prefetch`: fixes the highest number of unsettled messages in this process.
       By default, the number starts low and grows with the speed of the handlers, up to the subscriber's ``prefetch=``
       (1,000). If ordered or `single_active`, it starts at 512, and grows when the messages of a waiting key fill it.
       With `exclusive_consumer`, or on a temporary queue (exclusive, not durable, `auto_delete` or `expires`), it is
       100.
     - `consumer_priority`: consumers with a higher priority get messages first. From RabbitMQ 4.0 on, the one with the
       highest priority is the active one of a quorum queue.
-    - `exclusive_consumer`: a classic queue allows no other consumer. A quorum queue ignores it, so use `single_active`.
+    - `exclusive_consumer`: a classic queue allows no other consumer. For a quorum queue, use `single_active`.
     - `key`: where the key of a message comes from. With ``header`` (the default), only messages that streamfw has
       published with ``key=`` have one. With ``routing_key``, all other messages get their routing key as their key.
     - `retry`: whether streamfw declares the queues ``<queue>.retry.<ms>``, in which retries wait and attempts are

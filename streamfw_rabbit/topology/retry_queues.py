@@ -28,6 +28,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final, TypeAlias
@@ -81,6 +82,10 @@ class RetryLadder:
         self._declared_levels: set[int] = set()  # levels whose queue exists
         self._top_level = -1  # of the highest existing exchange; -1: none
         self._declared_at = 0.0  # when the first of them was declared (loop time)
+
+    def new_follower_queue(self) -> str:
+        """Return a unique name for the queue of a `LogFollower`. It is a number too, which no rung has."""
+        return f"{self.name}.0{secrets.randbits(64)}"
 
     def is_from(self, exchange: str) -> bool:
         """Return whether a message that came from `exchange` has been on this ladder."""

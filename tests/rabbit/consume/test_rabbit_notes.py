@@ -107,6 +107,29 @@ async def test_returned_messages_need_few_writes_even_if_fetched_one_by_one(
         assert len(waits) < 12, "each write covers twice as many messages"
 
 
+async def test_one_read_serves_all_returned_messages_and_later_notes_count(
+    rabbit: Rabbit, connection: RabbitConnection, other: Raw, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name, read, reads = new_name(), AttemptLog._read_and_compact, []
+    source = RabbitQueue(name, prefetch=1)
+    async with member(connection, name, source=RabbitQueue(name, prefetch=20)) as taker:
+        await send(connection, *(outgoing(name, b"%d" % number) for number in range(20)))
+        *_, last = await taker.take(20)
+    monkeypatch.setattr(AttemptLog, "_read_and_compact", lambda *given: reads.append(1) or read(*given))
+    attempts = {}
+    async with connected(rabbit) as second, member(connection, name, source=source) as taker:
+        for turn in range(20):
+            (delivery,) = await taker.take(1)
+            attempts[delivery.body] = delivery.attempt
+            if turn == 0:  # another process writes after our read
+                book = notebook(second, name)
+                book.put(record_name_of(last), AttemptRecord(5))
+                await book.close()
+            await taker.acknowledge([delivery])
+    assert attempts == {b"%d" % number: 1 for number in range(19)} | {last.body: 5}
+    assert len(reads) == 1
+
+
 async def test_a_short_retry_without_an_order_keeps_its_count(rabbit: Rabbit) -> None:
     """It waits in the process, and not in the retry queues."""
     name, attempts = new_name(), []
@@ -168,6 +191,11 @@ async def test_a_killer_ends_before_the_delivery_limit_ends_all(rabbit: Rabbit, 
     async def handle(number: int) -> None:
         handled.append(number)
 
+    async with (
+        connected(rabbit, delivery_limit=20) as first,
+        member(first, name, ordered_by="key", dead_letter=f"{name}.dead"),
+    ):
+        pass  # the queue now exists with that limit
     for stop in range(10):
         async with member(connection, name, ordered_by="key", dead_letter=f"{name}.dead") as taker:
             if not stop:

@@ -16,7 +16,7 @@ from streamfw_rabbit.consume.consumer import Consumer, try_on_own_connection
 from streamfw_rabbit.consume.queue_setup import QueueSetup
 from streamfw_rabbit.errors import AccessRefused, ChannelGone, CloseReason
 from tests.helpers import PATIENCE, eventually, pumps_of
-from tests.rabbit.rabbit_broker_kit import new_name, raw, version_of
+from tests.rabbit.rabbit_broker_kit import connected, member, new_name, outgoing, raw, send, version_of
 from tests.rabbit.rabbit_kit import TransportName
 from tests.services.proxy import Proxy
 from tests.services.rabbit import OwnRabbit, Rabbit
@@ -106,6 +106,55 @@ async def test_a_key_fails_for_longer_than_the_servers_timeout(
     assert timeouts == caplog.text.count("the server's consumer_timeout is 1 s") == expected_timeouts
     async with raw(own_rabbit.facts) as other:
         await other.left(queue.name, 0)
+
+
+@pytest.mark.parametrize("kind", ["quorum", pytest.param("classic", marks=pytest.mark.repetition)])
+async def test_an_unordered_handler_outlasts_the_servers_timeout(own_rabbit: OwnRabbit, kind: Kind) -> None:
+    """It runs once. Messages that wait behind it still go back, also when the channel has begun to park."""
+    shorten_the_timeout(own_rabbit.facts)
+    queue = RabbitQueue(new_name(), type=kind, prefetch=4)
+    begun: list[int] = []
+    ends = {0: asyncio.Event(), 1: asyncio.Event()}
+
+    @subscriber(queue)
+    async def handle(number: int) -> None:
+        begun.append(number)
+        if number in ends:
+            await ends[number].wait()
+
+    app = App(handle, broker=RabbitBroker(own_rabbit.facts.url, consumer_timeout=TIMEOUT), drain_timeout=0.1)
+    async with raw(own_rabbit.facts) as other:
+        async with app.running():
+            await app.publish_many(queue.name, range(6))
+            await eventually(lambda: begun)
+            for _ in range(2):
+                await outlast_the_timeout(own_rabbit.facts)
+            await other.left(queue.name, 5)
+            ends[0].set()
+            await eventually(lambda: len(begun) == 2)
+            await outlast_the_timeout(own_rabbit.facts)
+            ends[1].set()
+            await eventually(lambda: len(begun) >= 6 and not gauge(app, "open"))
+            assert (sorted(begun), reopened(app)) == (list(range(6)), 0)
+        await other.left(queue.name, 0)
+
+
+async def test_a_channel_that_has_parked_still_requeues(own_rabbit: OwnRabbit) -> None:
+    shorten_the_timeout(own_rabbit.facts)
+    name = new_name()
+    async with (
+        raw(own_rabbit.facts) as other,
+        connected(own_rabbit.facts, consumer_timeout=TIMEOUT) as connection,
+        member(connection, name) as taker,
+    ):
+        await send(connection, outgoing(name))
+        running = await taker.take(1)
+        await outlast_the_timeout(own_rabbit.facts)
+        await send(connection, outgoing(name), outgoing(name))
+        await eventually(lambda: taker.source.gauges()["open"] == 3)
+        await taker.source.stop()
+        await other.left(f"{name}.shop", 2)
+        await taker.acknowledge(running)
 
 
 @pytest.mark.repetition

@@ -406,7 +406,7 @@ async def test_what_nobody_has_fetched_is_published_again_before_the_limit(
     for _ in range(4):
         async with member(connection, name) as one:
             source = source_of(one)
-            source._delivery_limit._near_limit_count = 2
+            source._plan.arguments["x-delivery-limit"] = 4
             await eventually(partial(_has_unread, source, 3))
             await one.source.stop()
             await one.source.flush(asyncio.get_running_loop().time() + 10)
@@ -447,7 +447,7 @@ async def test_what_waits_in_an_app_for_a_worker_is_published_again_before_the_l
             if not seen:
                 await app.publish_many(name, range(left))
             source, pump = pumps_of(app)[0].source, pumps_of(app)[0]
-            source._delivery_limit._near_limit_count = 2
+            source._plan.arguments["x-delivery-limit"] = 4
             await eventually(partial(has, left))
             seen.append(_returns(waiting()))
             counts_returns = version_of(app.connection()) < (4, 3)

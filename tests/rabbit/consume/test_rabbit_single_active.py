@@ -5,6 +5,8 @@ import asyncio
 import pytest
 
 from streamfw import App, Backoff, subscriber
+from streamfw.broker import Subscription
+from streamfw.errors import BrokerRefused
 from streamfw_rabbit import RabbitBroker, RabbitQueue
 from streamfw_rabbit.consume import lost_node
 from streamfw_rabbit.consume.consumer_timeout import DeliveryAges
@@ -171,24 +173,36 @@ async def test_a_lost_connection_of_an_empty_queue_needs_no_explanation(rabbit, 
     ("retry_type", "ordered_by", "warns"), [("all", "key", True), ("disabled", "key", False), ("all", None, False)]
 )
 async def test_delayed_retries_on_an_ordered_queue_get_a_warning(rabbit, caplog, retry_type, ordered_by, warns):
+    """If others have declared it."""
     name = new_name()
-    declare = "declare"
-    async with connected(rabbit) as connection:
-        if version_of(connection) < (4, 3):  # streamfw refuses to declare the argument there
-            declare = "passive"
-            await declare_as_others(rabbit, name, "quorum", single_active_consumer=True)
+    await declare_as_others(rabbit, name, "quorum", single_active_consumer=True)
     arguments = {"x-delayed-retry-type": retry_type, "x-delayed-retry-min": 1000}
-    queue = RabbitQueue(name, single_active=True, arguments=arguments, declare=declare)
+    queue = RabbitQueue(name, single_active=True, arguments=arguments, declare="passive")
     async with Replicas(queue, ordered_by).app("only", rabbit.url).running():
         assert caplog.text.count("x-delayed-retry-type breaks the order") == warns
 
 
 @pytest.mark.parametrize(
-    ("options", "ordered_by", "warns"),
-    [({}, None, True), ({"type": "classic"}, None, False), ({"single_active": True}, None, False), ({}, "key", False)],
+    ("options", "ordered_by", "refusal"),
+    [
+        ({"exclusive_consumer": True}, None, "ignores exclusive_consumer=True.*delete exclusive_consumer=True"),
+        ({"arguments": {"x-delayed-retry-type": "all"}}, "key", "breaks the order.*declare='passive'"),
+    ],
 )
-async def test_an_exclusive_consumer_of_a_quorum_queue_gets_a_warning(rabbit, caplog, options, ordered_by, warns):
+async def test_options_that_break_their_promise_are_refused(rabbit, other, options, ordered_by, refusal):
+    name = new_name()
+    subscription = Subscription(name, "shop", source=RabbitQueue(name, **options), ordered_by=ordered_by)
+    async with connected(rabbit) as connection:
+        for step in (connection.check_subscription, connection.open):
+            with pytest.raises(BrokerRefused, match=refusal):
+                await step(subscription)
+    assert not await other.exists(name)
+
+
+@pytest.mark.parametrize(
+    ("options", "ordered_by"), [({"type": "classic"}, None), ({"single_active": True}, None), ({}, "key")]
+)
+async def test_an_exclusive_consumer_that_is_the_only_one_starts(rabbit, caplog, options, ordered_by):
     queue = RabbitQueue(new_name(), exclusive_consumer=True, **options)
     async with Replicas(queue, ordered_by).app("only", rabbit.url).running():
-        assert caplog.text.count("ignores exclusive_consumer=True") == warns
-        assert ("single_active=True" in caplog.text) == warns
+        assert "exclusive_consumer" not in caplog.text

@@ -471,9 +471,10 @@ async def test_a_connection_that_closes_closes_its_sources_first(rabbit: Rabbit,
 async def test_who_takes_too_long_is_told_at_half_the_time(
     rabbit: Rabbit, transport: TransportName, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """Without heartbeats, the server's timeout applies."""
     name = new_name()
     async with (
-        connected(rabbit, transport=transport, consumer_timeout=1.0) as connection,
+        connected(rabbit, transport=transport, consumer_timeout=1.0, heartbeat=0) as connection,
         member(connection, name) as taker,
     ):
         await fill(connection, name, 5)
@@ -494,13 +495,16 @@ async def test_who_takes_too_long_is_told_at_half_the_time(
 async def test_what_takes_longer_than_the_server_allows_comes_again(
     own_rabbit: OwnRabbit, transport: TransportName
 ) -> None:
-    """Before 4.3 it ends the channel, from then on the consumer."""
+    """Before 4.3 it ends the channel, from then on the consumer. Without heartbeats, that timeout is not lifted."""
     # By default it looks once a minute.
     ticks = "channel_tick_interval", "quorum_tick_interval"
     own_rabbit.facts.evaluate(", ".join(f"application:set_env(rabbit, {tick}, 200)" for tick in ticks))
     own_rabbit.facts.evaluate("application:set_env(rabbit, consumer_timeout, 1000)")
     name = new_name()
-    async with connected(own_rabbit.facts, transport=transport) as connection, member(connection, name) as taker:
+    async with (
+        connected(own_rabbit.facts, transport=transport, heartbeat=0) as connection,
+        member(connection, name) as taker,
+    ):
         await fill(connection, name, 3)
         slow, *others = await taker.take(3)
         await taker.acknowledge(others)

@@ -261,33 +261,6 @@ async def test_a_change_meets_the_end(connection: RabbitConnection, other: Raw) 
         await other.left(f"{name}.shop", 300 - taken)
 
 
-async def test_an_order_of_large_bodies_keeps_its_prefetch_and_warns(
-    rabbit: Rabbit, transport: TransportName, other: Raw, caplog: pytest.LogCaptureFixture
-) -> None:
-    name, prefetches = new_name(), list[float]()
-    handled: list[int] = []
-
-    @subscriber(name, group="shop", ordered_by="key", max_bytes=100_000)
-    async def handle(text: str) -> None:
-        handled.append(int(text))
-        prefetches.append(pumps_of(app)[0].source.gauges()["prefetch"])
-
-    app = App(handle, brokers={"default": RabbitBroker(rabbit.url, transport=transport)})
-    async with app.running():
-        for number in range(20):
-            await app.publish(name, f"{number:20}", key="small")
-        await eventually(lambda: len(handled) == 20)
-        assert set(prefetches) == {100}
-        for number in range(20, 220):
-            await app.publish(name, f"{number:10000}", key="large")
-        await eventually(lambda: len(handled) >= 220)
-        assert app.health().ok
-    assert handled == list(range(220)), "each once, in order"
-    assert set(prefetches) == {100}
-    assert caplog.text.count("times max_bytes") == 1
-    await other.left(f"{name}.shop", 0)
-
-
 # ---------------------------------------------------------------------- the server's time
 
 
@@ -365,7 +338,7 @@ async def test_a_prefetch_of_ones_own_gives_way_to_the_servers_time(
 
 
 def test_a_late_backlog_is_warned_of_once(caplog: pytest.LogCaptureFixture) -> None:
-    timeout = DeliveryAges("orders", 100.0, is_exempt=True)
+    timeout = DeliveryAges("orders", 100.0, is_exempt=False)
     for tag in range(1, 11):
         timeout.check(tag, oldest_tag=1, last_tag=tag)
     for tag in range(1, 11):

@@ -271,6 +271,8 @@ async def test_a_closed_bookmark_says_so(places: PostgresOffsets) -> None:
         lambda: ServerOffsets("rabbitmq-stream://localhost"),
         lambda: ServerOffsets("rabbitmq-stream://guest:guest@localhost:notaport"),
         lambda: ServerOffsets("rabbitmq-stream://guest:guest@"),
+        lambda: ServerOffsets("rabbitmq-stream://guest:guest@localhost?ca=ca.pem"),
+        lambda: ServerOffsets("rabbitmq-stream://guest:guest@localhost", ca="ca.pem"),
     ],
 )
 def test_what_is_no_url_is_refused(make: Callable[[], OffsetStore]) -> None:

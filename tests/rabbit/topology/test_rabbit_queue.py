@@ -19,7 +19,7 @@ from streamfw_rabbit.topology.server_versions import argument_mistakes, require_
 BROKER = RabbitBroker("amqp://h")
 SETTINGS = parse_settings("amqp://h")
 EVENTS = Exchange("events", "topic")
-BASE = {"x-queue-type": "quorum", "x-delivery-limit": 20}
+BASE = {"x-queue-type": "quorum", "x-delivery-limit": 1_000_000}
 NET = {"x-dead-letter-exchange": "q.dead", "x-dead-letter-strategy": "at-least-once", "x-overflow": "reject-publish"}
 
 
