@@ -58,6 +58,7 @@ _FIXED_PREFETCH: Final = 100  # the prefetch where it cannot be changed later
 _ASSUMED_BODY_BYTES: Final = 128 * 1024  # until some bodies have arrived
 _GROWTH_FACTOR: Final = 8
 _MIN_SAMPLE_SIZE: Final = 8  # settled messages needed to measure the pace
+_MIN_RETURNED_SAMPLE_SIZE: Final = 2  # the same for returned messages, which cost a write each at a small prefetch
 _MAX_SECONDS_AHEAD: Final = 1.0  # seconds of work that may wait in this process
 _MAX_PREFETCH: Final = 65535  # AMQP's prefetch has 16 bits
 _TOP_PRIORITY: Final = 2**31 - 1
@@ -132,6 +133,7 @@ class PrefetchWindow:
         self._pace = 0.0  # messages settled per second
         self._sample_start_count = 0  # the number of settled messages at the start of the current measurement
         self._sample_started_at = 0.0  # 0: no measurement has started
+        self._min_sample_size = _MIN_SAMPLE_SIZE  # of the current measurement
         self._cooldown_until = float("-inf")  # the prefetch does not change before this time
         self.held_count = 0
         """How many messages wait in the process for a retry or a limit."""
@@ -199,17 +201,24 @@ class PrefetchWindow:
         )
 
     def _measure_pace(self, settled_count: int, now: float) -> None:
-        """Update `_pace` once a whole prefetch of messages, and at least `_MIN_SAMPLE_SIZE`, has been settled since the
+        """Update `_pace` once a whole prefetch of messages, and at least `_min_sample_size`, has been settled since the
         last update.
         """
         count = settled_count - self._sample_start_count
         if count < 0 or not self._sample_started_at:  # a new channel
             self._sample_start_count = settled_count
             self._sample_started_at = now
-        elif count >= max(self.size, _MIN_SAMPLE_SIZE):
+        elif count >= max(self.size, self._min_sample_size):
+            self._min_sample_size = _MIN_SAMPLE_SIZE
             self._pace = count / max(now - self._sample_started_at, 1e-6)
             self._sample_start_count = settled_count
             self._sample_started_at = now
+
+    def record_look_up(self, seconds: float) -> None:
+        """Record that returned messages have waited for their records. That time says nothing about the handlers."""
+        self._min_sample_size = _MIN_RETURNED_SAMPLE_SIZE
+        if self._sample_started_at:
+            self._sample_started_at += seconds
 
     def start_cooldown(self, now: float) -> None:
         """Record that the prefetch could not be changed now, so that the next try waits."""

@@ -238,7 +238,10 @@ class RabbitSource(Source):
         self._delivery_limit.check_return_counts(deliveries)
         recovery.add(deliveries, _is_redelivered)
         if recovery.unread:
+            loop = asyncio.get_running_loop()
+            started_at = loop.time()
             other_records = await recovery.read_records([PREFETCH_RECORD])
+            self._window.record_look_up(loop.time() - started_at)
             await self._channels.follow_stored_prefetch(other_records)
             return []
         return await recovery.take(limit)

@@ -105,5 +105,6 @@ async def test_a_long_job_is_isolated_after_repeated_kills_and_the_state_says_so
 @pytest.mark.long
 @cells("", ["rabbit_quorum-key"])
 async def test_fourteen_killers_take_no_other_with_them(cell):
-    """The exception to "many killers" names this number."""
+    """The exception to "many killers" names this number, for a low delivery limit."""
+    cell.site.options["delivery_limit"] = 20
     assert not await harmless_dead_letters(cell, 14)

@@ -15,6 +15,7 @@ from streamfw import App, Message, Retry, subscriber
 from streamfw.errors import BrokerRefused
 from streamfw_rabbit import RabbitBroker, RabbitQueue
 from streamfw_rabbit.consume import prefetch_tuner
+from streamfw_rabbit.settings import HIGH_DELIVERY_LIMIT
 from tests.helpers import eventually, pumps_of
 from tests.newcomer.blocks import ROOT, Page
 from tests.rabbit.rabbit_broker_kit import connected, version_of
@@ -95,7 +96,7 @@ async def test_a_replica_that_stops_while_it_is_displaced_leaves_no_consumer_beh
 
 
 async def test_health_fails_if_the_waiting_messages_cannot_go_back(rabbit, monkeypatch):
-    monkeypatch.setattr(prefetch_tuner, "_DELIVERIES_FOR_RESTARTS", 20)
+    monkeypatch.setattr(prefetch_tuner, "_DELIVERIES_FOR_RESTARTS", HIGH_DELIVERY_LIMIT)
     replicas = Replicas(rabbit, 2.0)
     if await is_refused_as_too_old(rabbit, replicas.app(2)):
         return

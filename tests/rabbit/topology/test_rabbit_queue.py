@@ -83,11 +83,12 @@ def test_groups_never_share_a_queue() -> None:
         (RabbitQueue("q"), BASE),
         (RabbitQueue("q", delivery_limit=100), BASE | {"x-delivery-limit": 100}),
         (RabbitQueue("q", single_active=True), BASE | {"x-single-active-consumer": True}),
+        (RabbitQueue("q", retry=False), BASE | {"x-delivery-limit": 20}),
         (
             RabbitQueue("q", max_length=5, max_bytes=6, overflow="reject-publish", message_ttl=1.5, expires=60),
             BASE
             | {"x-max-length": 5, "x-max-length-bytes": 6, "x-overflow": "reject-publish"}
-            | {"x-message-ttl": 1500, "x-expires": 60_000},
+            | {"x-message-ttl": 1500, "x-expires": 60_000, "x-delivery-limit": 20},  # it has no retry queues
         ),
         (RabbitQueue("q", type="classic", priorities=5), {"x-queue-type": "classic", "x-max-priority": 5}),
         (RabbitQueue("q", priorities=5), BASE),

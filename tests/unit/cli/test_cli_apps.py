@@ -406,7 +406,7 @@ def test_a_move_names_what_the_build_cannot_see(run: Run, module: str, tmp_path:
     ("url", "said"),
     [
         ("kafka://there", ["a new group reads the whole history", "about 1,000 waiting retries", "session_timeout"]),
-        ("amqp://there", ["one process reads at a time", "delivery_limit= (20)", "consumer_timeout"]),
+        ("amqp://there", ["one process reads at a time", "the first crash is not counted", "consumer_timeout"]),
         ("valkey://there", ["one process reads at a time", "appendonly"]),
     ],
 )
