@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Hashable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, ClassVar, Never
 from urllib.parse import quote
 
 import msgspec
@@ -33,7 +33,7 @@ from streamfw_rabbit.topology.queue import RabbitQueue, binding_mistakes
 
 from .connection import RabbitConnection, subscription_mistakes, supports_ordering
 from .exemptions import differences, exemptions
-from .settings import Auth, Declare, Settings, TransportOption, connection_options, parse_settings
+from .settings import Auth, Declare, Settings, connection_options, parse_settings
 
 if TYPE_CHECKING:
     from aio_pika.abc import AbstractConnection
@@ -61,8 +61,6 @@ class RabbitBroker(Broker):
     - `name` ("streamfw"): name of the connections in the server's management.
     - `heartbeat` (15): a connection that is silent for twice this time counts as dead; 0 for none.
     - `connect_timeout` (10.0): time limit of connecting.
-    - `transport` ("auto"): ``fast`` reads and writes frequent frames itself, ``aiormq`` leaves them to that library,
-      and ``auto`` uses the fast one unless it fails.
     - `declare` ("declare"): ``declare`` creates missing queues and exchanges, ``passive`` only checks them, ``off``
       does neither.
     - `keep_queues` (true): keeps the queues for retries and dead letters in use, so that an ``expires`` policy of the
@@ -122,7 +120,6 @@ class RabbitBroker(Broker):
         name: str | None = None,
         heartbeat: int | None = None,
         connect_timeout: float | None = None,
-        transport: TransportOption | None = None,
         declare: Declare | None = None,
         keep_queues: bool | None = None,
         delivery_limit: int | None = None,
@@ -134,12 +131,13 @@ class RabbitBroker(Broker):
         priorities: int | None = None,
         consumer_timeout: float | None = None,
         json_content_type: bool | None = None,
+        **unknown: Never,
     ) -> None:
         # Collect the keyword arguments that are fields of `Settings`. None means that the argument was not given.
         options = {name: value for name, value in locals().items() if name in Settings.__struct_fields__}
         super().__init__(url)
         self._exchanges: list[Exchange] = []  # the exchanges that publishers name, declared at the start
-        settings = parse_settings(url, **options)
+        settings = parse_settings(url, **options, **unknown)  # which refuses those with advice
         self._settings = settings
         # Delays and durable attempts need retry queues, which only ``declare="declare"`` may create.
         self.capabilities = msgspec.structs.replace(

@@ -29,7 +29,6 @@ MIN_DELIVERY_LIMIT: Final = 20
 HIGH_DELIVERY_LIMIT: Final = 1_000_000
 
 Auth: TypeAlias = Literal["plain", "external"]
-TransportOption: TypeAlias = Literal["auto", "aiormq", "fast"]
 
 _TLS_SCHEME: Final = "amqps://"
 
@@ -55,7 +54,6 @@ class Settings(BrokerOptions, frozen=True, kw_only=True):
     name: str = "streamfw"
     heartbeat: int = 15
     connect_timeout: float = 10.0
-    transport: TransportOption = "auto"
     declare: Declare = "declare"
     keep_queues: bool = True
     delivery_limit: int | None = None
@@ -95,7 +93,7 @@ _INTEGER_OPTIONS: Final = frozenset({"heartbeat", "delivery_limit", "max_body", 
 
 
 def _choice_mistakes(settings: Settings) -> Iterable[str]:
-    for name, choices in (("auth", Auth), ("transport", TransportOption), ("declare", Declare)):
+    for name, choices in (("auth", Auth), ("declare", Declare)):
         if (value := getattr(settings, name)) not in get_args(choices):
             yield f"{name}={value!r}: one of {', '.join(get_args(choices))} is needed"
 
@@ -117,6 +115,7 @@ _URL_READER: Final = UrlReader(
     form="amqp://user:password@host:port,host:port/vhost?option=value (or amqps://..)",
     path="vhost",
     aliases={"cafile": "ca", "cacertfile": "ca", "certfile": "cert", "keyfile": "key"},  # of aio-pika and RabbitMQ
+    elsewhere={"transport": "delete this option, because there is only one transport"},
 )
 
 
@@ -147,5 +146,4 @@ def connection_options(settings: Settings, purpose: str) -> ConnectionOptions:
         name=f"{settings.name} {purpose}",
         heartbeat=settings.heartbeat,
         timeout=settings.connect_timeout,
-        transport=settings.transport,
     )

@@ -144,7 +144,7 @@ class UrlReader:
     - `form`: what a URL looks like, for errors.
     - `hosts`: the field that only the hosts of the URL can set.
     - `path`: the option that stands between the hosts and "?", if there is one.
-    - `aliases`: see `OptionReader`.
+    - `aliases`, `elsewhere`: see `OptionReader`.
     """
 
     def __init__(
@@ -157,8 +157,9 @@ class UrlReader:
         hosts: str = "hosts",
         path: str | None = None,
         aliases: Mapping[str, str] | None = None,
+        elsewhere: Mapping[str, str] | None = None,
     ) -> None:
-        elsewhere = {"tls": f"write {secure}:// in the URL"}
+        elsewhere = {"tls": f"write {secure}:// in the URL", **(elsewhere or {})}
         self._options = OptionReader(settings, hidden=(hosts,), elsewhere=elsewhere, aliases=aliases)
         self._ports = ports
         self._secure_prefix = f"{secure}://"

@@ -1,10 +1,8 @@
 """The `Channel` protocol, and the values that channels exchange with the broker.
 
-There are two implementations. `library_channel.LibraryChannel` uses aiormq's own reader. `fast_channel.FastChannel`
-takes frequent frames out of the byte stream itself. All other modules only use this protocol, and the same tests run
-over both.
+`fast_channel.FastChannel` implements it. All other modules only use this protocol.
 
-Rules for both implementations
+Rules
     A channel is opened once and closed once. It never comes back. Its successor is another channel with another
     `Channel.channel_id`. Delivery tags begin at 1 on each channel, so a tag only has a meaning together with its
     channel.
@@ -31,7 +29,7 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from decimal import Decimal
-from typing import Final, Literal, Protocol, TypeAlias
+from typing import Final, Protocol, TypeAlias
 
 import msgspec
 
@@ -39,8 +37,6 @@ from streamfw.contracts.supervisor import Supervisor
 from streamfw_rabbit.errors import CloseReason
 
 from . import field_tables as _tables
-
-Transport: TypeAlias = Literal["aiormq", "fast"]
 
 _Scalar: TypeAlias = "bool | int | float | Decimal | str | bytes | bytearray | datetime | None"
 FieldValue: TypeAlias = "_Scalar | list[FieldValue] | dict[str, FieldValue]"
@@ -99,7 +95,7 @@ class RawDelivery(Protocol):
     message is bad, not the channel.
     """
 
-    __slots__ = ()
+    __slots__ = ("body",)
 
     body: bytes
 
@@ -232,11 +228,6 @@ class Channel(Protocol):
     """Called once when the channel ends. Set it right after opening. It is not called if `closed` is already set."""
     counters: ChannelCounters
     tasks: Supervisor  # runs background tasks, and is shared with the connection
-
-    @property
-    def transport(self) -> Transport:
-        """Which of the two implementations this is."""
-        ...
 
     # Consuming
 

@@ -1,4 +1,4 @@
-"""`BaseChannel`: the part that both implementations of `Channel` share. `Channel` describes its public methods and
+"""`BaseChannel`: the part of a `Channel` that does not touch the socket. `Channel` describes its public methods and
 attributes.
 
 It wraps a channel of aiormq (*the library*), and does four things:
@@ -18,7 +18,7 @@ import itertools
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, ClassVar, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 import aiormq
 from pamqp import commands
@@ -29,7 +29,7 @@ from streamfw_rabbit.errors import DRIVER_ERRORS, ChannelGone, CloseReason, clos
 
 from . import frame_writer as _frames
 from . import properties as _content
-from .channel import NACKED, OPEN, ChannelCounters, FieldTable, Properties, RawDelivery, Receipts, Returned, Transport
+from .channel import NACKED, OPEN, ChannelCounters, FieldTable, Properties, RawDelivery, Receipts, Returned
 
 T = TypeVar("T")
 log = logging.getLogger("streamfw.rabbit")
@@ -79,8 +79,6 @@ class ConnectionState(Protocol):
 class BaseChannel(ABC):
     """A `Channel` on top of an aiormq channel (`library`), which handles AMQP's synchronous calls. The derived class
     reads and writes frames. It calls `_on_confirm`, `_on_return` and `_mark_closed`, and implements `_send`."""
-
-    transport: ClassVar[Transport]
 
     def __init__(self, connection: ConnectionState, library: aiormq.Channel, confirms: bool) -> None:
         self.library = library

@@ -4,8 +4,7 @@
 do the AMQP handshake on it, and wraps the result in a `ServerConnection`. A failure becomes `BrokerRefused` if a person
 has to act, such as for a wrong password, and otherwise `BrokerUnavailable`.
 
-There are two *transports*. The *fast* one parses deliveries and confirms itself, and the other leaves all frames to
-aiormq. A `Secret` is a password or token that comes from a file or a function, and so may change.
+A `Secret` is a password or token that comes from a file or a function, and so may change.
 """
 
 from __future__ import annotations
@@ -31,7 +30,6 @@ from streamfw_rabbit.errors import DRIVER_ERRORS, AccessRefused, CloseReason, er
 
 from .connection import ServerConnection
 from .fast_channel import FastConnection, FastSocketFactory
-from .library_channel import LibraryConnection
 from .pamqp_3 import patch_pamqp
 from .quiet_connection import QuietConnection
 from .transport import SocketFactory
@@ -72,7 +70,6 @@ class ConnectionOptions:
     - `name`: the connection's name in the server's management.
     - `heartbeat`: seconds, 0 for none. `timeout`: seconds to open a connection or a channel.
     - `backoff`: the shortest and the longest delay between attempts, in seconds.
-    - `transport`: ``fast`` or ``aiormq``. ``auto`` uses the fast one unless it fails.
     """
 
     hosts: Sequence[tuple[str, int]] = (("localhost", 5672),)
@@ -86,7 +83,6 @@ class ConnectionOptions:
     heartbeat: int = 15
     timeout: float = 10.0
     backoff: tuple[float, float] = (0.2, 30.0)
-    transport: Literal["auto", "aiormq", "fast"] = "auto"
 
     async def current_password(self) -> str:
         """Return the password for a new connection. Raises `SecretUnavailable`."""
@@ -106,30 +102,29 @@ class ConnectionOptions:
 
 
 async def connect(
-    options: ConnectionOptions, host_and_port: tuple[str, int], number: int, fast: bool, owner: Supervisor
+    options: ConnectionOptions, host_and_port: tuple[str, int], number: int, owner: Supervisor
 ) -> ServerConnection:
     """Connect to one host. Raises a `BrokerError`.
 
-    `number` is the ordinal of this connection among the caller's, for logs. `fast` chooses the transport. `owner` runs
-    the connection's background tasks. A secret that changes is renewed until the connection ends.
+    `number` is the ordinal of this connection among the caller's, for logs. `owner` runs the connection's background
+    tasks. A secret that changes is renewed until the connection ends.
     """
     password = await options.current_password()
     tls = options.current_tls()
     host, port = host_and_port
     address = f"{host}:{port}"
-    factory = FastSocketFactory() if fast else SocketFactory()
+    factory = FastSocketFactory()
     # Keep aiormq's own properties. If "capabilities" were replaced, the server would not announce blocked connections
     # and ended consumers.
     client_properties: dict[str, Any] = {"connection_name": options.name, "product": "streamfw"}
     # `QuietConnection` is aiormq's connection without the log records that we write ourselves.
     library = QuietConnection(options.url(host, port, password), transport_factory=factory)
     library.owner = owner
-    connection_type = FastConnection if fast else LibraryConnection
     try:
         async with asyncio.timeout(options.timeout):
             await _open_socket(factory, host, port, tls)
             await library.connect(client_properties)
-        connection = connection_type(
+        connection = FastConnection(
             library, factory, number=number, where=address, heartbeat=options.heartbeat, owner=owner
         )
     except BaseException as error:

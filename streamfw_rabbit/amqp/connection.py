@@ -9,8 +9,7 @@ It wraps a connection of aiormq (*the library*), and adds these things:
 - It tracks whether a resource alarm of the server blocks publishers.
 - When it ends, it marks all its channels as closed at once.
 
-The subclasses `library_channel.LibraryConnection` and `fast_channel.FastConnection` differ in how they read frames, and
-in their channels.
+Its subclass `fast_channel.FastConnection` reads and writes the frames.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ import logging
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import ClassVar, Final, TypeVar, cast
+from typing import Final, TypeVar, cast
 from weakref import WeakValueDictionary
 
 import aiormq
@@ -38,7 +37,6 @@ from streamfw_rabbit.errors import (
 )
 
 from . import frame_parser as _wire
-from .channel import Transport
 from .channel_base import BaseChannel, call_listener, run_shielded
 from .declaring_channel import DeclaringChannel
 from .transport import SocketFactory
@@ -52,22 +50,15 @@ _FREE_NUMBER_POLL_SECONDS: Final = 0.005  # between two searches for a free chan
 
 
 class WriteQueue:
-    """Wraps the `write_queue` of an aiormq channel, to see when the channel's Channel.Close or CloseOk is written.
+    """Wraps the `write_queue` of an aiormq channel, so that the channel's CloseOk is always written.
 
-    That solves two problems:
-
-    - aiormq may close a channel by itself, and show it only later. A frame of ours behind a Channel.Close or CloseOk is
-      an error of the whole *connection* (504). So `on_close` is called as soon as such a frame is queued.
-    - aiormq drops a CloseOk if its queue of 10 entries is full. The next channel with that number then fails with a
-      connection error. Here the CloseOk waits in a task until there is room.
+    aiormq drops a CloseOk if its queue of 10 entries is full. The next channel with that number then fails with a
+    connection error. Here the CloseOk waits in a task until there is room.
     """
 
-    def __init__(
-        self, queue: asyncio.Queue[ChannelFrame], tasks: Supervisor, on_close: Callable[[], None] | None = None
-    ) -> None:
+    def __init__(self, queue: asyncio.Queue[ChannelFrame], tasks: Supervisor) -> None:
         self._queue = queue
         self._tasks = tasks
-        self._on_close = on_close
         self._pending_close_ok: asyncio.Task[None] | None = None
 
     @property
@@ -76,21 +67,14 @@ class WriteQueue:
         return self._pending_close_ok is not None and not self._pending_close_ok.done()
 
     async def put(self, frame: ChannelFrame) -> None:
-        self._inspect_frame(frame)
         await self._queue.put(frame)
 
     def put_nowait(self, frame: ChannelFrame) -> None:
-        if self._inspect_frame(frame) and self._queue.full():
+        method = frame.payload[7:11]  # the class id and method id, after the 7 bytes of the frame's header
+        if method == _wire.CHANNEL_CLOSE_OK and self._queue.full():
             self._pending_close_ok = self._tasks.spawn("confirming a close", self._queue.put(frame))
         else:
             self._queue.put_nowait(frame)
-
-    def _inspect_frame(self, frame: ChannelFrame) -> bool:
-        """Call `on_close` if the frame closes the channel. Return whether it is a CloseOk."""
-        method = frame.payload[7:11]  # the class id and method id, after the 7 bytes of the frame's header
-        if method in (_wire.CHANNEL_CLOSE, _wire.CHANNEL_CLOSE_OK) and self._on_close is not None:
-            self._on_close()
-        return method == _wire.CHANNEL_CLOSE_OK
 
 
 class ServerConnection(ABC):
@@ -101,8 +85,6 @@ class ServerConnection(ABC):
     - `blocked_since`: when the server stopped accepting publishes (loop time). None: it accepts them. The server only
       announces this after the connection has published something.
     """
-
-    transport: ClassVar[Transport]
 
     def __init__(
         self,
@@ -123,8 +105,6 @@ class ServerConnection(ABC):
         self.closed: CloseReason | None = None  # why the connection ended
         self.on_blocked: Callable[[bool, str], None] | None = None
         """Called when the server blocks or unblocks publishers, with whether it blocks them, and why."""
-        self.was_unreadable = False
-        """The connection ended because received data could not be parsed."""
         self.blocked_since: float | None = None
         self.blocked_reason = ""  # as the server gave it
         self.library = connection
@@ -212,7 +192,7 @@ class ServerConnection(ABC):
             raise error_for_close(self.closed or close_reason_of(error), doing) from error
         except (*DRIVER_ERRORS, asyncio.CancelledError) as error:
             # Either the caller was cancelled, or aiormq cancelled the call because its connection ended.
-            if _is_task_cancelling() or not channel.is_closed:
+            if is_task_cancelling() or not channel.is_closed:
                 raise
             raise ChannelGone(self.closed or CloseReason("lost"), doing) from error
         finally:
@@ -293,7 +273,6 @@ class ServerConnection(ABC):
         lag = now - self._next_check_at if self._next_check_at else 0.0
         if self.closed is not None:
             return
-        self.poll_library()
         silent_seconds = now - self._protocol.last_data_at
         # If our own event loop was blocked, received data may still be unread.
         if self._heartbeat and lag < 1.0 and silent_seconds > 2 * self._heartbeat:
@@ -315,10 +294,6 @@ class ServerConnection(ABC):
                 call_listener(channel.on_silence)
         self._next_check_at = now + interval
         self._timer = self._loop.call_later(interval, self._check_heartbeat)
-
-    @abstractmethod
-    def poll_library(self) -> None:
-        """Check aiormq for changes that it does not report by itself. Called about once a second."""
 
     # Closing
 
@@ -362,7 +337,8 @@ class ServerConnection(ABC):
         await self._calls.wait(_CLOSE_TIMEOUT_SECONDS)
 
 
-def _is_task_cancelling() -> bool:
+def is_task_cancelling() -> bool:
+    """Return whether the current task itself was cancelled."""
     task = asyncio.current_task()
     return task is not None and task.cancelling() > 0
 

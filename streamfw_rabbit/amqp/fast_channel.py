@@ -1,4 +1,4 @@
-"""The fast transport: a connection and channel whose frequent frames bypass aiormq.
+"""The connection and the channel, whose frequent frames bypass aiormq.
 
 Decoding every frame with aiormq costs much CPU time. So deliveries, returns and confirms are parsed by
 `frame_parser.FrameParser`, and acknowledgements and publishes are written directly to the socket, once per iteration of
@@ -24,25 +24,19 @@ Sharing a socket with aiormq has three consequences:
 from __future__ import annotations
 
 import asyncio
-import inspect
-from typing import Any, ClassVar, Final
+from typing import Any, Final
 
 import aiormq
 
 from streamfw_rabbit.errors import CloseReason
 
 from . import frame_parser as _wire
-from .channel import MUCH_DATA_BYTES, RawDelivery, Transport
+from .channel import MUCH_DATA_BYTES, RawDelivery
 from .channel_base import BaseChannel, call_listener
 from .connection import ServerConnection
 from .transport import SocketFactory, SocketProtocol
 
 _FAKE_HEARTBEAT_SECONDS: Final = 1.0
-
-
-def is_available() -> bool:
-    """Return whether this version of aiormq accepts a custom socket."""
-    return "transport_factory" in inspect.signature(aiormq.Connection.__init__).parameters
 
 
 class _FastProtocol(SocketProtocol):
@@ -102,8 +96,6 @@ class FastChannel(BaseChannel):
     the socket.
     """
 
-    transport: ClassVar[Transport] = "fast"
-
     def __init__(self, connection: FastConnection, number: int, confirms: bool) -> None:
         super().__init__(connection, connection.new_library_channel(number, confirms), confirms)
         self._fast_connection = connection
@@ -139,8 +131,6 @@ class FastChannel(BaseChannel):
 
 class FastConnection(ServerConnection):
     """A connection whose frequent frames bypass aiormq; see the top of the module."""
-
-    transport: ClassVar[Transport] = "fast"
 
     def __init__(self, connection: aiormq.Connection, factory: SocketFactory, **options: Any) -> None:
         super().__init__(connection, factory, **options)
@@ -195,7 +185,6 @@ class FastConnection(ServerConnection):
             for channel in confirmed:
                 call_listener(channel.on_confirms)
         if parser.damage and self.closed is None:  # the text of a parse error
-            self.was_unreadable = True
             self.mark_closed(CloseReason("lost", 0, f"the server's stream is damaged: {parser.damage}"))
             self._protocol.abort()
 
@@ -283,6 +272,3 @@ class FastConnection(ServerConnection):
     def mark_closed(self, closed: CloseReason) -> None:
         super().mark_closed(closed)
         self._write_buffer.clear()
-
-    def poll_library(self) -> None:
-        """Nothing to do, because events are reported when they arrive."""

@@ -1,7 +1,7 @@
 """Splits the bytes from a RabbitMQ socket into AMQP 0-9-1 frames, and handles the frequent ones without aiormq. Does no
 I/O.
 
-The fast transport (`fast_channel`) passes each read to `FrameParser.feed`. For channels with a `ChannelSink`, the
+The connection (`fast_channel`) passes each read to `FrameParser.feed`. For channels with a `ChannelSink`, the
 parser takes out deliveries, returned messages and publisher confirms. It returns all other frames whole and in order,
 for aiormq's reader. A few of these are also reported as a `ControlFrame`, because the connection has to react at once.
 (`frame_writer` writes frames.)
@@ -90,10 +90,9 @@ class FastDelivery(RawDelivery):
     exchange.
     """
 
-    __slots__ = ("_method", "_properties", "body", "redelivered", "tag")
+    __slots__ = ("_method", "_properties", "redelivered", "tag")
     tag: int
     redelivered: bool
-    body: bytes
 
     def __init__(self, tag: int, method: bytes, properties: bytes, body: bytes) -> None:
         self.tag = tag

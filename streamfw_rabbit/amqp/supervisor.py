@@ -23,12 +23,13 @@ Theory of operation
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import logging
 import random
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
-from typing import Final, TypeAlias
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
+
+import aiormq
 
 from streamfw.brokerkit.hosts import healthy_first, record_attempt
 from streamfw.brokerkit.secrets import SecretUnavailable
@@ -41,9 +42,11 @@ from .channel_base import call_listener
 from .connecting import ConnectionOptions, connect
 from .connection import ServerConnection
 from .declaring_channel import DeclaringChannel
-from .fast_channel import is_available
 
-__all__ = ["ConnectionOptions", "ConnectionSupervisor", "Listener", "ServerConnection"]
+if TYPE_CHECKING:
+    from .aio_pika_connection import SideConnection
+
+__all__ = ["ConnectionOptions", "ConnectionSupervisor", "Declarer", "Listener", "ServerConnection"]
 
 log = logging.getLogger("streamfw.rabbit")
 
@@ -56,6 +59,16 @@ _MIN_STABLE_SECONDS: Final = 1.0
 _BACKOFF_SHARE_OF_OUTAGE: Final = 0.2
 # After this many seconds without a connection it is logged again, and then after twice as many.
 _OUTAGE_LOG_SECONDS: Final = 5.0
+
+
+class Declarer(Protocol):
+    """Lends channels for declaring and binding. `doing` is used in errors, which are raised as `errors` describes."""
+
+    def declarations(self, doing: str = ...) -> AbstractAsyncContextManager[aiormq.Channel]:
+        """Lend a channel."""
+
+    def side_declarations(self, doing: str = ...) -> AbstractAsyncContextManager[aiormq.Channel]:
+        """Lend a channel whose connection has no consumers and no publishes, so that the server may close it."""
 
 
 class ConnectionSupervisor:
@@ -104,8 +117,6 @@ class ConnectionSupervisor:
         self._host_index = options.hosts.index(healthy_first(options.hosts)[0])  # counts up; see `host`
         self._refusals: dict[tuple[str, int], BrokerRefused] = {}  # by host, if its latest attempt was refused
         self._close_tasks = self.tasks.child()  # closes connections that have ended
-        # The fast transport parses frequent frames without aiormq. It is turned off if it fails.
-        self._uses_fast_transport = options.transport == "fast" or (options.transport == "auto" and is_available())
 
     # Using the connection
 
@@ -158,19 +169,36 @@ class ConnectionSupervisor:
         async with connection.declarations(doing) as channel:
             yield channel
 
+    def side_connection(self, options: ConnectionOptions) -> SideConnection:
+        """Return a connection of aio-pika to our server, which opens when it is used. The caller closes it."""
+        from .aio_pika_connection import SideConnection  # a process that only publishes never needs aio-pika
+
+        self._check_usable()
+        return SideConnection(options, self.host)
+
+    @asynccontextmanager
+    async def side_declarations(self, doing: str = "declaring") -> AsyncIterator[aiormq.Channel]:
+        """Like `declarations`, on a separate connection, which must not read messages.
+
+        For requests that some servers refuse by closing the *connection* (503, or 541 for features that are not
+        permitted any more).
+        """
+        side = self.side_connection(self.options)
+        try:
+            async with side.declarations(doing) as channel:
+                yield channel
+        finally:
+            await side.close()
+
     @asynccontextmanager
     async def on_own_connection(self, doing: str = "declaring") -> AsyncIterator[DeclaringChannel]:
-        """Like `declarations`, on a separate connection.
+        """Like `declarations`, on a separate connection, for reading a queue.
 
-        For requests that some servers refuse by closing the *connection* (503, 540, or 541 for features that are not
-        permitted any more).
+        Some queues refuse that by closing the *connection* (540, 541).
         """
         self._check_usable()
         try:
-            # The connection gets the number 0, and does not use the fast transport.
-            connection = await connect(
-                dataclasses.replace(self.options, transport="aiormq"), self.host, 0, False, self.tasks
-            )
+            connection = await connect(self.options, self.host, 0, self.tasks)  # its number is 0
         except BrokerRefused as error:
             if self._settings_worked:
                 raise BrokerUnavailable(str(error)) from error
@@ -264,7 +292,6 @@ class ConnectionSupervisor:
             self.last_error = BrokerUnavailable(f"{connection.address}: {closed}")
             log.warning("RabbitMQ connection %r ended: %s", self.options.name, closed)
             self._notify_listeners(None, closed)
-            self._fall_back_if_unreadable(connection, closed)
             self._close_in_background(connection)
 
     async def _connect_to_next_host(self) -> ServerConnection:
@@ -274,23 +301,17 @@ class ConnectionSupervisor:
         self._refusals.pop(host, None)
         try:
             with record_attempt(host):  # remembers a failure for `healthy_first`
-                return await connect(
-                    self.options, host, self.connection_count + 1, self._uses_fast_transport, self.tasks
-                )
+                return await connect(self.options, host, self.connection_count + 1, self.tasks)
         except BrokerRefused as error:
             self._refusals[host] = error
             raise
         except (BrokerError, asyncio.CancelledError):
             raise
         except Exception as error:
-            # Not an error of connecting: the fast transport does not work with this version of aiormq or this event
-            # loop.
-            if not self._uses_fast_transport or self.options.transport == "fast":
-                # No fallback is left. Count all hosts as refusing, because another host would not help.
-                self._refusals = dict.fromkeys(self.options.hosts, BrokerRefused("it does not work here"))
-                raise BrokerRefused(f"connecting to {host[0]}:{host[1]}: {error!r}") from error
-            self._uses_fast_transport = False
-            raise BrokerUnavailable(f"the fast lane does not work here, going on without: {error!r}") from error
+            # Not an error of connecting: our frames do not work with this version of aiormq or this event loop.
+            # Count all hosts as refusing, because another host would not help.
+            self._refusals = dict.fromkeys(self.options.hosts, BrokerRefused("it does not work here"))
+            raise BrokerRefused(f"connecting to {host[0]}:{host[1]}: {error!r}") from error
 
     def _have_all_hosts_refused(self) -> bool:
         return self._refusals.keys() >= set(self.options.hosts)
@@ -348,12 +369,6 @@ class ConnectionSupervisor:
             f": {text}" if text else "",
         )
         call_listener(self.on_blocked, blocked, text)
-
-    def _fall_back_if_unreadable(self, connection: ServerConnection, closed: CloseReason) -> None:
-        """Stop using the fast transport if its parser has failed, unless the options demand that transport."""
-        if connection.was_unreadable and self.options.transport == "auto":
-            log.error("the fast lane is given up on for connection %r: %s", self.options.name, closed)
-            self._uses_fast_transport = False
 
     def _close_in_background(self, connection: ServerConnection) -> None:
         """Close a lost connection in the background, without delaying the next one."""

@@ -53,7 +53,7 @@ class SocketProtocol(asyncio.StreamReaderProtocol):
         self.feed_reader(data)
 
     def feed_reader(self, data: bytes) -> None:
-        """Pass received data on to aiormq. The fast transport overrides this."""
+        """Pass received data on to aiormq. `fast_channel` overrides this."""
         super().data_received(data)  # feeds `reader`
 
     def eof_received(self) -> bool | None:

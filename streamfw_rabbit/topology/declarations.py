@@ -32,7 +32,7 @@ from streamfw.broker import Subscription
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw.util.conversions import exact_text
 from streamfw_rabbit.amqp.channel import FieldValue
-from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
+from streamfw_rabbit.amqp.supervisor import Declarer
 from streamfw_rabbit.errors import AccessRefused, ChannelGone, NotFound, PreconditionFailed, TopologyMismatch
 from streamfw_rabbit.settings import HIGH_DELIVERY_LIMIT, MIN_DELIVERY_LIMIT, Declare, Settings
 
@@ -258,69 +258,69 @@ def delay_ladder_of(exchange: str, queue: str) -> RetryLadder:
 # Declaring
 
 
-async def declare_plan(supervisor: ConnectionSupervisor, plan: TopologyPlan, server: Version) -> None:
+async def declare_plan(declarer: Declarer, plan: TopologyPlan, server: Version) -> None:
     """Declare everything in `plan`, or check that it exists. Raises a `BrokerError`: `TopologyMismatch` if something
     exists with other arguments, and `NotFound` if it is missing and must not be declared."""
-    await _check_requirements(supervisor, plan, server)
+    await _check_requirements(declarer, plan, server)
     if plan.declare == "declare":
         with missing_as_transient(plan):
-            await _declare_all(supervisor, plan, server)
+            await _declare_all(declarer, plan, server)
 
 
-async def _check_requirements(supervisor: ConnectionSupervisor, plan: TopologyPlan, server: Version) -> None:
+async def _check_requirements(declarer: Declarer, plan: TopologyPlan, server: Version) -> None:
     """Refuse a plan that this server cannot serve. Creates nothing."""
     _require_priorities(plan, server)
     if plan.declare == "passive":
-        await _check_exists(supervisor, plan, server)
+        await _check_exists(declarer, plan, server)
     elif plan.declare == "declare":
         if conflicts := list(plan_conflicts(plan)):
             raise BrokerRefused(f"{plan.where}: {'; '.join(conflicts)}")
         require_arguments(server, str(plan.arguments["x-queue-type"]), plan.arguments, plan.where)
 
 
-async def check_plan(supervisor: ConnectionSupervisor, plan: TopologyPlan, server: Version) -> None:
+async def check_plan(declarer: Declarer, plan: TopologyPlan, server: Version) -> None:
     """Raise what `declare_plan` would, and create nothing.
 
     AMQP does not show arguments. So this declares the parts that exist again, which only makes the server compare them.
     """
     if plan.declare != "declare":
         # An exchange may say ``declare="declare"`` by itself, so the exchanges are left to `check_exchange`.
-        await _check_requirements(supervisor, msgspec.structs.replace(plan, bindings=()), server)
+        await _check_requirements(declarer, msgspec.structs.replace(plan, bindings=()), server)
     else:
-        await _check_requirements(supervisor, plan, server)
-        await _compare_existing(supervisor, plan)
+        await _check_requirements(declarer, plan, server)
+        await _compare_existing(declarer, plan)
     if plan.declare != "off":
         for binding in plan.bindings:
-            await check_exchange(supervisor, binding.exchange, plan.declare, plan.where, server)
+            await check_exchange(declarer, binding.exchange, plan.declare, plan.where, server)
     else:  # A start finds the queue missing when it begins to consume. That needs no right to configure it.
         with suppress(AccessRefused):
-            await _require_queue(supervisor, plan.queue, f"{plan.where}: looking for queue {plan.queue!r}")
+            await _require_queue(declarer, plan.queue, f"{plan.where}: looking for queue {plan.queue!r}")
 
 
-async def _compare_existing(supervisor: ConnectionSupervisor, plan: TopologyPlan) -> None:
+async def _compare_existing(declarer: Declarer, plan: TopologyPlan) -> None:
     """Declare the queue, the name's exchange and the dead letters again, as far as they exist."""
     # An exclusive queue ends with the process that has it now.
-    if not plan.source.exclusive and await _has_queue(supervisor, plan.queue):
-        await _declare_queue(supervisor, plan)
-    if plan.exchange is not None and await has_exchange(supervisor, plan.exchange):
-        await _declare_name_exchange(supervisor, plan.exchange, plan.where)
+    if not plan.source.exclusive and await _has_queue(declarer, plan.queue):
+        await _declare_queue(declarer, plan)
+    if plan.exchange is not None and await has_exchange(declarer, plan.exchange):
+        await _declare_name_exchange(declarer, plan.exchange, plan.where)
     if (name := plan.dead_letter) is None or plan.declares_dead_letters_lazily:
         return
     doing = f"{plan.where}: declaring the dead letter {name!r}"
-    if await _has_queue(supervisor, name):
-        async with supervisor.declarations(doing) as channel:
+    if await _has_queue(declarer, name):
+        async with declarer.declarations(doing) as channel:
             await _declare_kept_queue(channel, name)
-    if await has_exchange(supervisor, name):
-        async with supervisor.declarations(doing) as channel:
+    if await has_exchange(declarer, name):
+        async with declarer.declarations(doing) as channel:
             await _declare_fanout(channel, name)
 
 
 async def check_exchange(
-    supervisor: ConnectionSupervisor, exchange: Exchange, default_mode: Declare, where: str, server: Version
+    declarer: Declarer, exchange: Exchange, default_mode: Declare, where: str, server: Version
 ) -> None:
     """Raise what `declare_exchange` would for an exchange that exists or has to, and create nothing."""
-    if (exchange.declare or default_mode) != "declare" or await has_exchange(supervisor, exchange.name):
-        await declare_exchange(supervisor, exchange, default_mode, where, server)
+    if (exchange.declare or default_mode) != "declare" or await has_exchange(declarer, exchange.name):
+        await declare_exchange(declarer, exchange, default_mode, where, server)
 
 
 @contextmanager
@@ -352,41 +352,41 @@ def _not_found_phrases(plan: TopologyPlan) -> Iterator[str]:
             yield f"no exchange '{binding.exchange.name}'"
 
 
-async def _declare_all(supervisor: ConnectionSupervisor, plan: TopologyPlan, server: Version) -> None:
+async def _declare_all(declarer: Declarer, plan: TopologyPlan, server: Version) -> None:
     """Declare the queue, its dead letters, its exchanges and its bindings."""
     # Start with the part that most likely exists with other arguments, so that nothing else was created before the
     # error.
-    await _declare_queue(supervisor, plan)
+    await _declare_queue(declarer, plan)
     source = plan.source
     if plan.dead_letter is not None and not plan.declares_dead_letters_lazily:
-        await declare_kept_name(supervisor, plan.dead_letter, plan.where)
+        await declare_kept_name(declarer, plan.dead_letter, plan.where)
         if plan.dead_letter == f"{plan.queue}.dead" and (source.exclusive or source.auto_delete):
             log.warning(_LEFT_BEHIND_WARNING, plan.where, plan.dead_letter)
     if plan.exchange is not None:
-        await _declare_marker(supervisor, plan)
-        await _declare_name_exchange(supervisor, plan.exchange, plan.where)
+        await _declare_marker(declarer, plan)
+        await _declare_name_exchange(declarer, plan.exchange, plan.where)
     for binding in plan.bindings:
-        await declare_exchange(supervisor, binding.exchange, plan.declare, plan.where, server)
+        await declare_exchange(declarer, binding.exchange, plan.declare, plan.where, server)
     if plan.exchange is not None or plan.bindings:
-        await _bind_queue(supervisor, plan)
+        await _bind_queue(declarer, plan)
     # If the queue was recreated, existing ladders have lost their binding to it.
     for ladder in _ladders_bound_to_queue(plan):
         # If an exchange has the queue's name, the ladder ``<name>.delay`` belongs to that exchange, and must not be
         # bound to the queue.
-        if ladder.name != f"{plan.queue}.delay" or not await has_exchange(supervisor, plan.queue):
-            await ladder.bind_again(supervisor)
+        if ladder.name != f"{plan.queue}.delay" or not await has_exchange(declarer, plan.queue):
+            await ladder.bind_again(declarer)
 
 
-async def _declare_queue(supervisor: ConnectionSupervisor, plan: TopologyPlan) -> None:
+async def _declare_queue(declarer: Declarer, plan: TopologyPlan) -> None:
     """Declare the queue. A delivery limit cannot change, so an existing queue keeps the default that it has."""
     try:
-        await _declare_queue_as_planned(supervisor, plan)
+        await _declare_queue_as_planned(declarer, plan)
     except TopologyMismatch as error:
         actual_limit = _default_limit_in(error)
         if actual_limit is None or not plan.takes_either_limit:
             raise
         plan.arguments[_LIMIT_ARGUMENT] = actual_limit
-        await _declare_queue_as_planned(supervisor, plan)
+        await _declare_queue_as_planned(declarer, plan)
 
 
 def _default_limit_in(error: TopologyMismatch) -> int | None:
@@ -398,9 +398,9 @@ def _default_limit_in(error: TopologyMismatch) -> int | None:
     return None
 
 
-async def _declare_queue_as_planned(supervisor: ConnectionSupervisor, plan: TopologyPlan) -> None:
+async def _declare_queue_as_planned(declarer: Declarer, plan: TopologyPlan) -> None:
     source = plan.source
-    open_channel = supervisor.on_own_connection if _may_be_denied(plan) else supervisor.declarations
+    open_channel = declarer.side_declarations if _may_be_denied(plan) else declarer.declarations
     doing = f"{plan.where}: declaring queue {plan.queue!r}"
     try:
         async with open_channel(doing) as channel:
@@ -412,14 +412,14 @@ async def _declare_queue_as_planned(supervisor: ConnectionSupervisor, plan: Topo
                 arguments=dict(plan.arguments),
             )
     except TopologyMismatch as error:
-        await _check_queue_type(supervisor, plan.queue, str(plan.arguments[_QUEUE_TYPE_ARGUMENT]), doing, error)
+        await _check_queue_type(declarer, plan.queue, str(plan.arguments[_QUEUE_TYPE_ARGUMENT]), doing, error)
         raise
 
 
-async def _declare_marker(supervisor: ConnectionSupervisor, plan: TopologyPlan) -> None:
+async def _declare_marker(declarer: Declarer, plan: TopologyPlan) -> None:
     """Declare the exchange that marks the queue as a group's. Without the right to do so, only warn."""
     try:
-        async with supervisor.declarations(f"{plan.where}: marking queue {plan.queue!r} as a group's") as channel:
+        async with declarer.declarations(f"{plan.where}: marking queue {plan.queue!r} as a group's") as channel:
             await channel.exchange_declare(
                 marker_exchange_of(plan.queue), exchange_type="fanout", durable=True, internal=True
             )
@@ -427,22 +427,22 @@ async def _declare_marker(supervisor: ConnectionSupervisor, plan: TopologyPlan) 
         log.warning("%s; without it, a publish to %r reaches this group", error, plan.queue)
 
 
-async def is_group_queue(supervisor: ConnectionSupervisor, queue: str) -> bool:
+async def is_group_queue(declarer: Declarer, queue: str) -> bool:
     """Return whether a queue is marked as that of a group. Raises a `BrokerError`."""
     is_possible = "." in queue and not queue.startswith("amq.") and _can_have_ladders(queue)
-    return is_possible and await has_exchange(supervisor, marker_exchange_of(queue))
+    return is_possible and await has_exchange(declarer, marker_exchange_of(queue))
 
 
-async def has_exchange(supervisor: ConnectionSupervisor, name: str) -> bool:
+async def has_exchange(declarer: Declarer, name: str) -> bool:
     """Return whether an exchange exists, as far as the user may know. Raises a `BrokerError`."""
     with suppress(NotFound, AccessRefused):
-        await _require_exchange(supervisor, name, f"{name!r}")
+        await _require_exchange(declarer, name, f"{name!r}")
         return True
     return False
 
 
 async def _check_queue_type(
-    supervisor: ConnectionSupervisor, queue: str, queue_type: str, doing: str, error: TopologyMismatch
+    declarer: Declarer, queue: str, queue_type: str, doing: str, error: TopologyMismatch
 ) -> None:
     """After `error`, raise a clearer `TopologyMismatch` if the real difference is the queue's type.
 
@@ -453,7 +453,7 @@ async def _check_queue_type(
     if error.kind != "queue" or error.argument == _QUEUE_TYPE_ARGUMENT or queue_type == "stream":
         return
     try:
-        async with supervisor.declarations(doing) as channel:
+        async with declarer.declarations(doing) as channel:
             await channel.queue_declare(
                 queue, durable=True, arguments={_QUEUE_TYPE_ARGUMENT: queue_type, "x-max-age": "1h"}
             )
@@ -464,8 +464,8 @@ async def _check_queue_type(
         return
 
 
-async def _bind_queue(supervisor: ConnectionSupervisor, plan: TopologyPlan) -> None:
-    async with supervisor.declarations(f"{plan.where}: binding queue {plan.queue!r}") as channel:
+async def _bind_queue(declarer: Declarer, plan: TopologyPlan) -> None:
+    async with declarer.declarations(f"{plan.where}: binding queue {plan.queue!r}") as channel:
         await _bind_queue_on(channel, plan)
 
 
@@ -476,9 +476,9 @@ async def _bind_queue_on(channel: aiormq.Channel, plan: TopologyPlan) -> None:
         await channel.queue_bind(plan.queue, binding.exchange.name, binding.key, arguments=dict(binding.arguments))
 
 
-async def rebind(supervisor: ConnectionSupervisor, plan: TopologyPlan) -> None:
+async def rebind(declarer: Declarer, plan: TopologyPlan) -> None:
     """Bind the queue and its dead letters again. Raises a `BrokerError`: `NotFound` if a part is missing."""
-    async with supervisor.declarations(f"{plan.where}: binding queue {plan.queue!r} again") as channel:
+    async with declarer.declarations(f"{plan.where}: binding queue {plan.queue!r} again") as channel:
         await _bind_queue_on(channel, plan)
         if plan.dead_letter is not None and not plan.declares_dead_letters_lazily:
             await channel.queue_bind(plan.dead_letter, f"{plan.dead_letter}{_KEPT_SUFFIX}")
@@ -492,7 +492,7 @@ def exchanges_of(plan: TopologyPlan) -> list[str]:
     return [name for name in names if name is not None and not name.startswith("amq.")]
 
 
-async def missing_exchanges(supervisor: ConnectionSupervisor, names: Iterable[str]) -> dict[str, NotFound]:
+async def missing_exchanges(declarer: Declarer, names: Iterable[str]) -> dict[str, NotFound]:
     """Return which of these exchanges are missing, as far as the user may know. Writes nothing. Raises a
     `BrokerError`."""
     unchecked = list(dict.fromkeys(names))
@@ -500,7 +500,7 @@ async def missing_exchanges(supervisor: ConnectionSupervisor, names: Iterable[st
     while unchecked:  # A refusal closes the channel, so the remaining names need a new one.
         name = None
         try:
-            async with supervisor.declarations("checking the subscribers' exchanges") as channel:
+            async with declarer.declarations("checking the subscribers' exchanges") as channel:
                 while unchecked:
                     name = unchecked.pop()
                     await channel.exchange_declare(name, passive=True)
@@ -558,86 +558,86 @@ def _may_be_denied(plan: TopologyPlan) -> bool:
     return is_deprecated and not plan.source.exclusive
 
 
-async def _check_exists(supervisor: ConnectionSupervisor, plan: TopologyPlan, server: Version) -> None:
+async def _check_exists(declarer: Declarer, plan: TopologyPlan, server: Version) -> None:
     """Check that everything exists. AMQP does not show arguments and bindings."""
-    await _require_queue(supervisor, plan.queue, f"{plan.where}: looking for queue {plan.queue!r}")
+    await _require_queue(declarer, plan.queue, f"{plan.where}: looking for queue {plan.queue!r}")
     if plan.exchange is not None:
-        await _require_exchange(supervisor, plan.exchange, plan.where)
+        await _require_exchange(declarer, plan.exchange, plan.where)
     for binding in plan.bindings:
-        await declare_exchange(supervisor, binding.exchange, plan.declare, plan.where, server)
+        await declare_exchange(declarer, binding.exchange, plan.declare, plan.where, server)
     if plan.dead_letter is not None:
-        await _require_dead_letter_target(supervisor, plan.dead_letter, plan.where)
+        await _require_dead_letter_target(declarer, plan.dead_letter, plan.where)
 
 
-async def is_queue_missing(supervisor: ConnectionSupervisor, plan: TopologyPlan) -> bool:
+async def is_queue_missing(declarer: Declarer, plan: TopologyPlan) -> bool:
     """Return whether a queue does not exist yet, so that declaring it creates a new one. Raises a `BrokerError`."""
     if plan.declare != "declare":
         return False
     try:
-        await _require_queue(supervisor, plan.queue, f"{plan.where}: looking for queue {plan.queue!r}")
+        await _require_queue(declarer, plan.queue, f"{plan.where}: looking for queue {plan.queue!r}")
     except NotFound:
         return True
     return False
 
 
-async def _has_queue(supervisor: ConnectionSupervisor, name: str) -> bool:
+async def _has_queue(declarer: Declarer, name: str) -> bool:
     try:
-        await _require_queue(supervisor, name, f"looking for queue {name!r}")
+        await _require_queue(declarer, name, f"looking for queue {name!r}")
     except NotFound:
         return False
     return True
 
 
-async def _require_queue(supervisor: ConnectionSupervisor, name: str, doing: str) -> None:
-    async with supervisor.declarations(doing) as channel:
+async def _require_queue(declarer: Declarer, name: str, doing: str) -> None:
+    async with declarer.declarations(doing) as channel:
         await channel.queue_declare(name, passive=True)
 
 
-async def _require_exchange(supervisor: ConnectionSupervisor, name: str, where: str) -> None:
-    async with supervisor.declarations(f"{where}: looking for exchange {name!r}") as channel:
+async def _require_exchange(declarer: Declarer, name: str, where: str) -> None:
+    async with declarer.declarations(f"{where}: looking for exchange {name!r}") as channel:
         await channel.exchange_declare(name, passive=True)
 
 
-async def _require_dead_letter_target(supervisor: ConnectionSupervisor, name: str, where: str) -> None:
+async def _require_dead_letter_target(declarer: Declarer, name: str, where: str) -> None:
     """Check where dead letters would go: to the exchange of their name, or else to its queue."""
     try:
-        await _require_exchange(supervisor, name, where)
+        await _require_exchange(declarer, name, where)
     except NotFound:
         advice = "give an existing place for dead letters as dead_letter=, or None to delete them"
         doing = f"{where}: looking for {name!r}, which is no exchange, nor a queue ({advice})"
-        await _require_queue(supervisor, name, doing)
+        await _require_queue(declarer, name, doing)
 
 
-async def is_kept_name(supervisor: ConnectionSupervisor, name: str) -> bool:
+async def is_kept_name(declarer: Declarer, name: str) -> bool:
     """Return whether streamfw stores the messages of this name in a queue of the same name. Raises a `BrokerError`.
 
     If not, a queue with that name belongs to another program.
     """
     try:
-        await _require_exchange(supervisor, f"{name}{_KEPT_SUFFIX}", f"{name!r}")
+        await _require_exchange(declarer, f"{name}{_KEPT_SUFFIX}", f"{name!r}")
     except NotFound:
         return False
     return True
 
 
-async def _declare_name_exchange(supervisor: ConnectionSupervisor, name: str, where: str) -> None:
+async def _declare_name_exchange(declarer: Declarer, name: str, where: str) -> None:
     """Declare the exchange of a name. An existing fanout exchange of another program works as well, but stores no dead
     letters."""
     try:
-        async with supervisor.declarations(f"{where}: declaring exchange {name!r}") as channel:
+        async with declarer.declarations(f"{where}: declaring exchange {name!r}") as channel:
             await _declare_fanout(channel, name)
     except TopologyMismatch as error:
         if error.argument != "alternate-exchange":
             raise
 
 
-async def declare_kept_name(supervisor: ConnectionSupervisor, name: str, where: str) -> None:
+async def declare_kept_name(declarer: Declarer, name: str, where: str) -> None:
     """Declare a name whose messages are stored while it has no group.
 
     Messages go to the exchange `name`. If no queue is bound to it, they go on to the alternate exchange
     ``<name>.kept``, and from there to the queue `name`.
     """
-    async with supervisor.declarations(f"{where}: declaring the dead letter {name!r}") as channel:
+    async with declarer.declarations(f"{where}: declaring the dead letter {name!r}") as channel:
         await channel.exchange_declare(f"{name}{_KEPT_SUFFIX}", exchange_type="fanout", durable=True)
         await _declare_kept_queue(channel, name)
         await channel.queue_bind(name, f"{name}{_KEPT_SUFFIX}")
@@ -660,7 +660,7 @@ def _alternate_exchange_argument(name: str) -> dict[str, FieldValue]:
 
 
 async def declare_exchange(
-    supervisor: ConnectionSupervisor, exchange: Exchange, default_mode: Declare, where: str, server: Version
+    declarer: Declarer, exchange: Exchange, default_mode: Declare, where: str, server: Version
 ) -> None:
     """Declare an exchange, or check that it exists. Raises a `BrokerError`."""
     mode = exchange.declare or default_mode
@@ -670,9 +670,7 @@ async def declare_exchange(
         require_version(server, (4, 0), f"Exchange({exchange.name!r}, {exchange.type!r})")
     doing = f"{where}: declaring exchange {exchange.name!r}"
     # Before 4.0, an unknown exchange type closes the connection (503), so it is checked on a separate one.
-    open_channel = (
-        supervisor.declarations if exchange.type in _BUILT_IN_EXCHANGE_TYPES else supervisor.on_own_connection
-    )
+    open_channel = declarer.declarations if exchange.type in _BUILT_IN_EXCHANGE_TYPES else declarer.side_declarations
     try:
         async with open_channel(doing) as channel:
             if mode == "passive":
@@ -696,9 +694,9 @@ async def declare_exchange(
         raise BrokerRefused(f"{error}; {_PLUGIN_HINT}") from error
 
 
-async def delete_group_queue(supervisor: ConnectionSupervisor, queue: str) -> int:
+async def delete_group_queue(declarer: Declarer, queue: str) -> int:
     """Delete a group's queue and its retry queues. Return how many messages they had."""
-    async with supervisor.declarations(f"deleting queue {queue!r}") as channel:
+    async with declarer.declarations(f"deleting queue {queue!r}") as channel:
         reply = await channel.queue_delete(queue)
         retry_count = await queue_ladder(queue).delete(channel)
         await channel.exchange_delete(marker_exchange_of(queue))

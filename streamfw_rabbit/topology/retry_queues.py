@@ -36,7 +36,7 @@ from typing import Final, TypeAlias
 import aiormq
 
 from streamfw_rabbit.amqp.channel import FieldValue
-from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
+from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor, Declarer
 from streamfw_rabbit.errors import AccessRefused, NotFound
 
 RETRY: Final = "retry"
@@ -143,12 +143,12 @@ class RetryLadder:
                 break
         return queues
 
-    async def bind_again(self, supervisor: ConnectionSupervisor) -> None:
+    async def bind_again(self, declarer: Declarer) -> None:
         """Bind an existing ladder to its destination again. If the destination was deleted and recreated, its binding
         is missing, and messages would stay on the rungs. Raises a `BrokerError`. (Without permission nothing happens
         here, and the first retry reports it.)"""
         try:
-            async with supervisor.declarations(f"leading the retry queues {self.name!r} to their end") as channel:
+            async with declarer.declarations(f"leading the retry queues {self.name!r} to their end") as channel:
                 await self._bind(channel, self.name)
         except (NotFound, AccessRefused):
             pass

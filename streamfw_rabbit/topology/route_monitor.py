@@ -25,7 +25,7 @@ from typing import Final
 
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerError
-from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
+from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor, Declarer
 from streamfw_rabbit.errors import NotFound, TopologyMismatch
 
 from .declarations import (
@@ -92,7 +92,7 @@ class RouteRestorer:
         # Restore if a part was missing, in the first idle round, and from then on only in the rounds for idle queues.
         return self._missing is not None or self._idle_rounds == 1 or (self._idle_rounds > 1 and rebinds_idle)
 
-    async def restore(self, separate: ConnectionSupervisor) -> None:
+    async def restore(self, separate: Declarer) -> None:
         """Bind the queue again, and declare what is missing.
 
         `separate` is the connection for writes. `close` cancels this work.
@@ -108,7 +108,7 @@ class RouteRestorer:
         """Wait until nothing is declared any more. `arrival_marker` must return None by now."""
         await self._tasks.close()
 
-    async def _restore(self, separate: ConnectionSupervisor) -> None:
+    async def _restore(self, separate: Declarer) -> None:
         try:
             await self._rebind_or_declare(await self._connection_for_writes(separate))
         except BrokerError as error:
@@ -124,7 +124,7 @@ class RouteRestorer:
         else:
             log.debug("%s is idle, so the bindings of queue %r were renewed", self.plan.where, self.plan.queue)
 
-    async def _connection_for_writes(self, separate: ConnectionSupervisor) -> ConnectionSupervisor:
+    async def _connection_for_writes(self, separate: Declarer) -> Declarer:
         """Return the connection on which to bind the queue.
 
         That is normally `separate`. But only the connection that owns an exclusive queue may bind it, and a failed
@@ -136,7 +136,7 @@ class RouteRestorer:
             await channel.queue_declare("", exclusive=True)
         return self._consuming
 
-    async def _rebind_or_declare(self, writer: ConnectionSupervisor) -> None:
+    async def _rebind_or_declare(self, writer: Declarer) -> None:
         """Bind the queue again.
 
         If a part is missing, declare the whole plan first, and then also bind its retry queues.
@@ -149,7 +149,7 @@ class RouteRestorer:
                 if f"no queue '{self.plan.queue}'" in str(error):  # the source notices that by itself
                     raise
                 self._missing = error
-        connection = await writer.connected(writer.options.timeout)
+        connection = await self._consuming.connected(self._consuming.options.timeout)
         with suppress(TopologyMismatch):  # somebody has declared it in another way, which may work as well
             await declare_plan(writer, self.plan, connection.server_version)
         await rebind(writer, self.plan)
@@ -164,7 +164,7 @@ class RouteMonitor:
     def __init__(self, consuming: ConnectionSupervisor) -> None:
         self._consuming = consuming
         options = consuming.options
-        self._options = dataclasses.replace(options, name=f"{options.name} upkeep", transport="aiormq")
+        self._options = dataclasses.replace(options, name=f"{options.name} upkeep")
         self._restorers: list[RouteRestorer] = []
         self._trouble = Trouble(log, "connecting to bind idle queues again")
         self._tasks = consuming.tasks.child()
@@ -206,11 +206,10 @@ class RouteMonitor:
 
     async def _restore_all(self, due: list[RouteRestorer]) -> None:
         """Run the restorers one after another, on a connection that is opened for this round."""
-        separate = ConnectionSupervisor(self._options, owner=self._consuming.tasks)
-        separate.start()
+        separate = self._consuming.side_connection(self._options)
         try:
             for restorer in due:
-                await separate.connected(self._options.timeout)
+                await separate.open()
                 await restorer.restore(separate)
         except BrokerError as error:
             self._trouble.failed(error)

@@ -1,6 +1,6 @@
 """The app of RabbitMQ's fault suite, one subscriber of each kind; and as a process beside the one that is tested:
 
-python -m tests.faults.rabbit_app URL STREAM_URL TRANSPORT LEDGER
+python -m tests.faults.rabbit_app URL STREAM_URL LEDGER
 """
 
 from __future__ import annotations
@@ -87,16 +87,16 @@ def _subscribers(ledger: RabbitLedger, stream_url: str) -> list[Any]:
     return [single, prefetch, batch, retries, dead, ordered, log]
 
 
-def app_of(ledger: RabbitLedger, url: str, stream_url: str, transport: Any) -> App:
+def app_of(ledger: RabbitLedger, url: str, stream_url: str) -> App:
     """An app that handles all of it; to be run inside `recording`."""
-    broker = RabbitBroker(url, transport=transport, **OPTIONS)
+    broker = RabbitBroker(url, **OPTIONS)
     return App(*_subscribers(ledger, stream_url), name=GROUP, brokers={"default": broker}, drain_timeout=10)
 
 
-def main(url: str, stream_url: str, transport: str, path: str) -> None:
+def main(url: str, stream_url: str, path: str) -> None:
     ledger = RabbitLedger(Path(path))
     with recording(ledger):
-        app_of(ledger, url, stream_url, transport).run(wait=60)
+        app_of(ledger, url, stream_url).run(wait=60)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """A RabbitMQ server that goes away under a running app, or takes its queues, channels and connections away, while
 messages flow through subscribers of every kind; and a process beside it, of the same group, that is killed.
 
-    python -m tests.faults.rabbit_cuts fast|aiormq FAULTS MESSAGES [--seed N]
+    python -m tests.faults.rabbit_cuts FAULTS MESSAGES [--seed N]
 """
 
 from __future__ import annotations
@@ -32,7 +32,6 @@ from tests.faults.rabbit_ledger import RabbitLedger, Watch, read, recording
 from tests.faults.rabbit_oracle import judge
 from tests.helpers import pumps_of, worked_off
 from tests.rabbit.rabbit_broker_kit import raw
-from tests.rabbit.rabbit_kit import TRANSPORTS, TransportName
 from tests.services.proxy import Proxy
 from tests.services.rabbit import OwnRabbit, Rabbit
 
@@ -64,18 +63,14 @@ class RabbitCutRun:
         )
 
 
-async def rabbit_cut_run(
-    server: OwnRabbit, directory: Path, *, seed: int, messages: int, faults: int, transport: TransportName
-) -> RabbitCutRun:
+async def rabbit_cut_run(server: OwnRabbit, directory: Path, *, seed: int, messages: int, faults: int) -> RabbitCutRun:
     """Publish `messages` while `faults` faults happen; end when all is handled and nothing is left on the server."""
     began = time.monotonic()
     ledger, watch = RabbitLedger(directory / "app.log"), Watch(directory)
     facts = server.facts
-    others = Processes(
-        directory, "rabbit_app", lambda path: [facts.url, facts.stream_url, transport, str(path)], called="other"
-    )
+    others = Processes(directory, "rabbit_app", lambda path: [facts.url, facts.stream_url, str(path)], called="other")
     async with Proxy.to_tcp(facts.host, facts.port) as proxy, _ended(others):
-        app = app_of(ledger, facts.at(proxy.host, proxy.port).url, facts.stream_url, transport)
+        app = app_of(ledger, facts.at(proxy.host, proxy.port).url, facts.stream_url)
         with recording(ledger):
             async with app.running():
                 flow, pace = Flow(app), Pace(messages, faults)
@@ -143,7 +138,6 @@ def main() -> int:
     from tests.services import rabbit as services
 
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("transport", choices=TRANSPORTS)
     parser.add_argument("faults", type=int)
     parser.add_argument("messages", type=int)
     parser.add_argument("--seed", type=int, default=1)
@@ -159,7 +153,6 @@ def main() -> int:
                 seed=given.seed,
                 messages=given.messages,
                 faults=given.faults,
-                transport=given.transport,
             )
         )
     print(run, *run.judged.faults, sep="\n")

@@ -24,7 +24,6 @@ from tests.faults.rabbit_ledger import RabbitLedger, Watch, read, recording
 from tests.faults.rabbit_oracle import Fate, judge
 from tests.helpers import eventually, worked_off
 from tests.rabbit.rabbit_broker_kit import raw
-from tests.rabbit.rabbit_kit import TransportName
 from tests.services.rabbit import OwnCluster
 
 __all__ = ["NodeRun", "rabbit_node_run"]
@@ -65,7 +64,7 @@ class NodeRun:
     recoveries: Pauses
 
 
-def _replica(ledger: RabbitLedger, url: str, transport: TransportName, chance: random.Random) -> App:
+def _replica(ledger: RabbitLedger, url: str, chance: random.Random) -> App:
     @subscriber(ORDERED, workers=4, ordered_by="key")
     @subscriber(PLAIN, workers=4)
     async def handle(message: Message) -> None:
@@ -73,7 +72,7 @@ def _replica(ledger: RabbitLedger, url: str, transport: TransportName, chance: r
         await asyncio.sleep(chance.random() * 0.05)
         ledger.handled(began, message)
 
-    return App(handle, name=GROUP, broker=RabbitBroker(url, transport=transport))
+    return App(handle, name=GROUP, broker=RabbitBroker(url))
 
 
 class _Outages:
@@ -129,15 +128,13 @@ class _Outages:
         return self._watch.look().issuperset(probes)
 
 
-async def rabbit_node_run(
-    cluster: OwnCluster, directory: Path, *, seed: int, messages: int, transport: TransportName
-) -> NodeRun:
+async def rabbit_node_run(cluster: OwnCluster, directory: Path, *, seed: int, messages: int) -> NodeRun:
     """Publish `messages` during all `OUTAGES`, and end when they are handled and the queues are empty."""
     chance = random.Random(seed)
     ledger = RabbitLedger(directory / "replicas.log")
     watch = Watch(directory)
-    replicas = [_replica(ledger, cluster.url(first), transport, random.Random(seed + first)) for first in (0, 1)]
-    publisher = App(name="publisher", broker=RabbitBroker(cluster.url(2), transport=transport))
+    replicas = [_replica(ledger, cluster.url(first), random.Random(seed + first)) for first in (0, 1)]
+    publisher = App(name="publisher", broker=RabbitBroker(cluster.url(2)))
     flow = Flow(publisher, (ORDERED, PLAIN))
     pace = Pace(messages, len(OUTAGES))
     outages = _Outages(cluster, replicas, flow, watch)

@@ -51,7 +51,6 @@ from tests.faults.wal_tables import tables_run
 from tests.generated.combinations.running import soak_round
 from tests.generated.combinations.site import servers as combination_servers
 from tests.own_tables.trials import try_everywhere
-from tests.rabbit.rabbit_kit import TRANSPORTS
 from tests.services import kafka, mysql, nats, patroni, postgres, rabbit, redis
 from tests.services.kafka import OwnKafka
 from tests.services.postgres import OwnPostgres, Postgres
@@ -371,9 +370,7 @@ def _transactions(server: OwnKafka, directory: Path, seed: int) -> Counts:
 
 
 def _rabbit_cuts(server: OwnRabbit, directory: Path, seed: int) -> Counts:
-    """Each transport in turn."""
-    transport = TRANSPORTS[seed % 2]
-    run = asyncio.run(rabbit_cut_run(server, directory, seed=seed, messages=10_000, faults=20, transport=transport))
+    run = asyncio.run(rabbit_cut_run(server, directory, seed=seed, messages=10_000, faults=20))
     counts = {
         "kills": run.kills,
         "faults": {name: run.faults[name] for name in sorted(run.faults) if not name.startswith(KILLED)},
@@ -389,9 +386,7 @@ AT_WORK = 5.0  # seconds from when the server takes connections until every subs
 
 
 def _rabbit_nodes(cluster: OwnCluster, directory: Path, seed: int) -> Counts:
-    """Each transport in turn."""
-    transport = TRANSPORTS[seed % 2]
-    run = asyncio.run(rabbit_node_run(cluster, directory, seed=seed, messages=5_000, transport=transport))
+    run = asyncio.run(rabbit_node_run(cluster, directory, seed=seed, messages=5_000))
     return {
         "faults": dict(sorted(run.faults.items())),
         "outcome_unknown": run.unknown,
@@ -652,7 +647,7 @@ SUITES: tuple[Suite[Any], ...] = (
     Suite(
         "rabbit-cuts",
         "a server, its connections, channels and queues cut under a running app with subscribers of every kind, and a "
-        "process beside it killed, 20 faults per round while 10,000 messages flow; either transport in turn",
+        "process beside it killed, 20 faults per round while 10,000 messages flow",
         _rabbit_cuts,
         _rabbit,
         rounds=6,
@@ -663,7 +658,7 @@ SUITES: tuple[Suite[Any], ...] = (
         "rabbit-nodes",
         "three nodes with their default timeouts, under two replicas with an ordered and a plain subscriber. The node "
         "of the active consumer or of the queue's leader is killed or stopped, 5 times per round while 5,000 messages "
-        "flow; either transport in turn",
+        "flow",
         _rabbit_nodes,
         rabbit.cluster,
         rounds=2,

@@ -17,7 +17,7 @@ from tests.services.rabbit import OwnRabbit
 
 @pytest.mark.rabbit
 async def test_ten_faults_under_a_running_app_lose_nothing(own_rabbit: OwnRabbit, tmp_path: Path) -> None:
-    run = await rabbit_cut_run(own_rabbit, tmp_path, seed=1, messages=500, faults=10, transport="fast")
+    run = await rabbit_cut_run(own_rabbit, tmp_path, seed=1, messages=500, faults=10)
     print(run)
     judged = run.judged
     assert not judged.faults, judged.faults

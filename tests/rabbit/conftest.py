@@ -1,4 +1,4 @@
-"""Fixtures of the tests of brokers: a RabbitMQ, over each transport, and somebody else beside it."""
+"""Fixtures of the tests of brokers: a RabbitMQ, and somebody else beside it."""
 
 from __future__ import annotations
 
@@ -8,19 +8,12 @@ import pytest
 
 from streamfw_rabbit.connection import RabbitConnection
 from tests.rabbit.rabbit_broker_kit import Raw, connected, raw
-from tests.rabbit.rabbit_kit import TRANSPORTS, TransportName
 from tests.services.rabbit import Rabbit
 
 
-@pytest.fixture(params=TRANSPORTS)
-def transport(request: pytest.FixtureRequest) -> TransportName:
-    name: TransportName = request.param
-    return name
-
-
 @pytest.fixture
-async def connection(rabbit: Rabbit, transport: TransportName) -> AsyncIterator[RabbitConnection]:
-    async with connected(rabbit, transport=transport) as opened:
+async def connection(rabbit: Rabbit) -> AsyncIterator[RabbitConnection]:
+    async with connected(rabbit) as opened:
         yield opened
 
 

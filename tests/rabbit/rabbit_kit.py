@@ -1,11 +1,11 @@
-"""Helpers for tests of the RabbitMQ broker: connections over either transport."""
+"""Helpers for tests of the RabbitMQ broker: supervised connections."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
-from typing import Any, Literal, TypeAlias
+from typing import Any
 
 from streamfw_rabbit.amqp.channel import Channel, Properties, PublishResult, RawDelivery, Receipts
 from streamfw_rabbit.amqp.supervisor import ConnectionOptions, ConnectionSupervisor, ServerConnection
@@ -13,18 +13,15 @@ from streamfw_rabbit.errors import CloseReason
 from tests.helpers import PATIENCE, eventually
 from tests.services.rabbit import Rabbit
 
-TransportName: TypeAlias = Literal["aiormq", "fast"]
-TRANSPORTS: tuple[TransportName, ...] = ("aiormq", "fast")
 QUORUM: dict[str, Any] = {"x-queue-type": "quorum"}
 
 
-def options(server: Rabbit, transport: TransportName | Literal["auto"], **more: Any) -> ConnectionOptions:
+def options(server: Rabbit, **more: Any) -> ConnectionOptions:
     values: dict[str, Any] = {
         "hosts": ((server.host, server.port),),
         "user": server.user,
         "password": server.password,
         "vhost": server.vhost,
-        "transport": transport,
         "name": "tests",
     }
     return ConnectionOptions(**(values | more))
@@ -98,12 +95,12 @@ _open = 0
 
 
 @asynccontextmanager
-async def rig(server: Rabbit, transport: TransportName | Literal["auto"], **more: Any) -> AsyncIterator[Rig]:
+async def rig(server: Rabbit, **more: Any) -> AsyncIterator[Rig]:
     """A connection that is up; closed at the end, with nothing left running once the last is closed."""
     global _open
     before = asyncio.all_tasks()
     _open += 1
-    supervisor = ConnectionSupervisor(options(server, transport, **more))
+    supervisor = ConnectionSupervisor(options(server, **more))
     made = Rig(supervisor)
     supervisor.start()
     try:

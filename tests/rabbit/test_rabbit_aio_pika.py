@@ -20,9 +20,8 @@ ORDERS = RabbitQueue("orders", type="classic", declare="passive")
 
 
 @pytest.fixture
-async def system(rabbit, transport, empty_directory, monkeypatch):  # noqa: F811
+async def system(rabbit, empty_directory, monkeypatch):  # noqa: F811
     monkeypatch.setenv("STREAMFW_BROKERS__DEFAULT__URL", rabbit.url)
-    monkeypatch.setenv("STREAMFW_BROKERS__DEFAULT__TRANSPORT", transport)
     async with await aio_pika.connect(rabbit.url) as connection:
         channel = await connection.channel()
 

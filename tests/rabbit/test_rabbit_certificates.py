@@ -8,7 +8,7 @@ from tests.helpers import eventually
 from tests.services.postgres import free_port
 
 
-async def test_a_missing_client_certificate_is_named(rabbit, transport):
+async def test_a_missing_client_certificate_is_named(rabbit):
     port = free_port()
     address = f'{{"127.0.0.1", {port}}}'
     rabbit.evaluate(
@@ -19,7 +19,7 @@ async def test_a_missing_client_certificate_is_named(rabbit, transport):
 
     async def refused():  # a reset may overtake the server's alert
         with pytest.raises(BrokerError) as raised:
-            async with RabbitBroker(f"amqps://127.0.0.1:{port}", ca=rabbit.ca, transport=transport).connect():
+            async with RabbitBroker(f"amqps://127.0.0.1:{port}", ca=rabbit.ca).connect():
                 pass
         assert "AttributeError" not in str(raised.value)
         return not raised.value.transient and "check cert= and key=" in str(raised.value)

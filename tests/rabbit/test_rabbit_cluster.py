@@ -21,7 +21,6 @@ from tests.helpers import eventually
 from tests.rabbit.consume.test_rabbit_order import reopened
 from tests.rabbit.consume.test_rabbit_single_active import Replicas, wait_reason
 from tests.rabbit.rabbit_broker_kit import member, new_name, outgoing, send, version_of
-from tests.rabbit.rabbit_kit import TransportName
 from tests.services import rabbit as services
 from tests.services.rabbit import OwnCluster
 
@@ -82,13 +81,12 @@ async def cast(three: OwnCluster, role: Role, queue: str) -> tuple[int, int]:
     }[role]
 
 
-# Which transport it is makes no difference to the cluster; each has its turn.
 @pytest.mark.repetition  # three nodes overload two cores
 @pytest.mark.parametrize(
-    ("role", "end", "transport"),
-    [("follower", "stop", "fast"), ("connected", "kill", "aiormq"), ("leader", "kill", "fast")],
+    ("role", "end"),
+    [("follower", "stop"), ("connected", "kill"), ("leader", "kill")],
 )
-async def test_both_go_on_when_a_node_goes(three: OwnCluster, role: Role, end: str, transport: TransportName) -> None:
+async def test_both_go_on_when_a_node_goes(three: OwnCluster, role: Role, end: str) -> None:
     await asyncio.to_thread(three.start_all)
     traffic = Traffic(new_name())
     async with RabbitBroker(three.url(0)).connect() as first:
@@ -98,7 +96,7 @@ async def test_both_go_on_when_a_node_goes(three: OwnCluster, role: Role, end: s
     queue = f"{traffic.name}.shop"
     await eventually(lambda: three.members(queue, 0) == len(three))
     connect, down = await cast(three, role, queue)
-    async with RabbitBroker(three.url(connect), transport=transport).connect() as connection:
+    async with RabbitBroker(three.url(connect)).connect() as connection:
         assert isinstance(connection, RabbitConnection)
         async with member(connection, traffic.name) as taker:
             running = [asyncio.create_task(traffic.publish(connection)), asyncio.create_task(traffic.consume(taker))]

@@ -25,8 +25,7 @@ from tests.rabbit.rabbit_broker_kit import connected, member, outgoing, raw, sen
 from tests.services import rabbit as services
 from tests.services._certificates import make_certificates
 
-# Only in the matrix: the fallback transport.
-pytestmark = [pytest.mark.xdist_group("hosted_rabbit"), pytest.mark.cases("repetition", transport="aiormq")]
+pytestmark = pytest.mark.xdist_group("hosted_rabbit")
 
 KEY = b"a key that signs the test tokens"
 
@@ -97,14 +96,14 @@ async def test_an_app_outlasts_a_refused_login(hosted, tmp_path, caplog, subscri
     assert "the-next-one" not in caplog.text
 
 
-async def test_a_new_password_leaves_connections_open(hosted, transport):
+async def test_a_new_password_leaves_connections_open(hosted):
     now, reads = hosted.password, []
 
     async def password():
         reads.append(now)
         return now
 
-    async with broker_of(hosted, password=password, password_refresh=0.1, transport=transport).connect() as connection:
+    async with broker_of(hosted, password=password, password_refresh=0.1).connect() as connection:
         for now in (None, "next"):  # noqa: B007 - the function reads it, and None is a failure
             change_password(hosted, "next")
             reads.clear()
@@ -113,9 +112,9 @@ async def test_a_new_password_leaves_connections_open(hosted, transport):
         assert (connection.consuming.connection_count, connection.publishing.connection_count) == (1, 1)
 
 
-async def test_a_token_is_renewed_on_the_open_connection(hosted, transport):
+async def test_a_token_is_renewed_on_the_open_connection(hosted):
     tokens = [token(write="nothing")]
-    broker = broker_of(hosted, password=lambda: tokens[-1], password_refresh=0.1, transport=transport)
+    broker = broker_of(hosted, password=lambda: tokens[-1], password_refresh=0.1)
     async with raw(hosted) as other, broker.connect() as connection:
         await other.declare("orders")
         assert await send(connection, outgoing("orders")) == [Rejected]
@@ -261,12 +260,12 @@ async def test_the_documented_rights_are_enough(hosted):
         assert app.health().ok
 
 
-async def test_without_declarations_read_and_write_are_enough(hosted, transport, monkeypatch):
+async def test_without_declarations_read_and_write_are_enough(hosted, monkeypatch):
     monkeypatch.setattr(routing, "GUARDED_LOOKUPS", ())  # the way of newer servers, on any
     async with connected(hosted) as owner, member(owner, "orders"), raw(hosted) as other:
         await other.declare("jobs")
     hosted.permit("", r"^(orders|amq\.default)$", r"^orders\.shop$")
-    async with connected(hosted, declare="off", transport=transport) as connection:
+    async with connected(hosted, declare="off") as connection:
         answers = await send(connection, *map(outgoing, ["orders", "jobs", "forbidden", "forbidden"]))
         assert answers == [None, None, Rejected, Rejected]
         async with member(connection, "orders") as taker:
@@ -275,11 +274,11 @@ async def test_without_declarations_read_and_write_are_enough(hosted, transport,
 
 
 @pytest.mark.parametrize("declare", ["declare", "off"])
-async def test_a_refused_write_is_rejected(hosted, transport, declare):
+async def test_a_refused_write_is_rejected(hosted, declare):
     async with connected(hosted) as owner, member(owner, "orders"), raw(hosted) as other:
         await other.declare("jobs")
         hosted.permit("", "", "")
-    async with connected(hosted, declare=declare, transport=transport) as connection:
+    async with connected(hosted, declare=declare) as connection:
         for name in ("orders", "jobs", "jobs", "amq.rabbitmq.reply-to.x"):
             (error,) = await connection.publish([outgoing(name)])
             assert (type(error), type(error.__cause__)) == (Rejected, AccessRefused), error

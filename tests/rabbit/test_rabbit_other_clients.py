@@ -200,7 +200,7 @@ async def test_a_requeued_letter_keeps_its_routing_key(rabbit: Rabbit, other: Ra
     ids=["single", "batch", "ordered"],
 )
 async def test_a_rejection_follows_a_policy_and_needs_only_the_right_to_read(
-    rabbit: Rabbit, other: Raw, options: dict[str, Any], transport: str
+    rabbit: Rabbit, other: Raw, options: dict[str, Any]
 ) -> None:
     await declare(other, "direct", "dead")
     await other.delete("orders")  # a new queue has the policy from its first message on
@@ -224,7 +224,7 @@ async def test_a_rejection_follows_a_policy_and_needs_only_the_right_to_read(
 
     source = RabbitQueue("orders", single_active=True)
     handler = subscriber(source, dead_letter=None, **options)(many if "batch" in options else one)
-    app = app_of(rabbit, handler, declare="off", transport=transport)
+    app = app_of(rabbit, handler, declare="off")
     async with app.running():
         await eventually(lambda: len(handled) == 30)
     rabbit.permit()

@@ -47,11 +47,9 @@ def test_an_argument_wins_over_the_url_and_none_is_none() -> None:
 
 
 def test_how_one_connects() -> None:
-    options = connection_options(
-        parse_settings("amqp://u:p@h:1/v?name=shop&transport=aiormq&connect_timeout=3"), "consuming"
-    )
+    options = connection_options(parse_settings("amqp://u:p@h:1/v?name=shop&connect_timeout=3"), "consuming")
     assert (options.hosts, options.user, options.password, options.vhost) == ((("h", 1),), "u", "p", "v")
-    assert (options.name, options.transport, options.timeout) == ("shop consuming", "aiormq", 3.0)
+    assert (options.name, options.timeout) == ("shop consuming", 3.0)
     assert "'p'" not in repr(options)
 
 
@@ -95,7 +93,7 @@ def test_certificates(certificates: Path) -> None:
         ("amqp://h/?publish_timeout=soon", "publish_timeout='soon': Expected `float`"),
         ("amqp://h/?window=1.5", "window='1.5': Expected `int`"),
         ("amqp://h/?window=0", "window=0: a whole number from 1"),
-        ("amqp://h/?transport=slow", "transport='slow': one of auto, aiormq, fast is needed"),
+        ("amqp://h/?transport=aiormq", "transport: delete this option"),
         ("amqp://h/?declare=maybe", "declare='maybe': one of declare, passive, off is needed"),
         ("amqp://h/?auth=gssapi", "auth='gssapi': one of plain, external is needed"),
         ("amqps://h/?auth=external", "auth='external' without cert="),
@@ -122,7 +120,7 @@ def test_what_is_wrong_is_named(url: str, said: str) -> None:
     [
         ("amqp", "delivery_limit=5", ["delivery_limit=5: a whole number from 20 to 2147483647 is needed"]),
         ("amqp", "connect_timeout=-1", ["connect_timeout=-1.0: a number from 0.1 to 600 is needed"]),
-        ("amqp", "transport=foo", ["transport='foo': one of auto, aiormq, fast is needed"]),
+        ("amqp", "auth=foo", ["auth='foo': one of plain, external is needed"]),
         (
             "amqp",
             "window=0&declare=maybe&windows=5&ca=x",
@@ -156,9 +154,9 @@ def test_an_option_of_the_url_is_shown_as_it_is(scheme: str, options: str, told:
 
 def test_options_of_a_wrong_type_and_of_a_wrong_value_come_together() -> None:
     with pytest.raises(ExceptionGroup) as caught:
-        make_broker("brokers.a", "amqp://h", {"transport": "foo", "window": 0, "delivery_limit": "5"})
+        make_broker("brokers.a", "amqp://h", {"auth": "foo", "window": 0, "delivery_limit": "5"})
     assert [str(error) for error in caught.value.exceptions] == [
-        "brokers.a.transport: 'foo': one of auto, aiormq, fast is needed",
+        "brokers.a.auth: 'foo': one of plain, external is needed",
         "brokers.a: delivery_limit=5: a whole number from 20 to 2147483647 is needed",
         "brokers.a: window=0: a whole number from 1 to 100000 is needed",
     ]
@@ -190,7 +188,7 @@ def test_settings_and_broker_show_no_password() -> None:
 
 @pytest.mark.parametrize("scheme", ["amqp", "amqps"])
 def test_the_broker_is_found_by_its_scheme(scheme: str) -> None:
-    broker = make_broker("brokers.default", f"{scheme}://h/v", {"window": "5", "transport": "aiormq"})
+    broker = make_broker("brokers.default", f"{scheme}://h/v", {"window": "5"})
     assert isinstance(broker, RabbitBroker)
     assert broker.describe() == f"{scheme}://h/v"
 
@@ -201,3 +199,8 @@ def test_capabilities_follow_the_options() -> None:
     assert RabbitBroker("amqp://h", declare="off").capabilities.delay is None
     assert RabbitBroker("amqp://h", priorities=10).capabilities.priorities is True
     assert RabbitBroker("amqp://h", max_body=5).capabilities.max_body == 5
+
+
+def test_a_call_with_a_transport_gets_the_step() -> None:
+    with pytest.raises(ValueError, match="transport: delete this option"):
+        RabbitBroker("amqp://h", transport="fast")  # type: ignore[arg-type]

@@ -19,7 +19,7 @@ HEADLINES = [
     Headline("RabbitMQ: backlog", *(f"drain: {who}" for who in (OURS, HAND, PEER))),
     Headline("RabbitMQ: publish", *(f"publish: {who}" for who in (OURS, HAND, PEER))),
 ]
-_DRAINED = {HAND: 25_000, f"{OURS}, transport=aiormq": 25_000, PEER: 5000}  # slow readers get fewer
+_DRAINED = {HAND: 25_000, PEER: 5000}  # slow readers get fewer
 _PUBLISHED = {HAND: 12_000, OURS: 30_000, PEER: 6000}
 
 

@@ -39,7 +39,6 @@ from streamfw import App, subscriber
 from streamfw.broker import Subscription
 from streamfw.message import new_message_id
 from streamfw_rabbit import RabbitBroker
-from streamfw_rabbit.settings import TransportOption
 from tests.helpers import pumps_of
 
 __all__ = ["GROUP", "READERS", "SENDERS", "publishing", "reading"]
@@ -119,11 +118,11 @@ async def source_alone(node: Node, count: int) -> AsyncIterator[None]:
 
 
 @asynccontextmanager
-async def app(node: Node, count: int, transport: TransportOption) -> AsyncIterator[None]:
+async def app(node: Node, count: int) -> AsyncIterator[None]:
     made = App(
         subscriber(source())(fresh(noop)),
         name="default",
-        brokers={"default": RabbitBroker(node.url, transport=transport)},
+        brokers={"default": RabbitBroker(node.url)},
     )
     async with made.running():
         await all_settled(made, count)
@@ -166,8 +165,8 @@ async def library_sends(node: Node) -> AsyncIterator[Callable[[Share], Awaitable
 
 
 @asynccontextmanager
-async def app_sends(node: Node, transport: TransportOption) -> AsyncIterator[Callable[[Share], Awaitable[None]]]:
-    async with App(brokers={"default": RabbitBroker(node.url, transport=transport)}).running() as made:
+async def app_sends(node: Node) -> AsyncIterator[Callable[[Share], Awaitable[None]]]:
+    async with App(brokers={"default": RabbitBroker(node.url)}).running() as made:
 
         async def publish(mine: Share) -> None:
             for one in mine:
@@ -179,12 +178,11 @@ async def app_sends(node: Node, transport: TransportOption) -> AsyncIterator[Cal
 READERS: dict[str, Reader] = {
     "by hand": partial(library, group=GROUP),
     SOURCE: source_alone,
-    "streamfw": partial(app, transport="fast"),
-    "streamfw, transport=aiormq": partial(app, transport="aiormq"),
+    "streamfw": app,
     "FastStream": with_faststream.read_rabbit,
 }
 SENDERS: dict[str, Sender] = {
     "by hand": library_sends,
-    "streamfw": partial(app_sends, transport="fast"),
+    "streamfw": app_sends,
     "FastStream": with_faststream.rabbit_sends,
 }

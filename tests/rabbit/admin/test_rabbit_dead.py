@@ -23,10 +23,8 @@ from streamfw_rabbit.connection import RabbitConnection
 from streamfw_rabbit.errors import NotFound
 from tests.helpers import eventually
 from tests.rabbit.rabbit_broker_kit import Raw, connected, member, new_name, outgoing, send, source_of
-from tests.rabbit.rabbit_kit import TransportName, rig
+from tests.rabbit.rabbit_kit import rig
 from tests.services.rabbit import Rabbit
-
-pytestmark = pytest.mark.cases("repetition", transport="aiormq")  # the fallback transport
 
 
 def letter(dead: str, name: str, group: str, body: bytes = b"x", **options: Any) -> Outgoing:
@@ -52,7 +50,7 @@ async def test_a_letter_that_cannot_be_read_stops_nobody(
     dead = f"{name}.dead"
     async with connected(rabbit) as first, member(first, name, dead_letter=dead):  # its tasks end before `rig` counts
         pass
-    async with rig(rabbit, "fast") as r:
+    async with rig(rabbit) as r:
         writer, receipts = await r.channel(confirms=True), Receipts(3)
         for place, message_id in enumerate(("one", "bad-id", "three")):
             properties = Properties(message_id=message_id)
@@ -84,13 +82,13 @@ def written(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     names = {(20, 10): "open", (20, 40): "close", (50, 10): "declare", (60, 70): "get", (60, 120): "nack"}
     found: list[str] = []
 
-    def look(queue: WriteQueue, frame: ChannelFrame) -> bool:
+    async def look(queue: WriteQueue, frame: ChannelFrame) -> None:
         method = struct.unpack_from(">HH", frame.payload, 7)
         found.append(names.get(method, str(method)))
-        return real(queue, frame)
+        await real(queue, frame)
 
-    real = WriteQueue._inspect_frame
-    monkeypatch.setattr(WriteQueue, "_inspect_frame", look)
+    real = WriteQueue.put
+    monkeypatch.setattr(WriteQueue, "put", look)
     return found
 
 
@@ -237,10 +235,13 @@ async def test_what_the_server_put_aside_tells_why_and_goes_back(connection: Rab
         await taker.acknowledge([delivery])
 
 
-async def test_who_kills_its_process_each_time_ends_as_a_dead_letter(connection: RabbitConnection, other: Raw) -> None:
+async def test_who_kills_its_process_each_time_ends_as_a_dead_letter(
+    rabbit: Rabbit, connection: RabbitConnection, other: Raw
+) -> None:
+    """By the server, on a queue that exists with a limit of 20."""
     name = new_name()
     dead = f"{name}.dead"
-    async with member(connection, name, dead_letter=dead):
+    async with connected(rabbit, delivery_limit=20) as first, member(first, name, dead_letter=dead):
         pass
     assert await send(connection, outgoing(name, b"poison", key="k", headers={"tenant": "a"})) == [None]
     for _ in range(21):
@@ -359,8 +360,8 @@ async def test_letters_of_a_queue_and_of_a_group_go_back_where_they_came_from(co
         assert await letters.purge() == 2
 
 
-async def test_a_queue_that_there_is_not_has_no_letters(rabbit: Rabbit, transport: TransportName) -> None:
-    async with connected(rabbit, transport=transport) as connection:
+async def test_a_queue_that_there_is_not_has_no_letters(rabbit: Rabbit) -> None:
+    async with connected(rabbit) as connection:
         letters = await connection.dead_letters("nowhere")
         assert (list(await letters.list()), await letters.requeue(), await letters.purge()) == ([], 0, 0)
         assert await letters.purge(["an id"]) == 0

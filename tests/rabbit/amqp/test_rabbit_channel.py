@@ -1,4 +1,4 @@
-"""Channels over both transports, on a real server: the same tests run on either."""
+"""Channels on a real server."""
 
 from __future__ import annotations
 
@@ -17,21 +17,17 @@ from streamfw.errors import BrokerUnavailable
 from streamfw_rabbit.amqp.channel import NACKED, OPEN, SEQUENCE_HEADER, Properties, Receipts, Returned
 from streamfw_rabbit.amqp.connection import WriteQueue
 from streamfw_rabbit.amqp.fast_channel import FastChannel
-from streamfw_rabbit.amqp.library_channel import LibraryChannel
+from streamfw_rabbit.amqp.frame_reader import properties_of
 from streamfw_rabbit.errors import AccessRefused, ChannelGone, CloseReason, NotFound, TopologyMismatch
 from tests.helpers import eventually
-from tests.rabbit.rabbit_kit import Tap, TransportName, ended, publish, rig, send
-from tests.services.proxy import Proxy
+from tests.rabbit.rabbit_kit import Tap, ended, publish, rig, send
 from tests.services.rabbit import Rabbit
-
-# Only in the matrix: the fallback transport.
-pytestmark = pytest.mark.cases("repetition", transport="aiormq")
 
 # ---------------------------------------------------------------------- messages
 
 
-async def test_bodies_of_every_size_in_order(rabbit: Rabbit, transport: TransportName) -> None:
-    async with rig(rabbit, transport) as r:
+async def test_bodies_of_every_size_in_order(rabbit: Rabbit) -> None:
+    async with rig(rabbit) as r:
         room = r.connection.frame_max - 8
         sizes = [0, 1, 150, room, room + 1, 0, 1_000_000, 3 * room, 150]
         bodies = [bytes([65 + place]) * size for place, size in enumerate(sizes)]
@@ -79,8 +75,8 @@ ALL = Properties(
 )
 
 
-async def test_properties_and_headers_survive(rabbit: Rabbit, transport: TransportName) -> None:
-    async with rig(rabbit, transport) as r:
+async def test_properties_and_headers_survive(rabbit: Rabbit) -> None:
+    async with rig(rabbit) as r:
         await r.queue()
         channel = await r.channel(confirms=True)
         receipts = Receipts(3)
@@ -109,25 +105,29 @@ def _fields(properties: Properties) -> dict[str, Any]:
     return {name: getattr(properties, name) for name in Properties.__struct_fields__}
 
 
-async def test_both_transports_read_the_same(rabbit: Rabbit) -> None:
+async def test_our_frames_read_what_the_library_reads(rabbit: Rabbit) -> None:
     """Also of what others sent: here the library, by its own publish and encoder."""
     headers: Any = {"a": [1, {"b": None}], "f": 1.5, "x": bytearray(b"\0")}
     theirs = aiormq.spec.Basic.Properties(headers=headers, message_id="m", timestamp=datetime.now(UTC))
-    async with rig(rabbit, "aiormq") as slow, rig(rabbit, "fast") as fast:
-        seen = []
-        for r in (slow, fast):
-            queue = await r.queue(r.connection.transport)
+    async with rig(rabbit) as r:
+        for queue in ("for-us", "for-the-library"):
+            await r.queue(queue)
             async with r.supervisor.declarations() as channel:
                 await channel.basic_publish(b"theirs", routing_key=queue, properties=theirs)
+            await r.left(1, queue)
             await r.fill(b"ours", name=queue)
-            read = [delivery.properties for delivery in await (await r.consumer(queue)).until(2)]
-            seen.append([_fields(each) | {"raw_headers": each.headers} for each in read])
-        assert seen[0] == seen[1]
-        assert seen[0][0]["raw_headers"] == headers
+        by_us = [delivery.properties for delivery in await (await r.consumer("for-us")).until(2)]
+        async with r.supervisor.declarations() as channel:
+            by_the_library = [properties_of(message.header) for message in await channel.get_many("for-the-library", 2)]
+        assert [_fields(each) | {"raw_headers": None} for each in by_us] == [
+            _fields(each) | {"raw_headers": None} for each in by_the_library
+        ]
+        assert by_us[0].headers == headers
+        assert by_the_library[0].headers.items() >= headers.items()  # Basic.Get adds a count
 
 
-async def test_what_amqp_cannot_carry_sends_nothing(rabbit: Rabbit, transport: TransportName) -> None:
-    async with rig(rabbit, transport) as r:
+async def test_what_amqp_cannot_carry_sends_nothing(rabbit: Rabbit) -> None:
+    async with rig(rabbit) as r:
         await r.queue()
         channel = await r.channel(confirms=True)
         receipts = Receipts()
@@ -146,9 +146,9 @@ async def test_what_amqp_cannot_carry_sends_nothing(rabbit: Rabbit, transport: T
         assert await receipts.wait() == [None]
 
 
-async def test_a_malformed_message_is_bad_alone(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_a_malformed_message_is_bad_alone(rabbit: Rabbit) -> None:
     """Text that is no UTF-8, which the server does not look at. The library's reader would end its connection."""
-    async with rig(rabbit, "fast") as writer, rig(rabbit, transport) as r:
+    async with rig(rabbit) as writer, rig(rabbit) as r:
         await r.queue()
         channel = await writer.channel(confirms=True)
         assert isinstance(channel, FastChannel)
@@ -171,8 +171,8 @@ async def test_a_malformed_message_is_bad_alone(rabbit: Rabbit, transport: Trans
 # ---------------------------------------------------------------------- publishing
 
 
-async def test_a_thousand_publishes_are_one_write(rabbit: Rabbit, transport: TransportName) -> None:
-    async with rig(rabbit, transport) as r:
+async def test_a_thousand_publishes_are_one_write(rabbit: Rabbit) -> None:
+    async with rig(rabbit) as r:
         await r.queue()
         channel = await r.channel(confirms=True)
         told: list[int] = []
@@ -188,9 +188,9 @@ async def test_a_thousand_publishes_are_one_write(rabbit: Rabbit, transport: Tra
         await r.left(1000)
 
 
-async def test_a_return_finds_its_publish_by_our_header(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_a_return_finds_its_publish_by_our_header(rabbit: Rabbit) -> None:
     """Two messages with one business id, one of them unroutable: that one is answered so."""
-    async with rig(rabbit, transport) as r:
+    async with rig(rabbit) as r:
         await r.queue()
         channel = await r.channel(confirms=True)
         receipts = Receipts(4)
@@ -204,25 +204,23 @@ async def test_a_return_finds_its_publish_by_our_header(rabbit: Rabbit, transpor
         await r.left(3)
 
 
-async def test_not_mandatory_is_confirmed_and_gone(rabbit: Rabbit, transport: TransportName) -> None:
-    async with rig(rabbit, transport) as r:
+async def test_not_mandatory_is_confirmed_and_gone(rabbit: Rabbit) -> None:
+    async with rig(rabbit) as r:
         channel = await r.channel(confirms=True)
         receipts = Receipts()
         channel.publish("", "nowhere", Properties(), b"", receipts, mandatory=False)
         assert await receipts.wait() == [None]
 
 
-async def test_a_full_queue_nacks(rabbit: Rabbit, transport: TransportName) -> None:
-    async with rig(rabbit, transport) as r:
+async def test_a_full_queue_nacks(rabbit: Rabbit) -> None:
+    async with rig(rabbit) as r:
         await r.queue("full", queue_type="classic", max_length=2, overflow="reject-publish")
         channel = await r.channel(confirms=True)
         assert await publish(channel, "full", *[b"x"] * 4) == [None, None, NACKED, NACKED]
 
 
-async def test_a_receipt_that_was_given_up_on_takes_its_answer_quietly(
-    rabbit: Rabbit, transport: TransportName
-) -> None:
-    async with rig(rabbit, transport) as r:
+async def test_a_receipt_that_was_given_up_on_takes_its_answer_quietly(rabbit: Rabbit) -> None:
+    async with rig(rabbit) as r:
         await r.queue()
         channel = await r.channel(confirms=True)
         receipts = send(channel, "q", b"1", b"2")
@@ -251,8 +249,8 @@ async def test_receipts() -> None:
     assert await Receipts(0).wait() == []
 
 
-async def test_publishing_needs_confirms(rabbit: Rabbit, transport: TransportName) -> None:
-    async with rig(rabbit, transport) as r:
+async def test_publishing_needs_confirms(rabbit: Rabbit) -> None:
+    async with rig(rabbit) as r:
         channel = await r.channel()
         with pytest.raises(RuntimeError, match="confirms=True"):
             channel.publish("", "q", Properties(), b"", Receipts())
@@ -264,9 +262,9 @@ async def test_publishing_needs_confirms(rabbit: Rabbit, transport: TransportNam
             channel.publish("", "q", Properties(), b"", receipts)
 
 
-async def test_an_exchange_that_is_not_there_closes_the_channel(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_an_exchange_that_is_not_there_closes_the_channel(rabbit: Rabbit) -> None:
     """404: the publishes that are open may be stored, says their answer."""
-    async with rig(rabbit, transport) as r:
+    async with rig(rabbit) as r:
         channel = await r.channel(confirms=True)
         [answer] = await publish(channel, "k", b"", exchange="missing")
         assert isinstance(answer, CloseReason)
@@ -281,8 +279,8 @@ async def test_an_exchange_that_is_not_there_closes_the_channel(rabbit: Rabbit, 
 # ---------------------------------------------------------------------- consuming and settling
 
 
-async def test_acks_are_one_write_a_turn(rabbit: Rabbit, transport: TransportName) -> None:
-    async with rig(rabbit, transport) as r:
+async def test_acks_are_one_write_a_turn(rabbit: Rabbit) -> None:
+    async with rig(rabbit) as r:
         await r.queue()
         await r.fill(*[b"x"] * 100)
         tap = await r.consumer()
@@ -303,8 +301,8 @@ async def test_acks_are_one_write_a_turn(rabbit: Rabbit, transport: TransportNam
         await r.left(40)
 
 
-async def test_prefetch_bounds_what_is_out(rabbit: Rabbit, transport: TransportName) -> None:
-    async with rig(rabbit, transport) as r:
+async def test_prefetch_bounds_what_is_out(rabbit: Rabbit) -> None:
+    async with rig(rabbit) as r:
         await r.queue()
         await r.fill(*[b"%d" % n for n in range(30)])
         tap = await r.consumer(prefetch=10)
@@ -317,9 +315,9 @@ async def test_prefetch_bounds_what_is_out(rabbit: Rabbit, transport: TransportN
         assert tap.bodies == [b"%d" % n for n in range(14)]
 
 
-async def test_one_wake_up_for_a_full_inbox(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_one_wake_up_for_a_full_inbox(rabbit: Rabbit) -> None:
     """Not one for each delivery, and none while nobody takes what is there."""
-    async with rig(rabbit, transport) as r:
+    async with rig(rabbit) as r:
         await r.queue()
         await r.fill(*[b"x"] * 200)
         channel = await r.channel()
@@ -332,8 +330,8 @@ async def test_one_wake_up_for_a_full_inbox(rabbit: Rabbit, transport: Transport
         assert channel.inbox == []
 
 
-async def test_a_consumer_that_ends_gets_no_more(rabbit: Rabbit, transport: TransportName) -> None:
-    async with rig(rabbit, transport) as r:
+async def test_a_consumer_that_ends_gets_no_more(rabbit: Rabbit) -> None:
+    async with rig(rabbit) as r:
         await r.queue()
         await r.fill(b"1", b"2")
         tap = await r.consumer(prefetch=1)
@@ -347,8 +345,8 @@ async def test_a_consumer_that_ends_gets_no_more(rabbit: Rabbit, transport: Tran
         assert tap.cancelled == []  # that is for what the server does
 
 
-async def test_priority_of_consumers(rabbit: Rabbit, transport: TransportName) -> None:
-    async with rig(rabbit, transport) as r:
+async def test_priority_of_consumers(rabbit: Rabbit) -> None:
+    async with rig(rabbit) as r:
         await r.queue()
         low = await r.consumer(arguments={"x-priority": 1})
         high = await r.consumer(arguments={"x-priority": 5})
@@ -357,8 +355,8 @@ async def test_priority_of_consumers(rabbit: Rabbit, transport: TransportName) -
         assert low.bodies == []
 
 
-async def test_a_stream_from_an_offset(rabbit: Rabbit, transport: TransportName) -> None:
-    async with rig(rabbit, transport) as r:
+async def test_a_stream_from_an_offset(rabbit: Rabbit) -> None:
+    async with rig(rabbit) as r:
         await r.queue("s", queue_type="stream")
         await r.fill(*[b"%d" % n for n in range(50)], name="s")
         tap = await r.consumer("s", prefetch=10, arguments={"x-stream-offset": 30})
@@ -370,9 +368,9 @@ async def test_a_stream_from_an_offset(rabbit: Rabbit, transport: TransportName)
         assert tap.bodies == [b"%d" % n for n in range(30, 50)]
 
 
-async def test_direct_reply_to(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_direct_reply_to(rabbit: Rabbit) -> None:
     """Consuming and publishing on one channel, which this needs."""
-    async with rig(rabbit, transport) as r:
+    async with rig(rabbit) as r:
         await r.queue()
         asks = await r.channel(confirms=True)
         answers = Tap(asks)
@@ -391,10 +389,8 @@ async def test_direct_reply_to(rabbit: Rabbit, transport: TransportName) -> None
         assert (answer.body, answer.properties.correlation_id, answer.consumer_tag) == (b"answer", "7", "replies")
 
 
-async def test_three_channels_calls_and_large_bodies_on_one_connection(
-    rabbit: Rabbit, transport: TransportName
-) -> None:
-    async with rig(rabbit, transport) as r:
+async def test_three_channels_calls_and_large_bodies_on_one_connection(rabbit: Rabbit) -> None:
+    async with rig(rabbit) as r:
         names = ["m1", "m2", "m3"]
         random_ = random.Random(3)
         sizes = (0, 1, 150, 150, 5000, r.connection.frame_max - 8, r.connection.frame_max - 7, 300_000)
@@ -422,9 +418,9 @@ async def test_three_channels_calls_and_large_bodies_on_one_connection(
 # ---------------------------------------------------------------------- the ends of channels
 
 
-async def test_a_deleted_queue_cancels_its_consumer(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_a_deleted_queue_cancels_its_consumer(rabbit: Rabbit) -> None:
     """The channel stays open, for this and for other queues."""
-    async with rig(rabbit, transport) as r:
+    async with rig(rabbit) as r:
         await r.queue()
         await r.queue("other")
         await r.fill(b"x")
@@ -439,8 +435,8 @@ async def test_a_deleted_queue_cancels_its_consumer(rabbit: Rabbit, transport: T
         assert [delivery.consumer_tag for delivery in await tap.until(2)] == ["tests", "again"]
 
 
-async def test_an_unknown_tag_closes_the_channel_alone(rabbit: Rabbit, transport: TransportName) -> None:
-    async with rig(rabbit, transport) as r:
+async def test_an_unknown_tag_closes_the_channel_alone(rabbit: Rabbit) -> None:
+    async with rig(rabbit) as r:
         await r.queue()
         await r.fill(b"1", b"2")
         tap = await r.consumer()
@@ -462,12 +458,10 @@ async def test_an_unknown_tag_closes_the_channel_alone(rabbit: Rabbit, transport
 
 
 @pytest.mark.parametrize("by", ["the server", "us", "the library"])
-async def test_writing_all_around_a_close_does_not_cost_the_connection(
-    rabbit: Rabbit, transport: TransportName, by: str
-) -> None:
+async def test_writing_all_around_a_close_does_not_cost_the_connection(rabbit: Rabbit, by: str) -> None:
     """A frame of ours behind a Channel.Close, or a CloseOk, is an error of the connection (504). Who closes writes in
     another turn than we do, and the library closes channels by itself: here for a call that was cancelled."""
-    async with rig(rabbit, transport) as r:
+    async with rig(rabbit) as r:
         await r.queue()
         for turn in range(15):
             channel = await r.channel(confirms=True)
@@ -500,10 +494,8 @@ async def test_writing_all_around_a_close_does_not_cost_the_connection(
         assert (r.ends, len(r.ups)) == ([], 1)
 
 
-async def test_numbers_of_channels_are_used_again(
-    rabbit: Rabbit, transport: TransportName, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with rig(rabbit, transport) as r:
+async def test_numbers_of_channels_are_used_again(rabbit: Rabbit, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with rig(rabbit) as r:
         monkeypatch.setattr(r.connection, "channel_max", 5)
         numbers = set()
         for turn in range(30):
@@ -528,11 +520,11 @@ async def test_numbers_of_channels_are_used_again(
         assert (r.ends, len(r.ups)) == ([], 1)
 
 
-async def test_closing_at_once_loses_no_ack(rabbit: Rabbit, transport: TransportName) -> None:
-    async with rig(rabbit, transport) as r:
+async def test_closing_at_once_loses_no_ack(rabbit: Rabbit) -> None:
+    async with rig(rabbit) as r:
         await r.queue()
     for single in (True, False, True):
-        async with rig(rabbit, transport) as r:
+        async with rig(rabbit) as r:
             await r.fill(*[b"x"] * 500)
             tap = await r.consumer()
             for delivery in await tap.until(500):
@@ -540,14 +532,14 @@ async def test_closing_at_once_loses_no_ack(rabbit: Rabbit, transport: Transport
                     tap.channel.ack(delivery.tag)
             if not single:
                 tap.channel.ack(500, multiple=True)
-        async with rig(rabbit, transport) as r:
+        async with rig(rabbit) as r:
             await r.left(0)
             assert await r.depth() == 0
 
 
-async def test_a_cancelled_caller_does_not_cost_the_channel(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_a_cancelled_caller_does_not_cost_the_channel(rabbit: Rabbit) -> None:
     """An AMQP call that is broken off closes its channel; ours run to their end."""
-    async with rig(rabbit, transport) as r:
+    async with rig(rabbit) as r:
         await r.queue()
         channel = await r.channel()
         for turns in range(20):
@@ -563,8 +555,8 @@ async def test_a_cancelled_caller_does_not_cost_the_channel(rabbit: Rabbit, tran
         assert channel.closed is None
 
 
-async def test_a_cancelled_open_leaves_nothing(rabbit: Rabbit, transport: TransportName) -> None:
-    async with rig(rabbit, transport) as r:
+async def test_a_cancelled_open_leaves_nothing(rabbit: Rabbit) -> None:
+    async with rig(rabbit) as r:
         for turns in range(20):
             opening = asyncio.create_task(r.channel(confirms=True))
             for _ in range(turns):
@@ -578,11 +570,11 @@ async def test_a_cancelled_open_leaves_nothing(rabbit: Rabbit, transport: Transp
         assert r.ends == []
 
 
-async def test_callbacks_that_raise_cost_nothing(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_callbacks_that_raise_cost_nothing(rabbit: Rabbit) -> None:
     def bad(*_: object) -> None:
         raise RuntimeError("callback")
 
-    async with rig(rabbit, transport) as r:
+    async with rig(rabbit) as r:
         await r.queue()
         tap = await r.consumer()
         publishes = await r.channel(confirms=True)
@@ -601,8 +593,8 @@ async def test_callbacks_that_raise_cost_nothing(rabbit: Rabbit, transport: Tran
 # ---------------------------------------------------------------------- refusals
 
 
-async def test_what_does_not_exist(rabbit: Rabbit, transport: TransportName) -> None:
-    async with rig(rabbit, transport) as r:
+async def test_what_does_not_exist(rabbit: Rabbit) -> None:
+    async with rig(rabbit) as r:
         channel = await r.channel()
         with pytest.raises(NotFound, match="consuming from 'missing': the server closed the channel: 404 NOT_FOUND"):
             await channel.consume("missing", "c")
@@ -615,8 +607,8 @@ async def test_what_does_not_exist(rabbit: Rabbit, transport: TransportName) -> 
         assert r.ends == []
 
 
-async def test_a_queue_with_other_arguments(rabbit: Rabbit, transport: TransportName) -> None:
-    async with rig(rabbit, transport) as r:
+async def test_a_queue_with_other_arguments(rabbit: Rabbit) -> None:
+    async with rig(rabbit) as r:
         await r.queue("mine", max_length=10)
         with pytest.raises(TopologyMismatch) as caught:
             await r.queue("mine", max_length=20)
@@ -632,8 +624,8 @@ async def test_a_queue_with_other_arguments(rabbit: Rabbit, transport: Transport
         assert r.ends == []
 
 
-async def test_a_missing_permission(rabbit: Rabbit, transport: TransportName) -> None:
-    async with rig(rabbit, transport) as r:
+async def test_a_missing_permission(rabbit: Rabbit) -> None:
+    async with rig(rabbit) as r:
         await r.queue()
         rabbit.permit(read="none")
         channel = await r.channel()
@@ -641,8 +633,8 @@ async def test_a_missing_permission(rabbit: Rabbit, transport: TransportName) ->
             await channel.consume("q", "c")
 
 
-async def test_a_queue_that_somebody_has_for_himself_may_come_free(rabbit: Rabbit, transport: TransportName) -> None:
-    async with rig(rabbit, transport) as r:
+async def test_a_queue_that_somebody_has_for_himself_may_come_free(rabbit: Rabbit) -> None:
+    async with rig(rabbit) as r:
         await r.queue("c", queue_type="classic")
         await r.consumer("c", exclusive=True)
         channel = await r.channel()
@@ -656,40 +648,12 @@ async def test_a_queue_that_somebody_has_for_himself_may_come_free(rabbit: Rabbi
 async def test_a_close_ok_waits_for_its_place() -> None:
     """The library drops it when its queue is full, and then the channel's number is burnt."""
     queue: asyncio.Queue[ChannelFrame] = asyncio.Queue(maxsize=1)
-    shut: list[int] = []
-    writes = WriteQueue(queue, Supervisor(), lambda: shut.append(1))
+    writes = WriteQueue(queue, Supervisor())
     first = ChannelFrame(b"\1\0\1\0\0\0\5" + b"\0\x3c\0\x50" + b"\xce", False)
     close_ok = ChannelFrame.marshall(1, [aiormq.spec.Channel.CloseOk()])
     writes.put_nowait(first)
     with pytest.raises(asyncio.QueueFull):
         writes.put_nowait(first)
-    assert not shut
     writes.put_nowait(close_ok)
-    assert shut
     assert await queue.get() is first
     assert await queue.get() is close_ok
-
-
-async def test_a_full_queue_of_the_library_keeps_the_order(rabbit: Rabbit) -> None:
-    """Only this transport has one; it fills when the library waits for the socket."""
-    async with (
-        Proxy.to_tcp(rabbit.host, rabbit.port) as proxy,
-        rig(rabbit.at(proxy.host, proxy.port), "aiormq") as r,
-    ):
-        await r.queue()
-        channel = await r.channel(confirms=True)
-        proxy.black_hole()
-        sent = [send(channel, "q", b"x" * 16_000_000)]
-        flush = asyncio.create_task(channel.flush())
-        for n in range(40):
-            sent.append(send(channel, "q", b"%d" % n))
-            await asyncio.sleep(0)
-        assert isinstance(channel, LibraryChannel)
-        assert channel._slow_flush_task is not None
-        proxy.resume()
-        await flush
-        for receipts in sent:
-            assert await receipts.wait() == [None]
-        tap = await r.consumer()
-        assert [d.body for d in (await tap.until(41))[1:]] == [b"%d" % n for n in range(40)]
-        assert r.ends == []

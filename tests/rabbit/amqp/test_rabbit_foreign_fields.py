@@ -44,7 +44,7 @@ ENTRIES = {
 }
 
 
-async def test_id_key_and_headers_reach_each_attempt_and_the_dead_letter(rabbit, transport):
+async def test_id_key_and_headers_reach_each_attempt_and_the_dead_letter(rabbit):
     seen = []
 
     @subscriber("orders", attempts=2)
@@ -59,8 +59,8 @@ async def test_id_key_and_headers_reach_each_attempt_and_the_dead_letter(rabbit,
         "late": Properties(raw_headers=common, timestamp=MICROSECONDS),
         "text": Properties(raw_headers=common, correlation_id="bad-id", app_id="bad-id"),
     }
-    app = App(handle, name="default", broker=RabbitBroker(rabbit.url, transport=transport))
-    async with rig(rabbit, "fast") as r, app.running():
+    app = App(handle, name="default", broker=RabbitBroker(rabbit.url))
+    async with rig(rabbit) as r, app.running():
         writer, receipts = await r.channel(confirms=True), Receipts(len(sent))
         for place, (what, properties) in enumerate(sent.items()):
             properties.message_id = what
@@ -81,8 +81,8 @@ async def test_id_key_and_headers_reach_each_attempt_and_the_dead_letter(rabbit,
     assert by_id["text"].headers["correlation-id"] == r"ba\xff-id"
 
 
-async def test_a_copy_that_no_queue_takes_is_reported(rabbit, transport):
-    async with rig(rabbit, transport) as r:
+async def test_a_copy_that_no_queue_takes_is_reported(rabbit):
+    async with rig(rabbit) as r:
         channel, receipts = await r.channel(confirms=True), Receipts(1)
         channel.publish("", "nowhere", Properties(raw_headers=ENTRIES["microseconds"][0]), b"x", receipts)
         assert await receipts.wait() == [Returned(312, "NO_ROUTE")]

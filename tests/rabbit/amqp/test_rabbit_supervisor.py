@@ -7,7 +7,6 @@ import logging
 import socket
 import ssl
 import struct
-import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any, cast
@@ -20,7 +19,6 @@ from streamfw.errors import BrokerClosed, BrokerRefused, BrokerUnavailable
 from streamfw_rabbit.amqp import supervisor as module
 from streamfw_rabbit.amqp.channel import OPEN, Properties, Receipts
 from streamfw_rabbit.amqp.fast_channel import FastConnection, _FastProtocol
-from streamfw_rabbit.amqp.library_channel import LibraryConnection
 from streamfw_rabbit.amqp.supervisor import ConnectionOptions, ConnectionSupervisor
 from streamfw_rabbit.errors import (
     AccessRefused,
@@ -31,12 +29,9 @@ from streamfw_rabbit.errors import (
     is_permanent,
 )
 from tests.helpers import eventually
-from tests.rabbit.rabbit_kit import Rig, Tap, TransportName, ended, options, publish, rig, send
+from tests.rabbit.rabbit_kit import Rig, ended, options, publish, rig, send
 from tests.services.proxy import Proxy
 from tests.services.rabbit import OwnRabbit, Rabbit
-
-# Only in the matrix: the fallback transport.
-pytestmark = pytest.mark.cases("repetition", transport="aiormq")
 
 
 @pytest.fixture
@@ -47,9 +42,9 @@ def node(own_rabbit: OwnRabbit) -> OwnRabbit:
 # ---------------------------------------------------------------------- ends
 
 
-async def test_closed_by_the_server(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_closed_by_the_server(rabbit: Rabbit) -> None:
     """Everything that is open hears of it, with the server's words; and the next connection is made."""
-    async with rig(rabbit, transport) as r:
+    async with rig(rabbit) as r:
         await r.queue()
         await r.fill(b"1", b"2")
         tap, other = await r.consumer(), await r.channel(confirms=True)
@@ -80,10 +75,10 @@ async def test_closed_by_the_server(rabbit: Rabbit, transport: TransportName) ->
         assert [d.redelivered for d in (await again.until(2))[:2]] == [True, True]
 
 
-async def test_a_socket_that_is_cut(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_a_socket_that_is_cut(rabbit: Rabbit) -> None:
     async with (
         Proxy.to_tcp(rabbit.host, rabbit.port) as proxy,
-        rig(rabbit.at(proxy.host, proxy.port), transport) as r,
+        rig(rabbit.at(proxy.host, proxy.port)) as r,
     ):
         await r.queue()
         channel = await r.channel(confirms=True)
@@ -101,7 +96,7 @@ async def test_a_socket_that_is_cut(rabbit: Rabbit, transport: TransportName) ->
 
 
 async def test_an_end_is_told_once_and_an_outage_ever_more_rarely(
-    rabbit: Rabbit, transport: TransportName, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    rabbit: Rabbit, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     caplog.set_level(logging.INFO)
     monkeypatch.setattr(module, "_OUTAGE_LOG_SECONDS", 0.25)
@@ -109,7 +104,7 @@ async def test_an_end_is_told_once_and_an_outage_ever_more_rarely(
     try:
         async with (
             Proxy.to_tcp(rabbit.host, rabbit.port) as proxy,
-            rig(rabbit.at(proxy.host, proxy.port), transport, backoff=(0.01, 0.01)) as r,
+            rig(rabbit.at(proxy.host, proxy.port), backoff=(0.01, 0.01)) as r,
         ):
             await r.queue()
             await r.consumer()
@@ -144,7 +139,7 @@ async def test_a_peer_that_fell_silent(rabbit: Rabbit) -> None:
     loop = asyncio.get_running_loop()
     async with Proxy.to_tcp(rabbit.host, rabbit.port) as proxy:
         there = rabbit.at(proxy.host, proxy.port)
-        async with rig(there, "aiormq", heartbeat=1) as slow, rig(there, "fast", heartbeat=1) as fast:
+        async with rig(there, heartbeat=1) as slow, rig(there, heartbeat=1) as fast:
             rigs = (slow, fast)
             channels = [await r.channel(confirms=True) for r in rigs]
             await asyncio.sleep(2.5)  # idle, but alive
@@ -167,7 +162,7 @@ async def test_a_peer_that_fell_silent(rabbit: Rabbit) -> None:
 async def test_a_busy_connection_is_alive_to_the_library(rabbit: Rabbit, monkeypatch: pytest.MonkeyPatch) -> None:
     """It sees none of the frames that the lane takes, and ends a connection that it takes for dead. Here after 2 s."""
     monkeypatch.setattr(aiormq.Connection, "HEARTBEAT_GRACE_MULTIPLIER", 1)
-    async with rig(rabbit, "fast", heartbeat=1) as r:
+    async with rig(rabbit, heartbeat=1) as r:
         await r.queue()
         channel = await r.channel(confirms=True)
         loop = asyncio.get_running_loop()
@@ -179,8 +174,8 @@ async def test_a_busy_connection_is_alive_to_the_library(rabbit: Rabbit, monkeyp
         assert 2 <= protocol.fake_heartbeats <= 4
 
 
-async def test_closing_it_ourselves(rabbit: Rabbit, transport: TransportName) -> None:
-    async with rig(rabbit, transport) as r:
+async def test_closing_it_ourselves(rabbit: Rabbit) -> None:
+    async with rig(rabbit) as r:
         await r.queue()
         tap = await r.consumer()
         connection = r.connection
@@ -200,30 +195,28 @@ async def test_closing_it_ourselves(rabbit: Rabbit, transport: TransportName) ->
 # ---------------------------------------------------------------------- coming back
 
 
-async def test_the_hosts_are_tried_in_turn(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_the_hosts_are_tried_in_turn(rabbit: Rabbit) -> None:
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         hosts = (unused.getsockname(), (rabbit.host, rabbit.port))
-        async with rig(rabbit, transport, hosts=hosts) as r:
+        async with rig(rabbit, hosts=hosts) as r:
             assert r.connection.address == f"{rabbit.host}:{rabbit.port}"
             assert r.supervisor.connection_count == 1
 
 
-async def test_one_host_that_refuses_is_passed_by(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_one_host_that_refuses_is_passed_by(rabbit: Rabbit) -> None:
     """As in a rolling change: its certificate does not verify any more, that of the other does."""
     there = (rabbit.host, rabbit.port)
-    async with _refusing() as host, rig(rabbit, transport, hosts=(host, there), backoff=(0.01, 0.01)) as r:
+    async with _refusing() as host, rig(rabbit, hosts=(host, there), backoff=(0.01, 0.01)) as r:
         assert r.connection.address == f"{rabbit.host}:{rabbit.port}"
         await asyncio.to_thread(rabbit.close_connections)
         await r.supervisor.connected(10)
         assert r.supervisor.final_refusal is None
 
 
-async def test_hosts_that_all_refuse_end_it(transport: TransportName) -> None:
+async def test_hosts_that_all_refuse_end_it() -> None:
     async with _refusing() as one, _refusing() as other:
-        supervisor = ConnectionSupervisor(
-            ConnectionOptions(hosts=(one, other), transport=transport, backoff=(0.01, 0.01))
-        )
+        supervisor = ConnectionSupervisor(ConnectionOptions(hosts=(one, other), backoff=(0.01, 0.01)))
         supervisor.start()
         with pytest.raises(BrokerRefused, match="NOT_ALLOWED"):
             await supervisor.connected(10)
@@ -248,14 +241,12 @@ async def _refusing() -> AsyncIterator[tuple[str, int]]:
         yield host, port
 
 
-async def test_nobody_there(transport: TransportName) -> None:
+async def test_nobody_there() -> None:
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         host, port = unused.getsockname()
         secret = "a-secret-word"
-        supervisor = ConnectionSupervisor(
-            ConnectionOptions(hosts=((host, port),), password=secret, transport=transport)
-        )
+        supervisor = ConnectionSupervisor(ConnectionOptions(hosts=((host, port),), password=secret))
         supervisor.start()
         with pytest.raises(
             BrokerUnavailable, match=f"not connected within 0.2 s: connecting to {host}:{port}"
@@ -265,12 +256,12 @@ async def test_nobody_there(transport: TransportName) -> None:
         await supervisor.close()
 
 
-async def test_a_server_that_never_answers(transport: TransportName) -> None:
+async def test_a_server_that_never_answers() -> None:
     taken: list[asyncio.StreamWriter] = []
     server = await asyncio.start_server(lambda _, writer: taken.append(writer), "127.0.0.1", 0)
     async with server:
         host, port = server.sockets[0].getsockname()
-        supervisor = ConnectionSupervisor(ConnectionOptions(hosts=((host, port),), transport=transport, timeout=0.2))
+        supervisor = ConnectionSupervisor(ConnectionOptions(hosts=((host, port),), timeout=0.2))
         supervisor.start()
         with pytest.raises(BrokerUnavailable, match=r"did not answer within 0\.2 s"):
             await supervisor.connected(2)
@@ -280,7 +271,7 @@ async def test_a_server_that_never_answers(transport: TransportName) -> None:
 
 
 @pytest.mark.parametrize("answer", [b"AMQP\0\0\x09\x01", b"HTTP/1.1 400 Bad Request\r\n\r\n"])
-async def test_a_server_that_speaks_something_else(transport: TransportName, answer: bytes) -> None:
+async def test_a_server_that_speaks_something_else(answer: bytes) -> None:
     def answers(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(answer)
         writer.close()
@@ -288,7 +279,7 @@ async def test_a_server_that_speaks_something_else(transport: TransportName, ans
     server = await asyncio.start_server(answers, "127.0.0.1", 0)
     async with server:
         host, port = server.sockets[0].getsockname()
-        supervisor = ConnectionSupervisor(ConnectionOptions(hosts=((host, port),), transport=transport))
+        supervisor = ConnectionSupervisor(ConnectionOptions(hosts=((host, port),)))
         supervisor.start()
         with pytest.raises((BrokerUnavailable, BrokerRefused), match=f"connecting to {host}:{port}"):
             await supervisor.connected(0.2)
@@ -329,7 +320,7 @@ def test_the_pause_grows_with_the_outage() -> None:
 async def test_an_epoch_that_is_lost_at_once_is_part_of_the_outage(
     rabbit: Rabbit, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with rig(rabbit, "fast") as r:
+    async with rig(rabbit) as r:
         r.supervisor._outage_seconds = 5.0
         r.connection.mark_lost("a test")
         await r.supervisor.connected(10)
@@ -343,9 +334,9 @@ async def test_an_epoch_that_is_lost_at_once_is_part_of_the_outage(
 # ---------------------------------------------------------------------- refusals
 
 
-async def refused(server: Rabbit, transport: TransportName, **more: Any) -> BrokerRefused:
+async def refused(server: Rabbit, **more: Any) -> BrokerRefused:
     """The error of a connection that the server refuses: at once, and from then on."""
-    supervisor = ConnectionSupervisor(options(server, transport, **more))
+    supervisor = ConnectionSupervisor(options(server, **more))
     told: list[object] = []
     supervisor.listen(lambda *change: told.append(change))
     supervisor.start()
@@ -361,32 +352,32 @@ async def refused(server: Rabbit, transport: TransportName, **more: Any) -> Brok
     return caught.value
 
 
-async def test_a_wrong_password(rabbit: Rabbit, transport: TransportName) -> None:
-    error = await refused(rabbit, transport, password="wrong:/@%")
+async def test_a_wrong_password(rabbit: Rabbit) -> None:
+    error = await refused(rabbit, password="wrong:/@%")
     assert type(error) is AccessRefused
     assert "403 ACCESS_REFUSED" in str(error)
     assert "wrong" not in str(error)
 
 
-async def test_a_vhost_that_does_not_exist(rabbit: Rabbit, transport: TransportName) -> None:
-    error = await refused(rabbit, transport, vhost="no such/vhost")
+async def test_a_vhost_that_does_not_exist(rabbit: Rabbit) -> None:
+    error = await refused(rabbit, vhost="no such/vhost")
     assert type(error) is AccessRefused
     assert "530 NOT_ALLOWED - vhost no such/vhost not found" in str(error)
 
 
-async def test_a_vhost_that_is_not_ours(rabbit: Rabbit, transport: TransportName) -> None:
-    error = await refused(rabbit, transport, vhost="/")
+async def test_a_vhost_that_is_not_ours(rabbit: Rabbit) -> None:
+    error = await refused(rabbit, vhost="/")
     assert "530 NOT_ALLOWED - access to vhost '/' refused" in str(error)
 
 
-async def test_a_way_to_authenticate_that_is_not_offered(rabbit: Rabbit, transport: TransportName) -> None:
-    assert "authenticate" in str(await refused(rabbit, transport, auth="external"))
+async def test_a_way_to_authenticate_that_is_not_offered(rabbit: Rabbit) -> None:
+    assert "authenticate" in str(await refused(rabbit, auth="external"))
 
 
-async def test_tls(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_tls(rabbit: Rabbit) -> None:
     assert rabbit.ca is not None
     context = ssl.create_default_context(cafile=rabbit.ca)
-    async with rig(rabbit, transport, hosts=(("localhost", rabbit.tls_port),), tls=context) as r:
+    async with rig(rabbit, hosts=(("localhost", rabbit.tls_port),), tls=context) as r:
         await r.queue()
         await r.fill(b"x" * 1_000_000, b"y")
         tap = await r.consumer()
@@ -397,9 +388,9 @@ async def test_tls(rabbit: Rabbit, transport: TransportName) -> None:
         assert r.connection.writer.get_extra_info("ssl_object") is not None
 
 
-async def test_a_certificate_that_does_not_verify(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_a_certificate_that_does_not_verify(rabbit: Rabbit) -> None:
     hosts = (("localhost", rabbit.tls_port),)
-    error = await refused(rabbit, transport, hosts=hosts, tls=ssl.create_default_context())
+    error = await refused(rabbit, hosts=hosts, tls=ssl.create_default_context())
     assert "its certificate does not verify" in str(error)
 
 
@@ -448,9 +439,8 @@ def test_what_the_library_says_of_an_end() -> None:
 # ---------------------------------------------------------------------- the lane and the library
 
 
-async def test_auto_goes_on_without_the_lane_when_it_cannot_read(rabbit: Rabbit) -> None:
-    async with rig(rabbit, "auto") as r:
-        assert r.connection.transport == "fast"
+async def test_a_damaged_stream_is_reported_and_the_connection_replaced(rabbit: Rabbit, caplog) -> None:
+    async with rig(rabbit) as r:
         channel = await r.channel()
         first = r.connection
         assert isinstance(first, FastConnection)
@@ -458,37 +448,26 @@ async def test_auto_goes_on_without_the_lane_when_it_cannot_read(rabbit: Rabbit)
         closed = await ended(channel)
         assert (closed.kind, closed.text) == ("lost", "the server's stream is damaged: a frame of unknown type 110")
         connection = await r.supervisor.connected(10)
-        assert (connection.number, connection.transport) == (2, "aiormq")
+        assert connection.number == 2
+        assert "stream is damaged" in caplog.text
 
 
-async def test_auto_goes_on_without_the_lane_when_it_cannot_be_made(
-    rabbit: Rabbit, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_connection_that_cannot_be_made_is_refused(rabbit: Rabbit, monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(*_: object, **__: object) -> None:
         raise AttributeError("changed in aiormq")
 
     monkeypatch.setattr(FastConnection, "__init__", broken)
-    async with rig(rabbit, "auto") as r:
-        assert r.connection.transport == "aiormq"
-    error = await refused(rabbit, "fast")
+    error = await refused(rabbit)
     assert "changed in aiormq" in str(error)
 
 
-async def test_what_may_close_a_connection_is_asked_on_one_of_its_own(
-    rabbit: Rabbit, transport: TransportName, monkeypatch
-) -> None:
-    """Here what the server has not implemented: immediate publishes (540). A pause of ours keeps its words."""
-    socket_lost = LibraryConnection._on_socket_lost
-
-    def and_a_pause(*arguments):
-        socket_lost(*arguments)
-        time.sleep(0.6)
-
-    monkeypatch.setattr(LibraryConnection, "_on_socket_lost", and_a_pause)
-    async with rig(rabbit, transport) as r:
+@pytest.mark.parametrize("way", ["on_own_connection", "side_declarations"])
+async def test_what_may_close_a_connection_is_asked_on_one_of_its_own(rabbit: Rabbit, way: str) -> None:
+    """Here what the server has not implemented: immediate publishes (540)."""
+    async with rig(rabbit) as r:
 
         async def immediately() -> None:
-            async with r.supervisor.on_own_connection("trying") as channel:
+            async with getattr(r.supervisor, way)("trying") as channel:
                 await channel.queue_declare("q", durable=True)
                 await channel.basic_publish(b"", routing_key="q", immediate=True, wait=False)
                 await channel.rpc(commands.Basic.Qos())
@@ -496,12 +475,12 @@ async def test_what_may_close_a_connection_is_asked_on_one_of_its_own(
         with pytest.raises(BrokerUnavailable, match="540"):
             await immediately()
         assert r.ends == []
-        async with r.supervisor.on_own_connection() as channel:
+        async with getattr(r.supervisor, way)() as channel:
             assert (await channel.queue_declare("q", passive=True)).queue == "q"
 
 
 async def test_declarations_that_are_cancelled_break_off_no_call(
-    rabbit: Rabbit, transport: TransportName, caplog: pytest.LogCaptureFixture
+    rabbit: Rabbit, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The library closes the channel in the middle of a call that is broken off, and says so."""
 
@@ -510,7 +489,7 @@ async def test_declarations_that_are_cancelled_break_off_no_call(
             await channel.queue_declare("q", durable=True)
             await channel.queue_bind("q", "amq.topic", "one")
 
-    async with rig(rabbit, transport) as r:
+    async with rig(rabbit) as r:
         for turns in range(40):
             doing = asyncio.create_task(declare(r))
             for _ in range(turns):
@@ -523,9 +502,9 @@ async def test_declarations_that_are_cancelled_break_off_no_call(
     assert [record.getMessage() for record in caplog.records if record.name.startswith("aiormq")] == []
 
 
-async def test_declarations_on_a_connection_that_ends(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_declarations_on_a_connection_that_ends(rabbit: Rabbit) -> None:
     """The library ends its calls by a cancellation of its own then, which is none of the caller."""
-    async with rig(rabbit, transport) as r:
+    async with rig(rabbit) as r:
         for _ in range(3):
             connection = await r.supervisor.connected(10)
 
@@ -544,15 +523,15 @@ async def test_declarations_on_a_connection_that_ends(rabbit: Rabbit, transport:
 
 @pytest.mark.parametrize("error", [RuntimeError("own"), OSError("own"), TimeoutError("own"), KeyError("own")])
 async def test_what_the_caller_raises_while_declaring_stays_his(rabbit: Rabbit, error: Exception) -> None:
-    async with rig(rabbit, "fast") as r:
+    async with rig(rabbit) as r:
         with pytest.raises(type(error), match="own") as caught:
             async with r.supervisor.declarations():
                 raise error
         assert caught.value is error
 
 
-async def test_what_is_known_of_the_server(rabbit: Rabbit, transport: TransportName) -> None:
-    async with rig(rabbit, transport) as r:
+async def test_what_is_known_of_the_server(rabbit: Rabbit) -> None:
+    async with rig(rabbit) as r:
         assert r.connection.server_version[:1] >= (3,)
         assert len(r.connection.server_version) == 3
         assert r.supervisor.describe() == f"connected to {rabbit.host}:{rabbit.port}"
@@ -562,10 +541,10 @@ async def test_what_is_known_of_the_server(rabbit: Rabbit, transport: TransportN
 # ---------------------------------------------------------------------- a node of our own
 
 
-async def test_blocked(node: OwnRabbit, transport: TransportName) -> None:
+async def test_blocked(node: OwnRabbit) -> None:
     """The server says so to who publishes; who consumes, on another connection, goes on."""
-    async with rig(node.facts, transport) as publishes, rig(node.facts, transport) as consumes:
-        queue = await publishes.queue(f"blocked-{transport}")
+    async with rig(node.facts) as publishes, rig(node.facts) as consumes:
+        queue = await publishes.queue("blocked")
         channel = await publishes.channel(confirms=True)
         await publishes.fill(b"1", name=queue)
         await asyncio.to_thread(node.alarm, True)
@@ -595,41 +574,32 @@ async def test_blocked(node: OwnRabbit, transport: TransportName) -> None:
 
 async def test_closing_a_blocked_connection(node: OwnRabbit) -> None:
     """What is open may be stored or not: nobody knows, and closing does not wait for the alarm's end."""
-    async with rig(node.facts, "aiormq") as slow, rig(node.facts, "fast") as fast:
-        rigs = (slow, fast)
-        queue = await slow.queue("closed")
-        channels = [await r.channel(confirms=True) for r in rigs]
+    async with rig(node.facts) as r:
+        queue = await r.queue("closed")
+        channel = await r.channel(confirms=True)
         await asyncio.to_thread(node.alarm, True)
         try:
-            sent = [send(channel, queue, b"x") for channel in channels]
-            await eventually(lambda: all(channel.blocked for channel in channels))
-            await asyncio.gather(*(r.supervisor.close() for r in rigs))
-            assert [await receipts.wait() for receipts in sent] == [[CloseReason("local")]] * 2
-            assert [r.blocks for r in rigs] == [[True, False]] * 2
+            receipts = send(channel, queue, b"x")
+            await eventually(lambda: channel.blocked)
+            await r.supervisor.close()
+            assert await receipts.wait() == [CloseReason("local")]
+            assert r.blocks == [True, False]
         finally:
             await asyncio.to_thread(node.alarm, False)
 
 
 async def test_a_node_that_is_restarted(node: OwnRabbit) -> None:
-    """Both transports come back, and are consuming again."""
-    async with rig(node.facts, "aiormq") as slow, rig(node.facts, "fast") as fast:
-        rigs = (slow, fast)
-        for r in rigs:
-            await r.queue(f"again-{r.connection.transport}")
+    """The connection comes back, and can consume again."""
+    async with rig(node.facts) as r:
+        queue = await r.queue("again")
         await asyncio.to_thread(node.stop)
-        await eventually(lambda: slow.ends and fast.ends)
-        assert {(closed.kind, closed.code) for r in rigs for closed in r.ends} == {("connection", 320)}
-        for r in rigs:
-            assert r.supervisor.current is None
-            with pytest.raises(BrokerUnavailable, match="connecting to"):
-                await r.supervisor.connected(0.2)
+        await eventually(lambda: r.ends)
+        assert {(closed.kind, closed.code) for closed in r.ends} == {("connection", 320)}
+        assert r.supervisor.current is None
+        with pytest.raises(BrokerUnavailable, match="connecting to"):
+            await r.supervisor.connected(0.2)
         await asyncio.to_thread(node.start)
-        await asyncio.gather(*(_works(r) for r in rigs))
-
-
-async def _works(r: Rig) -> None:
-    connection = await r.supervisor.connected(10)
-    queue = f"again-{connection.transport}"
-    tap: Tap = await r.consumer(queue)
-    await r.fill(b"x", name=queue)
-    await tap.until(1)
+        await r.supervisor.connected(10)
+        tap = await r.consumer(queue)
+        await r.fill(b"x", name=queue)
+        await tap.until(1)

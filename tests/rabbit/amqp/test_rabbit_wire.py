@@ -8,6 +8,7 @@ import struct
 from collections.abc import Iterable
 from datetime import UTC, datetime
 from decimal import Decimal
+from types import SimpleNamespace
 from typing import Any, TypeAlias, cast
 
 import pamqp.decode
@@ -30,8 +31,6 @@ from streamfw_rabbit.amqp import properties as _content
 from streamfw_rabbit.amqp.channel import SEQUENCE_HEADER, Properties, RawDelivery, Returned
 from streamfw_rabbit.amqp.frame_reader import FrameReader, properties_of
 from streamfw_rabbit.amqp.frame_writer import DoesNotFit
-from streamfw_rabbit.amqp.library_channel import LibraryChannel, LibraryDelivery, _FrameQueue
-from streamfw_rabbit.errors import CloseReason
 
 FRAME_MAX = 256
 ROOM = FRAME_MAX - 8
@@ -61,27 +60,6 @@ def seen(delivery: RawDelivery) -> Event:
 # ---------------------------------------------------------------------- the library's reader
 
 
-class Recorder:
-    """Takes the place of a `LibraryChannel`: what its frame table tells it."""
-
-    def __init__(self) -> None:
-        self.events: list[Event] = []
-        self.on_cancelled = self.was_cancelled
-
-    def add_delivery(self, delivery: LibraryDelivery) -> None:
-        self.events.append(seen(delivery))
-
-    def add_confirm(self, tag: int, multiple: bool, ok: bool) -> None:
-        self.events.append(("confirm", tag, multiple, ok))
-
-    def _on_return(self, returned: Returned, sequence: int | None) -> None:
-        self.events.append(("return", returned, sequence))
-
-    def was_cancelled(self, consumer_tag: str) -> None: ...
-
-    def _mark_closed(self, closed: CloseReason) -> None: ...
-
-
 async def frames_of(stream: bytes) -> list[tuple[int, Any]]:
     """The channel and the frame of each, as aiormq's reader has them."""
     reader = asyncio.StreamReader()
@@ -97,18 +75,34 @@ async def frames_of(stream: bytes) -> list[tuple[int, Any]]:
 
 async def by_the_library(stream: bytes) -> tuple[dict[int, list[Event]], list[str]]:
     """What happened on our channels, and all other frames as text."""
-    recorders = {number: Recorder() for number in OURS}
-    tables = {number: _FrameQueue(cast("LibraryChannel", recorder)) for number, recorder in recorders.items()}
+    events: dict[int, list[Event]] = {number: [] for number in OURS}
+    contents: dict[int, list[Any]] = {}  # by channel: the frames of an unfinished message
     others = []
     for channel, frame in await frames_of(stream):
-        if channel not in tables:
+        if channel in events and isinstance(frame, amqp.Basic.Ack | amqp.Basic.Nack):
+            events[channel].append(("confirm", frame.delivery_tag, frame.multiple, isinstance(frame, amqp.Basic.Ack)))
+        elif channel in events and isinstance(frame, amqp.Basic.Deliver | amqp.Basic.Return):
+            contents[channel] = [frame]
+        elif channel in contents and isinstance(frame, ContentHeader | ContentBody):
+            contents[channel].append(frame)
+            method, header, *parts = contents[channel]
+            body = b"".join(part.value for part in parts)
+            if len(body) == header.body_size:
+                events[channel].append(event_of(method, header, body))
+                del contents[channel]
+        else:
             others.append(shown(channel, frame))
-            continue
-        table = tables[channel]
-        await table.put((0, frame))
-        if not table.empty():
-            others.append(shown(channel, table.get_nowait()[1]))
-    return {number: recorder.events for number, recorder in recorders.items()}, others
+    return events, others
+
+
+def event_of(method: Any, header: ContentHeader, body: bytes) -> Event:
+    if isinstance(method, amqp.Basic.Return):
+        sequence = (header.properties.headers or {}).get(SEQUENCE_HEADER)
+        returned = Returned(method.reply_code or 0, method.reply_text or "")
+        return "return", returned, sequence if isinstance(sequence, int) else None
+    fields = {name: getattr(method, name) for name in ("consumer_tag", "redelivered", "exchange", "routing_key")}
+    delivery = SimpleNamespace(tag=method.delivery_tag, body=body, properties=properties_of(header), **fields)
+    return seen(cast("RawDelivery", delivery))
 
 
 def shown(channel: int, frame: Any) -> str:

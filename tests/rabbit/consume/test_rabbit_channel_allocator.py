@@ -14,7 +14,6 @@ from streamfw_rabbit import MemoryOffsets, RabbitBroker, Stream
 from streamfw_rabbit.amqp.connection import ServerConnection
 from tests.helpers import eventually
 from tests.rabbit.rabbit_broker_kit import connected, member
-from tests.rabbit.rabbit_kit import TRANSPORTS, TransportName
 from tests.services import rabbit as services
 
 
@@ -31,13 +30,13 @@ def limit_channels(monkeypatch: pytest.MonkeyPatch, most: int) -> None:
 class Shop:
     """Subscribers whose first attempts fail, so that retries and dead letters need channels too."""
 
-    def __init__(self, url: str, transport: TransportName, count: int) -> None:
-        self.names = [f"{transport}{number}" for number in range(count)]
+    def __init__(self, url: str, count: int) -> None:
+        self.names = [f"orders{number}" for number in range(count)]
         self.done: set[tuple[str, str]] = set()
         self._tried: set[tuple[str, str]] = set()
         handlers = [self._subscriber(name, name) for name in self.names[1:]]
         handlers.append(self._subscriber(self.names[0], Stream(self.names[0], offset="first", store=MemoryOffsets())))
-        self.app = App(*handlers, name="shop", brokers={"default": RabbitBroker(url, transport=transport)})
+        self.app = App(*handlers, name="shop", brokers={"default": RabbitBroker(url)})
 
     def _subscriber(self, name: str, source: Any) -> Any:
         async def handle(body: str) -> None:
@@ -54,11 +53,9 @@ class Shop:
         await eventually(lambda: self.done >= {(name, body) for name in self.names}, 60)
 
 
-async def test_further_connections_take_them(
-    rabbit: services.Rabbit, transport: TransportName, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_further_connections_take_them(rabbit: services.Rabbit, monkeypatch: pytest.MonkeyPatch) -> None:
     limit_channels(monkeypatch, 3)
-    shop = Shop(rabbit.url, transport, 3)
+    shop = Shop(rabbit.url, 3)
     async with shop.app.running():
         await shop.works("first")
 
@@ -73,11 +70,10 @@ async def test_one_channel_is_too_few(rabbit: services.Rabbit, monkeypatch: pyte
 
 async def test_a_server_with_a_low_limit(services_directory: Path, caplog: pytest.LogCaptureFixture) -> None:
     with services.own(services_directory, settings={"channel_max": "4"}) as server:
-        for transport in TRANSPORTS:
-            shop = Shop(server.facts.url, transport, 9)
-            async with shop.app.running():
-                await shop.works("first")
-                caplog.clear()
-                await asyncio.to_thread(server.close_all_connections)
-                await eventually(lambda: "'streamfw publishing' ended" in caplog.text)  # or a publish may meet the end
-                await shop.works("after a reconnect")
+        shop = Shop(server.facts.url, 9)
+        async with shop.app.running():
+            await shop.works("first")
+            caplog.clear()
+            await asyncio.to_thread(server.close_all_connections)
+            await eventually(lambda: "'streamfw publishing' ended" in caplog.text)  # or a publish may meet the end
+            await shop.works("after a reconnect")

@@ -28,9 +28,6 @@ from tests.rabbit.consume.test_rabbit_source import lose_the_data
 from tests.rabbit.rabbit_broker_kit import Raw, connected, member, new_name, outgoing, send
 from tests.services.rabbit import Rabbit
 
-# Only in the matrix: the fallback transport.
-pytestmark = pytest.mark.cases("repetition", transport="aiormq")
-
 
 def notebook(connection: RabbitConnection, queue: str) -> AttemptLog:
     return AttemptLog(queue_ladder(queue), connection.consuming, connection.publisher)

@@ -17,19 +17,18 @@ from streamfw_rabbit.consume.queue_setup import QueueSetup
 from streamfw_rabbit.errors import AccessRefused, ChannelGone, CloseReason
 from tests.helpers import PATIENCE, eventually, pumps_of
 from tests.rabbit.rabbit_broker_kit import connected, member, new_name, outgoing, raw, send, version_of
-from tests.rabbit.rabbit_kit import TransportName
 from tests.services.proxy import Proxy
 from tests.services.rabbit import OwnRabbit, Rabbit
 
 Kind = Literal["quorum", "classic"]
 Handle = Callable[[list[int]], Awaitable[None]]
 FORMS = pytest.mark.parametrize(
-    ("kind", "batch", "transport"),
+    ("kind", "batch"),
     [
-        ("quorum", False, "fast"),
-        pytest.param("quorum", True, "aiormq", marks=pytest.mark.repetition),
-        pytest.param("classic", False, "aiormq", marks=pytest.mark.repetition),
-        pytest.param("classic", True, "fast", marks=pytest.mark.repetition),
+        ("quorum", False),
+        pytest.param("quorum", True, marks=pytest.mark.repetition),
+        pytest.param("classic", False, marks=pytest.mark.repetition),
+        pytest.param("classic", True, marks=pytest.mark.repetition),
     ],
 )
 TIMEOUT = 1.0
@@ -72,7 +71,7 @@ def reopened(app: App) -> int:
 
 @FORMS
 async def test_a_key_fails_for_longer_than_the_servers_timeout(
-    own_rabbit: OwnRabbit, kind: Kind, batch: bool, transport: TransportName, caplog: pytest.LogCaptureFixture
+    own_rabbit: OwnRabbit, kind: Kind, batch: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     """With default options. Before 4.3, the first timeout tells the real value, and no delivery is counted after it.
     From 4.3 on, there is no timeout at all."""
@@ -87,7 +86,7 @@ async def test_a_key_fails_for_longer_than_the_servers_timeout(
             raise Retry(after=STEP)
         handled.extend(numbers)
 
-    app = app_of(queue, handle, RabbitBroker(own_rabbit.facts.url, transport=transport), batch)
+    app = app_of(queue, handle, RabbitBroker(own_rabbit.facts.url), batch)
     async with app.running():
         expected_timeouts = 1 if version_of(app.connection()) < (4, 3) else 0
         await app.publish_many(queue.name, range(300), key_of=lambda _: "hot")
@@ -160,7 +159,7 @@ async def test_a_channel_that_has_parked_still_requeues(own_rabbit: OwnRabbit) -
 @pytest.mark.repetition
 @FORMS
 async def test_slow_handlers_outlast_the_servers_timeout_and_a_deploy(
-    own_rabbit: OwnRabbit, kind: Kind, batch: bool, transport: TransportName
+    own_rabbit: OwnRabbit, kind: Kind, batch: bool
 ) -> None:
     """What was parked and not handled goes to the next process, and nothing else."""
     shorten_the_timeout(own_rabbit.facts)
@@ -182,7 +181,7 @@ async def test_slow_handlers_outlast_the_servers_timeout_and_a_deploy(
             running -= 1
             ended.extend((number, process) for number in numbers)
 
-        broker = RabbitBroker(own_rabbit.facts.url, transport=transport, consumer_timeout=TIMEOUT)
+        broker = RabbitBroker(own_rabbit.facts.url, consumer_timeout=TIMEOUT)
         return app_of(queue, handle, broker, batch, backoff=Backoff(first=0.1, max=0.1))
 
     async with AsyncExitStack() as later:
@@ -198,7 +197,7 @@ async def test_slow_handlers_outlast_the_servers_timeout_and_a_deploy(
 @FORMS
 @pytest.mark.parametrize("fault", ["cut", pytest.param("black_hole", marks=pytest.mark.repetition)])
 async def test_a_handler_is_cancelled_before_another_process_has_its_key(
-    rabbit: Rabbit, kind: Kind, batch: bool, transport: TransportName, fault: str
+    rabbit: Rabbit, kind: Kind, batch: bool, fault: str
 ) -> None:
     queue = RabbitQueue(new_name(), type=kind)
     events: list[str] = []
@@ -217,9 +216,9 @@ async def test_a_handler_is_cancelled_before_another_process_has_its_key(
 
     heartbeat = 2 if fault == "black_hole" else 60
     async with Proxy.to_tcp(rabbit.host, rabbit.port) as proxy:
-        broker = RabbitBroker(rabbit.at(proxy.host, proxy.port).url, transport=transport, heartbeat=heartbeat)
+        broker = RabbitBroker(rabbit.at(proxy.host, proxy.port).url, heartbeat=heartbeat)
         old = app_of(queue, hangs, broker, batch, attempts=1)
-        new = app_of(queue, works, RabbitBroker(rabbit.url, transport=transport), batch, attempts=1)
+        new = app_of(queue, works, RabbitBroker(rabbit.url), batch, attempts=1)
         async with old.running(), new.running():
             await new.publish_many(queue.name, range(20), key_of=lambda _: "hot")
             await eventually(lambda: events)

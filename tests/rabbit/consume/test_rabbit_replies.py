@@ -16,15 +16,12 @@ from streamfw_rabbit import RabbitBroker
 from streamfw_rabbit.connection import RabbitConnection
 from tests.helpers import PATIENCE, eventually, pumps_of, reply_inboxes_of
 from tests.rabbit.rabbit_broker_kit import new_name, raw
-from tests.rabbit.rabbit_kit import TransportName
 from tests.services.rabbit import Rabbit
-
-pytestmark = pytest.mark.cases("repetition", transport="aiormq")  # the fallback transport
 
 
 @pytest.fixture
-def broker(rabbit: Rabbit, transport: TransportName) -> RabbitBroker:
-    return RabbitBroker(rabbit.url, transport=transport)
+def broker(rabbit: Rabbit) -> RabbitBroker:
+    return RabbitBroker(rabbit.url)
 
 
 class Query(msgspec.Struct):

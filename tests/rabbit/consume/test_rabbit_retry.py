@@ -29,8 +29,6 @@ from tests.helpers import BEFORE_TIMERS, eventually, pumps_of
 from tests.rabbit.rabbit_broker_kit import Raw, connected, member, new_name, outgoing, send, source_of, version_of
 from tests.services.rabbit import Rabbit
 
-pytestmark = pytest.mark.cases("repetition", transport="aiormq")  # the fallback transport
-
 # ---------------------------------------------------------------------- the ladder
 
 

@@ -115,15 +115,18 @@ async def test_an_unordered_queue_keeps_a_timeout_that_its_arguments_set(own_rab
     [
         (False, True, "for others. On a quorum queue, that breaks the order"),
         (False, False, "for others\n"),
-        (True, True, "stays here beyond consumer_timeout, 100 s, to keep the order"),
-        (True, False, "stays here beyond consumer_timeout, 100 s, and later"),
+        (True, True, None),
+        (True, False, None),
     ],
 )
 def test_the_warning_of_an_overdue_delivery_names_the_order(caplog, stays, ordered, text):
     timeout = DeliveryAges("orders", 100.0, is_exempt=stays, is_ordered=ordered)
     timeout.check(0.0, oldest_tag=1, last_tag=1)
     timeout.check(50.0, oldest_tag=1, last_tag=1)
-    assert text in caplog.text
+    if text is None:  # the server will not take it back
+        assert not caplog.text
+    else:
+        assert text in caplog.text
 
 
 async def test_a_process_that_gets_nothing_after_a_lost_connection_names_the_servers_wait(rabbit, monkeypatch, caplog):

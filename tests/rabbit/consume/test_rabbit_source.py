@@ -33,11 +33,8 @@ from tests.rabbit.rabbit_broker_kit import (
     source_of,
     version_of,
 )
-from tests.rabbit.rabbit_kit import TransportName
 from tests.services.proxy import Proxy
 from tests.services.rabbit import OwnRabbit, Rabbit
-
-pytestmark = pytest.mark.cases("repetition", transport="aiormq")  # the fallback transport
 
 
 async def fill(connection: RabbitConnection, name: str, count: int) -> None:
@@ -209,7 +206,7 @@ async def test_a_handler_takes_the_routing_key_and_the_properties(rabbit: Rabbit
 # ---------------------------------------------------------------------- ends
 
 
-async def test_the_pump_drops_what_was_lost_at_once(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_the_pump_drops_what_was_lost_at_once(rabbit: Rabbit) -> None:
     """Nothing of a lost channel is begun any more; what runs is marked, and its settlement is counted."""
     name = new_name()
     begun: list[int] = []
@@ -224,7 +221,7 @@ async def test_the_pump_drops_what_was_lost_at_once(rabbit: Rabbit, transport: T
             assert isinstance(message, Delivery)
             marked.append(message.lost)
 
-    app = App(handle, name="shop", brokers={"default": RabbitBroker(rabbit.url, transport=transport)})
+    app = App(handle, name="shop", brokers={"default": RabbitBroker(rabbit.url)})
     async with app.running():
         for number in range(10):
             await app.publish(name, number)
@@ -243,9 +240,7 @@ async def test_the_pump_drops_what_was_lost_at_once(rabbit: Rabbit, transport: T
     assert sorted(begun[2:]) == list(range(10))
 
 
-async def test_a_consumer_whose_queue_is_deleted_declares_it_again(
-    connection: RabbitConnection, other: Raw, transport: TransportName
-) -> None:
+async def test_a_consumer_whose_queue_is_deleted_declares_it_again(connection: RabbitConnection, other: Raw) -> None:
     name = new_name()
     async with member(connection, name) as taker:
         await fill(connection, name, 3)
@@ -288,7 +283,7 @@ async def test_a_consumer_that_ends_while_it_starts_is_not_live(
         assert taker.source.health().ok
 
 
-async def test_a_queue_that_is_broken_on_the_server_stops_nobody_else(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_a_queue_that_is_broken_on_the_server_stops_nobody_else(rabbit: Rabbit) -> None:
     """To consume from it ends the whole connection (541)."""
     handled: list[bytes] = []
 
@@ -300,7 +295,7 @@ async def test_a_queue_that_is_broken_on_the_server_stops_nobody_else(rabbit: Ra
     async def another(message: Message) -> None:
         handled.append(message.body)
 
-    app = App(one, another, name="shop", brokers={"default": RabbitBroker(rabbit.url, transport=transport)})
+    app = App(one, another, name="shop", brokers={"default": RabbitBroker(rabbit.url)})
     async with app.running():
         lose_the_data(rabbit, "broken.shop")
         await asyncio.to_thread(rabbit.close_connections)
@@ -364,7 +359,7 @@ async def test_an_app_ends_with_a_clear_error_when_its_queue_is_gone(rabbit: Rab
 
 
 @pytest.mark.repetition  # a rare fault, or a repetition with more processes
-async def test_every_subscriber_consumes_again_after_a_restart(own_rabbit: OwnRabbit, transport: TransportName) -> None:
+async def test_every_subscriber_consumes_again_after_a_restart(own_rabbit: OwnRabbit) -> None:
     """Red while the server is away, green when there is a ConsumeOk again, and nothing lost."""
     handled: dict[str, set[int]] = {"a": set(), "b": set()}
 
@@ -376,9 +371,7 @@ async def test_every_subscriber_consumes_again_after_a_restart(own_rabbit: OwnRa
     async def second(number: int) -> None:
         handled["b"].add(number)
 
-    app = App(
-        first, second, name="default", brokers={"default": RabbitBroker(own_rabbit.facts.url, transport=transport)}
-    )
+    app = App(first, second, name="default", brokers={"default": RabbitBroker(own_rabbit.facts.url)})
     async with app.running():
         for number in range(50):
             await app.publish("a", number)
@@ -439,11 +432,9 @@ async def test_who_stops_gives_back_at_once_what_nobody_has_fetched(connection: 
 
 
 @pytest.mark.parametrize("in_order", [True, False], ids=["multiples", "singles"])
-async def test_a_shutdown_loses_no_acknowledgement(
-    rabbit: Rabbit, transport: TransportName, other: Raw, in_order: bool
-) -> None:
+async def test_a_shutdown_loses_no_acknowledgement(rabbit: Rabbit, other: Raw, in_order: bool) -> None:
     name = new_name()
-    async with connected(rabbit, transport=transport) as connection:
+    async with connected(rabbit) as connection:
         taker = Member(connection, await connection.open(Subscription(name, "shop", workers=HANDS)), 20.0)
         await fill(connection, name, 1000)
         taken: Sequence[Delivery] = await taker.take(1000)
@@ -455,9 +446,9 @@ async def test_a_shutdown_loses_no_acknowledgement(
         await other.left(f"{name}.shop", 0)
 
 
-async def test_a_connection_that_closes_closes_its_sources_first(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_a_connection_that_closes_closes_its_sources_first(rabbit: Rabbit) -> None:
     name = new_name()
-    async with connected(rabbit, transport=transport) as connection:
+    async with connected(rabbit) as connection:
         source = await connection.open(Subscription(name, "shop", workers=HANDS))
         await fill(connection, name, 300)
         taken = [*await source.fetch(300, 10**9)]
@@ -468,13 +459,11 @@ async def test_a_connection_that_closes_closes_its_sources_first(rabbit: Rabbit,
         await other.left(f"{name}.shop", 0)
 
 
-async def test_who_takes_too_long_is_told_at_half_the_time(
-    rabbit: Rabbit, transport: TransportName, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_who_takes_too_long_is_told_at_half_the_time(rabbit: Rabbit, caplog: pytest.LogCaptureFixture) -> None:
     """Without heartbeats, the server's timeout applies."""
     name = new_name()
     async with (
-        connected(rabbit, transport=transport, consumer_timeout=1.0, heartbeat=0) as connection,
+        connected(rabbit, consumer_timeout=1.0, heartbeat=0) as connection,
         member(connection, name) as taker,
     ):
         await fill(connection, name, 5)
@@ -492,9 +481,7 @@ async def test_who_takes_too_long_is_told_at_half_the_time(
 
 
 @pytest.mark.repetition
-async def test_what_takes_longer_than_the_server_allows_comes_again(
-    own_rabbit: OwnRabbit, transport: TransportName
-) -> None:
+async def test_what_takes_longer_than_the_server_allows_comes_again(own_rabbit: OwnRabbit) -> None:
     """Before 4.3 it ends the channel, from then on the consumer. Without heartbeats, that timeout is not lifted."""
     # By default it looks once a minute.
     ticks = "channel_tick_interval", "quorum_tick_interval"
@@ -502,7 +489,7 @@ async def test_what_takes_longer_than_the_server_allows_comes_again(
     own_rabbit.facts.evaluate("application:set_env(rabbit, consumer_timeout, 1000)")
     name = new_name()
     async with (
-        connected(own_rabbit.facts, transport=transport, heartbeat=0) as connection,
+        connected(own_rabbit.facts, heartbeat=0) as connection,
         member(connection, name) as taker,
     ):
         await fill(connection, name, 3)
@@ -545,11 +532,11 @@ async def test_what_counts_for_the_delivery_limit(connection: RabbitConnection, 
         assert await counts() == [1] * 3, "also what nobody had begun"
 
 
-async def test_the_active_one_is_that_of_the_highest_priority(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_the_active_one_is_that_of_the_highest_priority(rabbit: Rabbit) -> None:
     """From 4.0 on. It waits for what the other one has at hand, so the order stays."""
     low = RabbitQueue(new_name("active"), single_active=True, consumer_priority=1)
     high = msgspec.structs.replace(low, consumer_priority=5)
-    async with connected(rabbit, transport=transport) as first, connected(rabbit, transport=transport) as second:
+    async with connected(rabbit) as first, connected(rabbit) as second:
         classic = msgspec.structs.replace(low, name=new_name("classic"), type="classic", single_active=False)
         with pytest.raises(BrokerRefused, match="a classic queue with a single active consumer has no"):
             await first.open(Subscription(classic.name, source=classic, ordered_by="key"))

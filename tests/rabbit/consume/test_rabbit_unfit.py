@@ -21,10 +21,8 @@ from streamfw_rabbit.connection import RabbitConnection
 from streamfw_rabbit.errors import AccessRefused
 from tests.helpers import eventually
 from tests.rabbit.rabbit_broker_kit import Raw, new_name, outgoing
-from tests.rabbit.rabbit_kit import Rig, TransportName, options
+from tests.rabbit.rabbit_kit import Rig, options
 from tests.services.rabbit import Rabbit
-
-pytestmark = pytest.mark.cases("repetition", transport="aiormq")  # the fallback transport
 
 # A header of as many bytes fills a frame: of 131072, that has 8 of its own, and 12, 2 of flags, 4 for the table, 9 for
 # the header's name and lengths.
@@ -33,7 +31,7 @@ FULL = 131072 - 8 - 12 - 2 - 4 - 9
 
 @pytest.fixture
 async def stranger(rabbit: Rabbit) -> AsyncIterator[Rig]:
-    supervisor = ConnectionSupervisor(options(rabbit, "fast"))
+    supervisor = ConnectionSupervisor(options(rabbit))
     supervisor.start()
     yield Rig(supervisor)
     await supervisor.close()
@@ -50,27 +48,23 @@ Handler = Callable[[Message], Any]
 
 
 @asynccontextmanager
-async def serving(
-    server: Rabbit, transport: TransportName, name: str, handler: Handler, **more: Any
-) -> AsyncIterator[App]:
+async def serving(server: Rabbit, name: str, handler: Handler, **more: Any) -> AsyncIterator[App]:
     """An app with that handler, and one that takes its dead letters; stopped in less than its drain may take."""
-    broker = RabbitBroker(server.url, transport=transport, **more)
+    broker = RabbitBroker(server.url, **more)
     app = App(subscriber(name)(handler), name="shop", brokers={"default": broker}, drain_timeout=3600)
     async with app.running():
         yield app
         await eventually(lambda: app.health().ok)
 
 
-async def test_a_dead_letter_leaves_out_what_does_not_fit(
-    rabbit: Rabbit, transport: TransportName, other: Raw, stranger: Rig
-) -> None:
+async def test_a_dead_letter_leaves_out_what_does_not_fit(rabbit: Rabbit, other: Raw, stranger: Rig) -> None:
     name = new_name()
 
     async def handle(message: Message) -> None:
         assert len(message.headers["big"]) > 100_000
         raise DeadLetter("no")
 
-    async with serving(rabbit, transport, name, handle):
+    async with serving(rabbit, name, handle):
         await foreign(stranger, name, tenant="acme", big="x" * (FULL - 16))
         await other.left(f"{name}.dead", 1)
         await other.left(f"{name}.shop", 0)
@@ -82,7 +76,7 @@ async def test_a_dead_letter_leaves_out_what_does_not_fit(
 
 
 async def test_what_does_not_fit_into_a_retry_queue_waits_in_the_process(
-    rabbit: Rabbit, transport: TransportName, other: Raw, stranger: Rig
+    rabbit: Rabbit, other: Raw, stranger: Rig
 ) -> None:
     name, seen = new_name(), []
 
@@ -91,7 +85,7 @@ async def test_what_does_not_fit_into_a_retry_queue_waits_in_the_process(
         if message.attempt < 3:
             raise Retry(after=1)
 
-    async with serving(rabbit, transport, name, handle):
+    async with serving(rabbit, name, handle):
         await foreign(stranger, name, big="x" * FULL)
         await eventually(lambda: len(seen) == 3)
         assert seen == [(attempt, FULL) for attempt in (1, 2, 3)]
@@ -99,16 +93,14 @@ async def test_what_does_not_fit_into_a_retry_queue_waits_in_the_process(
     assert not await other.exists(f"{name}.shop.retry.1000")
 
 
-async def test_a_key_that_is_no_text_travels_as_the_bytes_it_was(
-    rabbit: Rabbit, transport: TransportName, other: Raw, stranger: Rig
-) -> None:
+async def test_a_key_that_is_no_text_travels_as_the_bytes_it_was(rabbit: Rabbit, other: Raw, stranger: Rig) -> None:
     name, seen = new_name(), []
 
     async def handle(message: Message) -> None:
         seen.append((message.key, message.attempt))
         raise Retry(after=1) if message.attempt == 1 else DeadLetter("no")
 
-    async with serving(rabbit, transport, name, handle):
+    async with serving(rabbit, name, handle):
         await foreign(stranger, name, **{KEY_HEADER: b"\xff\xfe"})
         await other.left(f"{name}.dead", 1)
     assert seen == [("\udcff\udcfe", 1), ("\udcff\udcfe", 2)]
@@ -118,16 +110,14 @@ async def test_a_key_that_is_no_text_travels_as_the_bytes_it_was(
     assert letter.routing_key == f"{name}.dead", "the key is none that AMQP could route by"
 
 
-async def test_a_body_beyond_our_own_limit_is_no_reason_to_keep_it(
-    rabbit: Rabbit, transport: TransportName, other: Raw, stranger: Rig
-) -> None:
+async def test_a_body_beyond_our_own_limit_is_no_reason_to_keep_it(rabbit: Rabbit, other: Raw, stranger: Rig) -> None:
     name, seen = new_name(), []
 
     async def handle(message: Message) -> None:
         seen.append(message.attempt)
         raise Retry(after=1) if message.attempt == 1 else DeadLetter("no")
 
-    async with serving(rabbit, transport, name, handle, max_body=10) as app:
+    async with serving(rabbit, name, handle, max_body=10) as app:
         await foreign(stranger, name, b"x" * 100)
         await other.left(f"{name}.dead", 1)
         with pytest.raises(TooLarge, match="max_body=10"):
@@ -146,7 +136,7 @@ async def test_headers_that_are_too_large_are_answered_with_by_how_much(connecti
     assert not isinstance(answer, TooLarge), "only, nobody takes it"
 
 
-async def test_a_permission_that_is_taken_away_ends_the_app_at_once(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_a_permission_that_is_taken_away_ends_the_app_at_once(rabbit: Rabbit) -> None:
     """Also with a dead letter that cannot be written any more: no drain waits for it."""
     name, begun, gone = new_name(), asyncio.Event(), asyncio.Event()
 
@@ -155,7 +145,7 @@ async def test_a_permission_that_is_taken_away_ends_the_app_at_once(rabbit: Rabb
         await gone.wait()
         raise DeadLetter("no")
 
-    broker = RabbitBroker(rabbit.url, transport=transport)
+    broker = RabbitBroker(rabbit.url)
     app = App(subscriber(name)(handle), name="shop", brokers={"default": broker}, drain_timeout=600)
 
     async def serve() -> None:

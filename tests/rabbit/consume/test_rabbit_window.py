@@ -19,11 +19,7 @@ from streamfw_rabbit.settings import parse_settings
 from streamfw_rabbit.topology.declarations import plan_of
 from tests.helpers import eventually, pumps_of
 from tests.rabbit.rabbit_broker_kit import Raw, connected, member, new_name, outgoing, send, source_of
-from tests.rabbit.rabbit_kit import TransportName
 from tests.services.rabbit import OwnRabbit, Rabbit
-
-# Only in the matrix: the fallback transport.
-pytestmark = pytest.mark.cases("repetition", transport="aiormq")
 
 
 def window(source: RabbitQueue | None = None, timeout: float = 1800.0, **options: Any) -> PrefetchWindow:
@@ -187,7 +183,7 @@ async def test_a_quick_consumer_grows_and_loses_nothing(connection: RabbitConnec
         await other.left(f"{name}.shop", 0)
 
 
-async def test_a_quick_handler_soon_has_all_it_may(rabbit: Rabbit, transport: TransportName, other: Raw) -> None:
+async def test_a_quick_handler_soon_has_all_it_may(rabbit: Rabbit, other: Raw) -> None:
     name, prefetches = new_name(), set()
     handled: list[int] = []
 
@@ -196,11 +192,11 @@ async def test_a_quick_handler_soon_has_all_it_may(rabbit: Rabbit, transport: Tr
         handled.append(number)
         prefetches.add(pumps_of(app)[0].source.gauges()["prefetch"])
 
-    async with connected(rabbit, transport=transport) as connection:
+    async with connected(rabbit) as connection:
         async with member(connection, name, dead_letter=f"{name}.dead"):
             pass
         assert await send(connection, *(outgoing(name, b"%d" % n) for n in range(5000))) == [None] * 5000
-    app = App(quick, brokers={"default": RabbitBroker(rabbit.url, transport=transport)})
+    app = App(quick, brokers={"default": RabbitBroker(rabbit.url)})
     async with app.running():
         await eventually(lambda: len(handled) == 5000)
     assert handled == list(range(5000))
@@ -208,7 +204,7 @@ async def test_a_quick_handler_soon_has_all_it_may(rabbit: Rabbit, transport: Tr
     assert len(prefetches) <= 6, "in few steps"
 
 
-async def test_a_slow_handler_does_not_hoard(rabbit: Rabbit, transport: TransportName, other: Raw) -> None:
+async def test_a_slow_handler_does_not_hoard(rabbit: Rabbit, other: Raw) -> None:
     name = new_name()
     handled: list[int] = []
 
@@ -217,7 +213,7 @@ async def test_a_slow_handler_does_not_hoard(rabbit: Rabbit, transport: Transpor
         handled.append(number)
         await asyncio.Event().wait()
 
-    app = App(slow, brokers={"default": RabbitBroker(rabbit.url, transport=transport)}, drain_timeout=0.1)
+    app = App(slow, brokers={"default": RabbitBroker(rabbit.url)}, drain_timeout=0.1)
     async with app.running():
         await asyncio.gather(*(app.publish(name, number) for number in range(500)))
         await eventually(lambda: handled)
@@ -229,7 +225,7 @@ async def test_a_slow_handler_does_not_hoard(rabbit: Rabbit, transport: Transpor
     await other.left(f"{name}.shop", 500)
 
 
-async def test_a_batch_gets_what_it_asks_for(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_a_batch_gets_what_it_asks_for(rabbit: Rabbit) -> None:
     name = new_name()
     sizes: list[int] = []
 
@@ -237,9 +233,7 @@ async def test_a_batch_gets_what_it_asks_for(rabbit: Rabbit, transport: Transpor
     async def handle(numbers: list[int]) -> None:
         sizes.append(len(numbers))
 
-    async with App(
-        handle, name="default", brokers={"default": RabbitBroker(rabbit.url, transport=transport)}
-    ).running() as app:
+    async with App(handle, name="default", brokers={"default": RabbitBroker(rabbit.url)}).running() as app:
         await asyncio.gather(*(app.publish(name, number) for number in range(400)))
         await eventually(lambda: sum(sizes) == 400)
     assert sizes == [200, 200]
@@ -265,7 +259,7 @@ async def test_a_change_meets_the_end(connection: RabbitConnection, other: Raw) 
 
 
 async def test_what_cannot_begin_in_time_is_given_back_once(
-    rabbit: Rabbit, transport: TransportName, other: Raw, caplog: pytest.LogCaptureFixture
+    rabbit: Rabbit, other: Raw, caplog: pytest.LogCaptureFixture
 ) -> None:
     """By our own clock: the server has half an hour. What was never begun must not wait here until it is over."""
     name = new_name()
@@ -278,7 +272,7 @@ async def test_what_cannot_begin_in_time_is_given_back_once(
         if not go_on.is_set():
             await go_on.wait()
 
-    broker = RabbitBroker(rabbit.url, transport=transport, consumer_timeout=4.0)
+    broker = RabbitBroker(rabbit.url, consumer_timeout=4.0)
     app = App(slow, brokers={"default": broker})
     async with app.running():
         for number in range(20):
@@ -316,9 +310,7 @@ async def test_no_message_waits_for_slow_handlers_until_the_server_takes_it_back
     assert not [r.message for r in caplog.records if "the server closed" in r.message]
 
 
-async def test_a_prefetch_of_ones_own_gives_way_to_the_servers_time(
-    rabbit: Rabbit, transport: TransportName, other: Raw
-) -> None:
+async def test_a_prefetch_of_ones_own_gives_way_to_the_servers_time(rabbit: Rabbit, other: Raw) -> None:
     name = new_name()
     begun: list[int] = []
 
@@ -327,7 +319,7 @@ async def test_a_prefetch_of_ones_own_gives_way_to_the_servers_time(
         begun.append(number)
         await asyncio.Event().wait()
 
-    broker = RabbitBroker(rabbit.url, transport=transport, consumer_timeout=4.0)
+    broker = RabbitBroker(rabbit.url, consumer_timeout=4.0)
     async with App(slow, brokers={"default": broker}, drain_timeout=0.1).running() as app:
         await eventually(lambda: pumps_of(app)[0].source.gauges()["prefetch"] == 10)
         for number in range(20):

@@ -24,7 +24,6 @@ from streamfw_rabbit.amqp.channel import OPEN, Properties, Receipts
 from streamfw_rabbit.connection import RabbitConnection
 from tests.helpers import eventually
 from tests.rabbit.rabbit_broker_kit import Raw, connected, member, new_name, outgoing, raw, send, version_of
-from tests.rabbit.rabbit_kit import TransportName
 from tests.services import rabbit as services
 from tests.services.proxy import Proxy
 from tests.services.rabbit import OwnRabbit, Rabbit
@@ -144,9 +143,9 @@ async def test_an_exchange_that_is_deleted_meanwhile(connection: RabbitConnectio
         assert await send(connection, outgoing(name)) == [Unroutable], "and from then on it is known"
 
 
-async def test_a_publish_that_is_forbidden_is_rejected(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_a_publish_that_is_forbidden_is_rejected(rabbit: Rabbit) -> None:
     name = new_name()
-    async with connected(rabbit, transport=transport) as connection, member(connection, name):
+    async with connected(rabbit) as connection, member(connection, name):
         rabbit.permit(write="^other$")
 
         async def answered() -> object:  # the server caches permissions for a moment
@@ -158,10 +157,10 @@ async def test_a_publish_that_is_forbidden_is_rejected(rabbit: Rabbit, transport
 # ---------------------------------------------------------------------- order, window, priorities
 
 
-async def test_order_holds_over_the_window(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_order_holds_over_the_window(rabbit: Rabbit) -> None:
     name = new_name()
     async with (
-        connected(rabbit, transport=transport, window=7, window_bytes=2000) as connection,
+        connected(rabbit, window=7, window_bytes=2000) as connection,
         member(connection, name) as taker,
     ):
         bodies = [b"%04d" % n + bytes(n % 5 * 300) for n in range(300)]
@@ -174,10 +173,10 @@ async def test_order_holds_over_the_window(rabbit: Rabbit, transport: TransportN
         await taker.acknowledge(taken)
 
 
-async def test_never_more_under_way_than_the_window(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_never_more_under_way_than_the_window(rabbit: Rabbit) -> None:
     name = new_name()
     async with (
-        connected(rabbit, transport=transport, window=10, window_bytes=5000) as connection,
+        connected(rabbit, window=10, window_bytes=5000) as connection,
         member(connection, name) as taker,
     ):
         confirm_channel = connection.publisher.confirm_channel
@@ -201,9 +200,9 @@ async def test_never_more_under_way_than_the_window(rabbit: Rabbit, transport: T
         await taker.acknowledge(await taker.take(201))
 
 
-async def test_priorities_where_the_queue_has_them(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_priorities_where_the_queue_has_them(rabbit: Rabbit) -> None:
     source = RabbitQueue(new_name("urgent"), type="classic", priorities=10)
-    async with connected(rabbit, transport=transport, priorities=10) as connection:
+    async with connected(rabbit, priorities=10) as connection:
         async with member(connection, source.name, source=source):
             pass
         order = [5, 0, -5, 3, 0, -1, 9, -9]
@@ -216,10 +215,10 @@ async def test_priorities_where_the_queue_has_them(rabbit: Rabbit, transport: Tr
             await taker.acknowledge(taken)
 
 
-async def test_priorities_of_a_quorum_queue(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_priorities_of_a_quorum_queue(rabbit: Rabbit) -> None:
     """From 4.3 on each of them has some. What has none is in the middle."""
     source = RabbitQueue(new_name("urgent"), priorities=8)
-    async with connected(rabbit, transport=transport, priorities=8) as connection:
+    async with connected(rabbit, priorities=8) as connection:
         if version_of(connection) < (4, 3):
             with pytest.raises(BrokerRefused, match=r"a quorum queue with priorities needs RabbitMQ 4\.3 or later"):
                 await connection.open(Subscription(source.name, source=source))
@@ -237,12 +236,12 @@ async def test_priorities_of_a_quorum_queue(rabbit: Rabbit, transport: Transport
             await taker.acknowledge(taken)
 
 
-async def test_a_publish_that_is_cancelled_holds_up_nobody(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_a_publish_that_is_cancelled_holds_up_nobody(rabbit: Rabbit) -> None:
     """One that waits for room, or its turn, is cancelled; those behind it go on, in their order."""
     name = new_name()
     async with (
         Proxy.to_tcp(rabbit.host, rabbit.port) as proxy,
-        connected(rabbit.at("127.0.0.1", proxy.port), transport=transport, window=1) as connection,
+        connected(rabbit.at("127.0.0.1", proxy.port), window=1) as connection,
         connected(rabbit) as sound,
         member(sound, name) as taker,
     ):
@@ -286,12 +285,12 @@ async def test_what_is_cancelled_or_late_keeps_nothing_of_what_was_answered(conn
 # ---------------------------------------------------------------------- a server that is away, or takes nothing
 
 
-async def test_a_connection_that_is_cut_with_answers_out(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_a_connection_that_is_cut_with_answers_out(rabbit: Rabbit) -> None:
     """What was sent may be stored, and is told as that; what comes after finds the next connection."""
     name = new_name()
     async with (
         Proxy.to_tcp(rabbit.host, rabbit.port) as proxy,
-        connected(rabbit.at("127.0.0.1", proxy.port), transport=transport) as connection,
+        connected(rabbit.at("127.0.0.1", proxy.port)) as connection,
         connected(rabbit) as sound,
         member(sound, name) as taker,
     ):
@@ -334,12 +333,9 @@ async def test_a_server_that_is_away_is_unavailable_in_time(own_rabbit: OwnRabbi
 
 
 @pytest.mark.repetition
-@pytest.mark.cases("repetition", transport="aiormq")  # the fallback transport
-async def test_a_queue_that_confirms_nothing_keeps_no_other_from_publishing(
-    own_rabbit: OwnRabbit, transport: TransportName
-) -> None:
+async def test_a_queue_that_confirms_nothing_keeps_no_other_from_publishing(own_rabbit: OwnRabbit) -> None:
     """As a queue does that has lost its quorum: its publishes fail, and leave the window to others."""
-    options = {"transport": transport, "window": 10, "publish_timeout": 3.0}
+    options = {"window": 10, "publish_timeout": 3.0}
     async with (
         connected(own_rabbit.facts, **options) as connection,
         member(connection, "q"),
@@ -377,9 +373,8 @@ async def test_what_waits_to_be_sent_is_answered_when_the_connection_closes(rabb
 
 
 @pytest.mark.repetition
-@pytest.mark.cases("repetition", transport="aiormq")  # the fallback transport
-async def test_an_alarm_is_seen_bounded_and_survived(own_rabbit: OwnRabbit, transport: TransportName) -> None:
-    options = {"transport": transport, "blocked_timeout": 0.5, "publish_timeout": 600.0}
+async def test_an_alarm_is_seen_bounded_and_survived(own_rabbit: OwnRabbit) -> None:
+    options = {"blocked_timeout": 0.5, "publish_timeout": 600.0}
     async with connected(own_rabbit.facts, **options) as connection, member(connection, "orders") as taker:
         assert await send(connection, outgoing("orders", b"before")) == [None]
         await asyncio.to_thread(own_rabbit.alarm, True)
@@ -409,9 +404,8 @@ def source_is_well(taker: object) -> bool:
     return bool(source.health().ok)
 
 
-@pytest.mark.cases("repetition", transport="aiormq")  # the fallback transport
-async def test_a_frozen_server_is_an_unknown_outcome_in_time(own_rabbit: OwnRabbit, transport: TransportName) -> None:
-    options = {"transport": transport, "publish_timeout": 2.0, "window": 2}
+async def test_a_frozen_server_is_an_unknown_outcome_in_time(own_rabbit: OwnRabbit) -> None:
+    options = {"publish_timeout": 2.0, "window": 2}
     async with connected(own_rabbit.facts, **options) as connection, member(connection, "orders") as taker:
         assert await send(connection, outgoing("orders", b"before")) == [None]
         own_rabbit.freeze()
@@ -430,9 +424,9 @@ async def test_a_frozen_server_is_an_unknown_outcome_in_time(own_rabbit: OwnRabb
         assert len(await taker.take_all(0.5)) >= 2
 
 
-async def test_publishing_ends_with_the_connection(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_publishing_ends_with_the_connection(rabbit: Rabbit) -> None:
     name = new_name()
-    async with connected(rabbit, transport=transport) as connection, member(connection, name):
+    async with connected(rabbit) as connection, member(connection, name):
         under_way = [asyncio.create_task(connection.publish([outgoing(name)])) for _ in range(200)]
         await asyncio.sleep(0)
     for task in under_way:

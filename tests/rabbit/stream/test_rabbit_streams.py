@@ -272,9 +272,8 @@ async def test_reading_stops_while_a_crash_would_repeat_too_much(on: Desk, monke
 # ------------------------------------------------------------------ a cut
 
 
-@pytest.mark.parametrize("transport", ["aiormq", "fast"])
-async def test_a_cut_takes_nothing_away(rabbit: Rabbit, transport: str) -> None:
-    async with desk(rabbit, transport=transport) as on, reader(on) as one:
+async def test_a_cut_takes_nothing_away(rabbit: Rabbit) -> None:
+    async with desk(rabbit) as on, reader(on) as one:
         await on.fill(10)
         taken = await one.take(6)
         await on.cut()
@@ -656,12 +655,11 @@ async def made_anew(on: Desk, one: Member, count: int) -> None:
         await on.fill(count, first=100)
 
 
-@pytest.mark.parametrize("transport", ["aiormq", "fast"])
 @pytest.mark.parametrize(("offset", "begin"), [("first", 0), (20, 20)])
 async def test_a_stream_that_others_made_anew_is_known_by_its_messages(
-    rabbit: Rabbit, caplog: pytest.LogCaptureFixture, transport: str, offset: Any, begin: int
+    rabbit: Rabbit, caplog: pytest.LogCaptureFixture, offset: Any, begin: int
 ) -> None:
-    async with desk(rabbit, transport=transport) as on, reader(on, stream={"offset": offset}) as one:
+    async with desk(rabbit) as on, reader(on, stream={"offset": offset}) as one:
         await on.fill(10)
         await one.acknowledge(await one.take(10))
         await made_anew(on, one, 30)
@@ -755,10 +753,10 @@ async def test_what_was_deleted_while_the_group_was_away_is_new_to_it(
     assert "made anew (it was not there any more); the group begins it at offset 0" in caplog.text
 
 
-async def test_both_transports_know_a_message_again(rabbit: Rabbit, caplog: pytest.LogCaptureFixture) -> None:
+async def test_the_next_process_knows_a_message_again(rabbit: Rabbit, caplog: pytest.LogCaptureFixture) -> None:
     store = MemoryOffsets()
-    for place, transport in enumerate(["aiormq", "fast", "aiormq"]):
-        async with desk(rabbit, store, transport=transport) as on, reader(on) as one:
+    for place in range(3):
+        async with desk(rabbit, store) as on, reader(on) as one:
             channel = await on.connection.publishing.channel(confirms=True)
             receipts = Receipts()
             properties = Properties(message_id="ü", timestamp=1_700_000_000 + place, raw_headers={"n": 5})

@@ -13,11 +13,6 @@ from tests.helpers import eventually
 from tests.rabbit.rabbit_broker_kit import connected, member, outgoing, send
 
 
-@pytest.fixture
-def transport():
-    return "fast"
-
-
 async def has_exchange(other, name):
     channel = await other.channel()
     try:

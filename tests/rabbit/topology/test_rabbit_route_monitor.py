@@ -6,11 +6,11 @@ import asyncio
 import logging
 from typing import Any
 
+import aiormq
 import pytest
 
 from streamfw_rabbit import Exchange, MemoryOffsets, RabbitQueue, Stream
-from streamfw_rabbit.amqp.declaring_channel import DeclaringChannel
-from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
+from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor, Declarer
 from streamfw_rabbit.topology import route_monitor
 from streamfw_rabbit.topology.declarations import TopologyPlan, missing_exchanges, rebind
 from tests.helpers import eventually
@@ -32,9 +32,9 @@ async def delete_exchange(other: Raw, monkeypatch: pytest.MonkeyPatch):
     If a bind and a deletion overlap, RabbitMQ 4.2 can keep a binding that routes nothing, with any client. Binding
     again does not help then; see "A deleted exchange" in ``docs/brokers/rabbitmq-operation.md``.
     """
-    channel, rpc, turn = await other.channel(), DeclaringChannel.rpc, asyncio.Lock()
+    channel, rpc, turn = await other.channel(), aiormq.Channel.rpc, asyncio.Lock()
 
-    async def bind_in_turn(self: DeclaringChannel, frame: Any, timeout: Any = None) -> Any:
+    async def bind_in_turn(self: aiormq.Channel, frame: Any, timeout: Any = None) -> Any:
         if not frame.name.endswith(".Bind"):
             return await rpc(self, frame, timeout)
         async with turn:
@@ -44,7 +44,7 @@ async def delete_exchange(other: Raw, monkeypatch: pytest.MonkeyPatch):
         async with turn:
             await channel.exchange_delete(name)
 
-    monkeypatch.setattr(DeclaringChannel, "rpc", bind_in_turn)
+    monkeypatch.setattr(aiormq.Channel, "rpc", bind_in_turn)
     return delete
 
 
@@ -96,9 +96,9 @@ async def test_what_was_declared_comes_back(
 async def test_an_exchange_that_is_deleted_during_the_repair_of_another_comes_back(
     rabbit: Rabbit, monkeypatch: pytest.MonkeyPatch, exclusive: bool, delete_exchange
 ) -> None:
-    rpc, left = DeclaringChannel.rpc, -1
+    rpc, left = aiormq.Channel.rpc, -1
 
-    async def delete_first(self: DeclaringChannel, frame: Any, timeout: Any = None) -> Any:
+    async def delete_first(self: aiormq.Channel, frame: Any, timeout: Any = None) -> Any:
         nonlocal left
         if frame.name.endswith((".Declare", ".Bind")) and not getattr(frame, "passive", False):
             if left == 0:
@@ -109,7 +109,7 @@ async def test_an_exchange_that_is_deleted_during_the_repair_of_another_comes_ba
     async def routed() -> bool:
         return await send(connection, outgoing("orders"), outgoing("dead")) == [None, None]
 
-    monkeypatch.setattr(DeclaringChannel, "rpc", delete_first)
+    monkeypatch.setattr(aiormq.Channel, "rpc", delete_first)
     source = RabbitQueue("own", type="classic", exclusive=exclusive, exchange=EVENTS, bind=["#"])
     async with connected(rabbit) as connection, member(connection, "own", source=source, dead_letter="dead") as one:
         for step in range(12):  # before each write of a repair
@@ -139,7 +139,7 @@ async def test_only_an_idle_queue_is_bound_again_and_on_another_connection(
     rabbit: Rabbit, other: Raw, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, delete_exchange
 ) -> None:
     caplog.set_level(logging.INFO, "streamfw.rabbit")
-    writes: list[ConnectionSupervisor] = []
+    writes: list[Declarer] = []
     counts: list[int] = []  # of the writes, in each round with a message
 
     async def look(supervisor: ConnectionSupervisor, names: list[str]) -> object:
@@ -149,10 +149,12 @@ async def test_only_an_idle_queue_is_bound_again_and_on_another_connection(
             counts.append(len(writes))
         return await missing_exchanges(supervisor, names)
 
-    async def renew(supervisor: ConnectionSupervisor, plan: TopologyPlan) -> None:
+    async def renew(supervisor: Declarer, plan: TopologyPlan) -> None:
         writes.append(supervisor)
         if len(writes) == 2:  # like a cluster without a majority
-            await (await supervisor.connected(60)).close()
+            async with supervisor.declarations() as channel:
+                await channel.basic_publish(b"", routing_key="mail", immediate=True, wait=False)  # 540
+                await channel.basic_qos()
         await rebind(supervisor, plan)
 
     async def routed() -> bool:

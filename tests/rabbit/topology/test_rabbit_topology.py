@@ -21,11 +21,8 @@ from streamfw_rabbit.stream import membership as stream_readership
 from streamfw_rabbit.stream.reader import query_bounds
 from tests.helpers import BEFORE_TIMERS, eventually
 from tests.rabbit.rabbit_broker_kit import Raw, connected, member, new_name, outgoing, raw, send, version_of
-from tests.rabbit.rabbit_kit import TransportName
 from tests.services._homes import free_port
 from tests.services.rabbit import Rabbit
-
-pytestmark = pytest.mark.cases("repetition", transport="aiormq")  # the fallback transport
 
 
 @pytest.fixture
@@ -303,9 +300,9 @@ async def test_a_stream_that_is_deleted_while_it_is_opened_is_declared_again(
 # ---------------------------------------------------------------------- who may
 
 
-async def test_wrong_credentials_end_the_app_at_once(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_wrong_credentials_end_the_app_at_once(rabbit: Rabbit) -> None:
     for wrong in (replace(rabbit, password="no"), replace(rabbit, user="nobody"), replace(rabbit, vhost="nowhere")):
-        broker = RabbitBroker(wrong.url, transport=transport)
+        broker = RabbitBroker(wrong.url)
         async with asyncio.timeout(BEFORE_TIMERS):
             with pytest.raises(AccessRefused) as caught:
                 async with App(brokers={"default": broker}).running():
@@ -321,25 +318,25 @@ async def test_wrong_credentials_end_the_app_at_once(rabbit: Rabbit, transport: 
     ],
 )
 async def test_a_permission_that_is_refused_ends_the_app_at_once(
-    rabbit: Rabbit, transport: TransportName, rights: dict[str, str], said: str
+    rabbit: Rabbit, rights: dict[str, str], said: str
 ) -> None:
     rabbit.permit(**rights)
 
     @subscriber("orders", dead_letter=None)
     async def handle(number: int) -> None: ...
 
-    broker = RabbitBroker(rabbit.url, transport=transport)
+    broker = RabbitBroker(rabbit.url)
     async with asyncio.timeout(BEFORE_TIMERS):
         with pytest.raises(AccessRefused, match=said):
             async with App(handle, name="shop", brokers={"default": broker}).running():
                 pytest.fail("it ran")
 
 
-async def test_a_right_that_is_taken_away_while_it_runs(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_a_right_that_is_taken_away_while_it_runs(rabbit: Rabbit) -> None:
     @subscriber("orders", dead_letter=None)
     async def handle(number: int) -> None: ...
 
-    app = App(handle, name="shop", brokers={"default": RabbitBroker(rabbit.url, transport=transport)})
+    app = App(handle, name="shop", brokers={"default": RabbitBroker(rabbit.url)})
 
     async def lives() -> None:
         async with asyncio.timeout(BEFORE_TIMERS), app.running():
@@ -351,35 +348,35 @@ async def test_a_right_that_is_taken_away_while_it_runs(rabbit: Rabbit, transpor
         await lives()
 
 
-async def test_a_server_that_is_away_is_no_refusal(transport: TransportName) -> None:
-    broker = RabbitBroker(f"amqp://127.0.0.1:{free_port()}", transport=transport)
+async def test_a_server_that_is_away_is_no_refusal() -> None:
+    broker = RabbitBroker(f"amqp://127.0.0.1:{free_port()}")
     with pytest.raises(BrokerUnavailable, match=r"127\.0\.0\.1"):
         async with asyncio.timeout(BEFORE_TIMERS), broker.connect():
             pytest.fail("it connected")
 
 
-async def test_one_of_several_hosts(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_one_of_several_hosts(rabbit: Rabbit) -> None:
     both = rabbit.url.replace("@", f"@127.0.0.1:{free_port()},", 1)
 
     @subscriber("orders")
     async def handle(number: int) -> None: ...
 
-    app = App(handle, name="default", brokers={"default": RabbitBroker(both, transport=transport)})
+    app = App(handle, name="default", brokers={"default": RabbitBroker(both)})
     async with asyncio.timeout(BEFORE_TIMERS), app.running():
         await app.publish("orders", 1)
         assert app.health().ok
 
 
-async def test_over_tls(rabbit: Rabbit, transport: TransportName) -> None:
+async def test_over_tls(rabbit: Rabbit) -> None:
     assert rabbit.ca is not None
-    async with RabbitBroker(rabbit.tls_url, ca=str(rabbit.ca), transport=transport).connect() as connection:
+    async with RabbitBroker(rabbit.tls_url, ca=str(rabbit.ca)).connect() as connection:
         assert isinstance(connection, RabbitConnection)
         name = new_name()
         async with member(connection, name) as taker:
             assert await send(connection, *(outgoing(name, bytes(50_000)) for _ in range(20))) == [None] * 20
             await taker.acknowledge(await taker.take(20))
     with pytest.raises(BrokerRefused, match="certificate") as caught:
-        async with RabbitBroker(rabbit.tls_url, transport=transport).connect():
+        async with RabbitBroker(rabbit.tls_url).connect():
             pytest.fail("it trusted anybody")
     assert rabbit.password not in str(caught.value)
     assert ssl.OPENSSL_VERSION
