@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from typing import Final
 
@@ -66,7 +66,7 @@ class DeletedRecords:
             return
         partitions = [partition for partition in membership.partitions.values() if partition.watermark.open]
         if await self._has_deleted_open(partitions, LAST_QUERY_SECONDS):
-            self._save(_is_deleted)
+            self._save(_is_deleted, self._read_ahead.pop_matching(_is_deleted))
 
     def check_new_retry(self, delivery: KafkaDelivery) -> None:
         """Save a message that has just failed if its record is known to be deleted. It ran at the last check."""
@@ -94,11 +94,11 @@ class DeletedRecords:
         )
         return is_retry and _is_deleted(delivery)
 
-    def _save(self, wanted: Callable[[Delivery], bool]) -> None:
-        """Make dead letters of the matching messages that wait in the pump or in the source."""
+    def _save(self, wanted: Callable[[Delivery], bool], unfetched: Iterable[KafkaDelivery] = ()) -> None:
+        """Make dead letters of the matching messages that wait, and of `unfetched`, which the pump has not got yet."""
         pump = self._subscription.pump
         count = pump.end_waiting(wanted, _dead_letter)
-        for delivery in (*self._waiting_retries.pop_matching(wanted), *self._read_ahead.pop_matching(wanted)):
+        for delivery in (*self._waiting_retries.pop_matching(wanted), *unfetched):
             delivery.attempt = max(1, delivery.attempt - 1)  # the attempt that it waited for has not run
             pump.end_unhandled(delivery, _dead_letter(delivery.last_error))
             count += 1

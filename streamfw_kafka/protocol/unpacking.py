@@ -147,7 +147,7 @@ def _unpack_gzip(packed: bytes | memoryview, limit: int) -> bytes | None:
 
 def _snappy_size(packed: memoryview) -> int:
     """Return the unpacked size. Each block states its own, and the codec refuses a block that exceeds it."""
-    if packed[: len(_XERIAL_MAGIC)] != _XERIAL_MAGIC:
+    if bytes(packed[: len(_XERIAL_MAGIC)]) != _XERIAL_MAGIC:
         return int(cramjam.snappy.decompress_raw_len(packed))
     size = 0
     position = _XERIAL_HEADER_BYTES
