@@ -24,6 +24,7 @@ from streamfw.contracts.administration import Portion, Removal
 from streamfw_postgres.schema.content import insert_sql
 from streamfw_postgres.schema.fair import FIRST_TURN
 from streamfw_postgres.schema.identifiers import with_schema
+from streamfw_postgres.schema.receivers import receivers_sql
 from streamfw_postgres.schema.row_locks import ROW_LOCK_SQL
 from streamfw_postgres.schema.row_states import HOLDS_KEY_SQL, MAY_HOLD_KEY_SQL
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
@@ -66,7 +67,7 @@ _DEAD_LETTER_PRIORITY_SQL: Final = f"case when m.priority < {FIRST_TURN} then m.
 # $1 id, $2 headers, $3 the queue of dead letters.
 _DEAD_LETTER_SQL: Final = f"""
 {insert_sql("m", consumer="c.id", priority=_DEAD_LETTER_PRIORITY_SQL, headers="$2")}
-from {{schema}}.message m, {{schema}}.consumer c where m.id = $1 and c.queue = $3::text order by c.id"""
+from {{schema}}.message m, {receivers_sql("$3::text")} c where m.id = $1 order by c.id"""
 # $1 ids. The caller appends the condition for the holds of the deleted rows. A hold is ended and not deleted, because
 # its end makes the claims go back to the rows behind it.
 _DELETE_SQL: Final = """

@@ -39,6 +39,7 @@ from streamfw_postgres.schema.fair import (
     RESTART_TURNS_SQL,
 )
 from streamfw_postgres.schema.identifiers import DEFAULT_SCHEMA, with_schema
+from streamfw_postgres.schema.receivers import receivers_sql
 from streamfw_postgres.schema.row_ages import (
     DUE_SINCE_SQL,
     OUTBOX_DUE_SINCE_SQL,
@@ -184,7 +185,7 @@ _INSERT_DEAD_LETTERS = insert_sql("g", consumer="c.id", priority=_DEAD_LETTER_PR
 #   goes, by the remainder, because the row does not run alone any more, and a later crash must not be blamed on it.
 # - ``gone`` deletes rows. A dead letter whose queue is unknown stays unchanged and is not returned. The caller
 #   registers the queue and tries again.
-# - ``dead`` inserts the dead letters.
+# - ``dead`` inserts the dead letters. Its condition on $3 saves the search for their groups if there are none.
 SETTLE_OTHERS = f"""
 with u as materialized (
   select * from unnest($1::bigint[], $2::bigint[], $3::int[], $4::float8[], $5::bytea[])
@@ -202,7 +203,8 @@ gone as (
   returning m.id, u.what, m.priority, m.consumer, m.attempt, m.created_at, {_LETTER_CONTENT}){{kept}},
 dead as (
   {_INSERT_DEAD_LETTERS}
-  from gone g join {{schema}}.consumer c on c.queue = $6 where g.what = {DEAD} order by g.id, c.id)
+  from gone g, {receivers_sql("$6::text")} c
+  where g.what = {DEAD} and {DEAD} = any($3::int[]) order by g.id, c.id)
 select array(select id from back union all select id from gone)"""
 # How a row of SETTLE_OTHERS was settled, for the history.
 HISTORY_OUTCOME = f"case when g.what = {DEAD} then 'dead letter' when g.headers = 'ack' then 'done' else 'dropped' end"

@@ -15,6 +15,7 @@ from typing import Final
 from streamfw_postgres.schema.content import insert_sql
 from streamfw_postgres.schema.fair import FIRST_TURN
 from streamfw_postgres.schema.migrations import MigrationSeries
+from streamfw_postgres.schema.receivers import receivers_sql
 
 RELAYS: Final = MigrationSeries.read("relays")
 
@@ -64,7 +65,7 @@ where c.queue = any($1::text[]) order by k.key, array_position($1, c.queue)"""
 # $1 source queue, $2 destination queue. Moves all due rows by deleting them and inserting them again in their order. It
 # moves none if one of them has a valid lease, because that row is being handled.
 MOVE_QUEUE_SQL: Final = f"""
-with destination as (select id from {{schema}}.consumer where queue = $2),
+with destination as materialized {receivers_sql("$2::text")},
 locked as materialized (
   select m.id, m.lease_until, m.token from {{schema}}.message m
   where m.consumer in (select id from {{schema}}.consumer where queue = $1) and coalesce(m.run_at <= now(), true)

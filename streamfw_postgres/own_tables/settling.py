@@ -21,7 +21,8 @@ from streamfw.brokerkit.own_tables.placeholders import fill_placeholders
 from streamfw.brokerkit.own_tables.rows import STILL_PENDING_TEXT, TableRow
 from streamfw.outcome import ACK, DeadLetter
 from streamfw_postgres.schema.content import insert_sql
-from streamfw_postgres.schema.identifiers import quoted
+from streamfw_postgres.schema.identifiers import quoted, with_schema
+from streamfw_postgres.schema.receivers import receivers_sql
 from streamfw_postgres.store.scripts import literal
 
 from .sql import LOCK_FENCE, NOW, TableSql, all_of, embeddable
@@ -80,10 +81,11 @@ def _insert_dead_letters(schema: str, queue: str) -> str:
     """Return the part of `SettleSql.write_outcomes_sql` that copies dead rows to each group of a queue."""
     content = {column: f"streamfw_{column}" for column in ("message_id", "key", "headers", "body")}
     insert = insert_sql(None, consumer="c.id", priority="c.usual_priority", **content)
+    receivers = with_schema(receivers_sql("{queue}"), schema).replace("{queue}", literal(queue))
     return (
         f"{insert.format(schema=quoted(schema))} "
-        f"from streamfw_ours join streamfw_u using (streamfw_n), {quoted(schema)}.consumer c "
-        f"where {_IS_DEAD} and c.queue = {literal(queue)} order by streamfw_n, c.id"
+        f"from streamfw_ours join streamfw_u using (streamfw_n), {receivers} c "
+        f"where {_IS_DEAD} and exists (select from streamfw_u where {_IS_DEAD}) order by streamfw_n, c.id"
     )
 
 

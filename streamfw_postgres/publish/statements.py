@@ -2,7 +2,7 @@
 
 Each subscriber group of a queue has a row in ``consumer``, and gets its own copy of each message. A queue without
 subscribers has a placeholder group with an empty name, which keeps messages for later groups. Only *kept* messages may
-be stored there. A queue without any row in ``consumer`` is *unknown*.
+be stored there. A queue without any row in ``consumer`` is *unknown*. `receivers_sql` finds a message's groups.
 
 The *content* of a message is its id, key, headers and body.
 """
@@ -13,6 +13,7 @@ from functools import lru_cache
 
 from streamfw_postgres.schema.content import CONTENT_COLUMNS, content_params, insert_sql
 from streamfw_postgres.schema.identifiers import with_schema
+from streamfw_postgres.schema.receivers import receivers_sql
 
 _N_CONTENT = len(CONTENT_COLUMNS)  # parameters after the content are numbered from its end
 _CONTENT_ARRAYS = content_params(2, arrays=True)
@@ -25,13 +26,16 @@ _PRIORITY = "coalesce(nullif(u.priority, 0), {}.usual_priority)"
 # It returns the unknown queues, whose messages were not stored. So no message is lost to a queue that was just removed.
 _RUN_AT = "case when u.delay > 0 then {now} + u.delay * interval '1 s' end"
 _INSERT_MANY = f"""
-with stored as (
+with c as materialized (
+  select q.queue, g.* from unnest(${_N_CONTENT + 4}::text[]) q (queue) cross join lateral {{receivers}} g),
+stored as (
   {insert_sql("u", consumer="c.id", run_at=_RUN_AT, priority=_PRIORITY.format("c"), wakes="{wakes}")}
   from unnest($1::text[], {", ".join(_CONTENT_ARRAYS.values())}, ${_N_CONTENT + 2}::int[], ${_N_CONTENT + 3}::float8[])
     with ordinality u (queue, {", ".join(CONTENT_COLUMNS)}, priority, delay, n)
-  join {{schema}}.consumer c on c.queue = u.queue{{groups}} order by u.n)
-select array(select q from unnest(${_N_CONTENT + 4}::text[]) q
-  where not exists (select from {{schema}}.consumer c where c.queue = q{{groups}}))"""
+  join c on c.queue = u.queue order by u.n)
+select array(select q from unnest(${_N_CONTENT + 4}::text[]) q where q not in (select queue from c))"""
+_RECEIVERS_OF_EACH = receivers_sql("q.queue")
+_NAMED_GROUPS_OF_EACH = "(select id, usual_priority from {schema}.consumer where queue = q.queue and grp <> '')"
 # Only the first message of each queue is marked to wake its subscribers at the commit.
 _WAKE_ONCE_PER_QUEUE = "case when u.n = array_position($1::text[], u.queue) then {schema}.must_wake(c.id) end"
 
@@ -44,7 +48,7 @@ _INSERT_INTO_ONE_QUEUE = f"""
     select array_agg(c.id) as ids, array_agg(c.usual_priority) as usual,
       {", ".join([f"unnest({array}) as {column}" for column, array in _CONTENT_ARRAYS.items()])},
       unnest(${_N_CONTENT + 2}::int[]) as priority
-    from {{schema}}.consumer c where c.queue = $1) m) u"""
+    from {receivers_sql("$1::text")} c) m) u"""
 
 # One message without delay and priority: its content, then its queue. It inserts no row if the queue is unknown.
 _INSERT_SINGLE_HEAD = insert_sql(
@@ -52,7 +56,7 @@ _INSERT_SINGLE_HEAD = insert_sql(
 )
 _INSERT_SINGLE = f"""
 {_INSERT_SINGLE_HEAD}
-from {{schema}}.consumer c where c.queue = ${_N_CONTENT + 1}::text"""
+from {receivers_sql(f"${_N_CONTENT + 1}::text")} c"""
 
 # One message with a unique key. Parameters: queue, unique key, what to do if a message with that key waits, its window
 # in seconds, the content, priority, delay, whether no transaction is open, and whether the message is kept. It returns
@@ -71,14 +75,14 @@ class PublishStatements:
     """
 
     def __init__(self, schema: str, wakes: bool = False) -> None:
-        def insert_many(now: str, group_filter: str = "") -> str:
+        def insert_many(now: str, receivers: str = _RECEIVERS_OF_EACH) -> str:
             wake = _WAKE_ONCE_PER_QUEUE if wakes else "null"
-            return with_schema(_INSERT_MANY.format(schema="{schema}", now=now, groups=group_filter, wakes=wake), schema)
+            return with_schema(_INSERT_MANY.format(schema="{schema}", now=now, receivers=receivers, wakes=wake), schema)
 
         self.publish = insert_many("now()")
         # In an open transaction, `now()` is its beginning, and a delay would end too early.
         self.publish_in_transaction = insert_many("clock_timestamp()")
-        self.publish_if_subscribed = insert_many("clock_timestamp()", " and c.grp <> ''")
+        self.publish_if_subscribed = insert_many("clock_timestamp()", _NAMED_GROUPS_OF_EACH)
         self.publish_to_one_queue = with_schema(_INSERT_INTO_ONE_QUEUE, schema)
         wake, owner = ("{schema}.must_wake(c.id)", "true") if wakes else ("null", "null")
         self.insert_single = with_schema(_INSERT_SINGLE.format(schema="{schema}", wakes=wake, owner=owner), schema)
