@@ -23,8 +23,10 @@ from streamfw.features.shared.options import Shared
 from .access import DatabaseAccess
 from .log.options import Log
 from .own_tables.opening import OwnTables
-from .queue import history_of
+from .own_tables.sequences import late_sequences_of_table
+from .queue import Queue, history_of
 from .schema.migrations import MigrationSeries, check_not_read_only, check_version, current_version, read_versions
+from .schema.sequences import describe_late, late_sequences
 from .shared.store import PostgresLogs
 from .startup_checks import check_direct_url
 from .urls import missing_embedded_directory
@@ -95,9 +97,22 @@ class PostgresPreflight:
             if version < series.newest_version:
                 check_version(version, compatible_from, settings.schema, series.newest_version, series.name)
 
+    async def _check_sequences(self, subscriptions: Sequence[Subscription]) -> None:
+        """Raise `BrokerRefused` if a sequence is behind the ids of our tables, or of an own table."""
+        if not self.has_database:
+            return
+        schema = self._access.settings.schema
+        late = await self._access.publishing.run(lambda connection: late_sequences(connection, schema))
+        for subscription in subscriptions:
+            if isinstance(subscription.source, QueueTable) and not subscription.elsewhere:
+                late += await late_sequences_of_table(self._own_tables, subscription, subscription.source)
+        if late:
+            raise BrokerRefused(f"Postgres: {describe_late(late)}")
+
     async def check_server(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
         """See `Preflight.check_server`. `PostgresConnection.expect` calls it too."""
         await self._check_all_series()
+        await self._check_sequences(subscriptions)
         if any(isinstance(subscription.source, LogSource) for subscription in subscriptions):
             self._wal_readers().expect(subscriptions)
         # Subscribers of other brokers need no notifications. Without our tables, databases cannot be told apart.
@@ -116,7 +131,13 @@ class PostgresPreflight:
             await self._check_wal(subscription, source)
         elif isinstance(source, Shared) and isinstance(source.log, Log):
             await self._check_log(source.log, subscription.group)
-        elif history_of(subscription) is not None:
+        elif source is None or isinstance(source, Queue):
+            await self._check_queue(subscription)
+
+    async def _check_queue(self, subscription: Subscription) -> None:
+        if "queues" not in self._missing_series:
+            await self._logs.require_no_shared_group(subscription.name, subscription.group)
+        if history_of(subscription) is not None:
             await self._check_series("history")
 
     async def _check_wal(self, subscription: Subscription, source: LogSource) -> None:

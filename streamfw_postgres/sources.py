@@ -108,8 +108,7 @@ class QueueSources:
         # The groups of one name are registered in the order of the calls, because the first gets the messages that were
         # published before any group existed.
         async with self._subscribe_locks.setdefault(name, asyncio.Lock()):
-            # If the group has read a log of this name, move its messages to the queue.
-            await self._logs.leave_log(name, group)
+            await self._logs.require_no_shared_group(name, group)
             connection = access.new_shared("subscribing")
             consumer_id: int = await connection.value(
                 access.statements.subscribe, name, group, subscription.dead_letter

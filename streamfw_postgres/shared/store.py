@@ -25,6 +25,8 @@ from streamfw.contracts.logs import Removed
 from streamfw.contracts.store.journals import JournalStore
 from streamfw.errors import BrokerError, BrokerRefused
 from streamfw.features.shared.handover import FORGOTTEN_SUFFIX
+from streamfw.features.shared.inspection import group_status
+from streamfw.features.shared.replica import Replica
 from streamfw.features.sqs.contracts import GROUP as SQS_GROUP
 from streamfw_postgres.access import DatabaseAccess
 from streamfw_postgres.consume.polling import PollRequest
@@ -37,7 +39,6 @@ from streamfw_postgres.publish.encoding import EncodedMessage
 from streamfw_postgres.wakeups import Wakeups
 
 from .journal import DROP_JOURNALS, PostgresJournal, channel_of_journal
-from .queue_conversion import convert_to_queue
 from .tables import JOURNALS
 
 logger = logging.getLogger("streamfw.postgres")
@@ -63,6 +64,19 @@ _LIST_JOURNALS = "select id, grp from {schema}.journal where log = $1 and ($2::t
 _CREATE_JOURNAL = "select {schema}.journal_create($1, $2)"
 _HAS_SQS_TABLE = "select where to_regclass('{schema}.sqs_queue') is not null"
 _IS_SQS_QUEUE = "select from {schema}.sqs_queue where log = $1"
+
+
+def _forget_command(name: str, group: str) -> str:
+    return f"`streamfw forget {shlex.quote(name)} --group {shlex.quote(group)}`"
+
+
+def _steps_of_change(name: str, group: str) -> str:
+    """Return how a group changes between a queue and a log, in either direction, without losing a message."""
+    return (
+        "To change over, stop the publishers, and let the old subscribers run until `streamfw status` shows no "
+        f"message of the group. Then stop them, run {_forget_command(name, group)}, start the new subscribers, and "
+        "only then the publishers"
+    )
 
 
 def _require_partitions(log: Log, existing: int) -> None:
@@ -192,9 +206,8 @@ class PostgresLogs(JournalStore):
         """Raise `BrokerRefused` if a group that is to read a log has a queue of that name."""
         if await self.has_queue(name, group):
             raise BrokerRefused(
-                f"Postgres: group {group!r} of {name!r} is a queue, whose messages a shared reader would never get: "
-                "use another group=, or empty the queue, stop its subscribers and run `streamfw forget "
-                f"{shlex.quote(name)} --group {shlex.quote(group)}`"
+                f"Postgres: group {group!r} of {name!r} is a queue, whose messages a shared reader would never get. "
+                f"{_steps_of_change(name, group)}"
             )
 
     async def check_partitions(self, log: Log) -> None:
@@ -202,24 +215,45 @@ class PostgresLogs(JournalStore):
         for _, _, partitions, _ in await self._fetch(_LIST_LOGS, log.name):
             _require_partitions(log, partitions)
 
-    async def leave_log(self, name: str, group: str) -> None:
-        """If the group has read the log `name` so far, move its unfinished messages into a queue for that group.
+    async def require_no_shared_group(self, name: str, group: str) -> None:
+        """Raise `BrokerRefused` if a new queue of a group would leave its messages behind in the log `name`.
 
-        Call this before the group is registered as a queue. For any other group, nothing happens.
+        They cannot be moved while publishers run, because an open transaction does not see the new queue. Only reads.
         """
         if not await self._fetch(_HAS_LOG_BUT_NO_QUEUE, name, group):
             return
         try:
             for table in await self.logs(name):
-                groups = await self.groups_of(table)
-                # Like a queue, a log without groups keeps its messages for the next group, so this group gets them.
-                if (group in groups or not groups) and not await self.is_sqs_queue(table, group):
-                    with suppress(Removed):
-                        await convert_to_queue(table, self, group, is_forgotten=not groups)
+                await self._require_nothing_left(table, group)
         except BrokerRefused as error:
             if not isinstance(error.__cause__, asyncpg.InsufficientPrivilegeError):
                 raise
             logger.warning("the new queue %r of %r gets no messages from the log of that name: %s", group, name, error)
+
+    async def _require_nothing_left(self, table: LogTable, group: str) -> None:
+        groups = await self.groups_of(table)
+        if group in groups and not await self.is_sqs_queue(table, group):
+            raise BrokerRefused(
+                f"Postgres: group {group!r} of {table.name!r} reads a log table, whose messages a queue would never "
+                f"get. {_steps_of_change(table.name, group)}"
+            )
+        # Like a queue, a log without groups keeps its messages for the group that returns.
+        if not groups and (count := await self._count_since_forgotten(table, group)):
+            raise BrokerRefused(
+                f"Postgres: the log table {table.name!r} has got messages since group {group!r} was forgotten "
+                f"({count}), which a queue would never get. To discard them, run "
+                f"{_forget_command(table.name, INTAKE)}. To keep them, start the shared subscribers again. "
+                f"{_steps_of_change(table.name, group)}"
+            )
+
+    async def _count_since_forgotten(self, table: LogTable, group: str) -> int:
+        """Return how many messages a log has got since a group was forgotten, or 0 if it never had that group."""
+        if not (rows := await self._fetch(_LIST_JOURNALS, table.identity + FORGOTTEN_SUFFIX, group)):
+            return 0
+        replica = Replica(PostgresJournal(self, rows[0][0], group), f"group {group!r} of {table.name!r}")
+        await replica.load()
+        status = await group_status(OpenLog(table), replica, group)
+        return (status.waiting or 0) + (status.delayed or 0)
 
     async def append_to_log(self, items: Sequence[EncodedMessage]) -> bool:
         """Append messages of one name directly, if the name is among `log_tables`. Return False if nothing was stored.

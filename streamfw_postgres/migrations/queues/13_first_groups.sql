@@ -1,4 +1,4 @@
--- title: the first groups get the messages of open transactions
+-- title: first groups during open transactions, and late sequences
 --
 -- A queue without named groups keeps its messages under the empty group. An app with several groups copies them when it
 -- starts, and must not miss those that are not committed yet. So whoever stores a message for the empty group holds a
@@ -140,3 +140,36 @@ begin
   from {schema}.first_groups(publish.queue) c;
   return new_id;
 end $body$;
+
+-- Logical replication copies rows, but no sequences. With the owner's rights, so that a role that only publishes can
+-- ask too. A table that is missing, or locked as by `vacuum full`, is left out.
+create function {schema}.late_sequences() returns table (name text, next_id bigint, highest_id bigint)
+language plpgsql security definer set search_path = pg_catalog, pg_temp set lock_timeout = '200ms' as $body$
+declare
+  table_name text;
+  is_used boolean;
+begin
+  foreach table_name in array array[
+    '{schema}.consumer', '{schema}.journal', '{schema}.log', '{schema}.message'
+  ] loop
+    continue when to_regclass(table_name) is null;
+    begin
+      name := pg_get_serial_sequence(table_name, 'id');
+      -- The sequence is read after the snapshot was taken, so a concurrent publish cannot make it look behind.
+      execute format('select (select max(id) from %s), last_value + is_called::int, is_called from %s',
+        table_name, name)
+      into highest_id, next_id, is_used;
+      -- A unique key still lists the ids of finished messages, and would take a new message for its own.
+      if not is_used and table_name = '{schema}.message' and to_regclass('{schema}.unique_key') is not null then
+        highest_id := greatest(highest_id, (select max(i) from {schema}.unique_key u, unnest(u.ids) i));
+      end if;
+      if next_id <= highest_id then
+        return next;
+      end if;
+    exception when lock_not_available or insufficient_privilege then
+      continue;
+    end;
+  end loop;
+end $body$;
+comment on function {schema}.late_sequences() is 'The sequences whose next id is not above the ids that are in use.';
+grant execute on function {schema}.late_sequences() to public;

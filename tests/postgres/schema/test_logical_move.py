@@ -1,14 +1,17 @@
-"""The manual's steps of a move by logical replication, and the warning of ``migrate`` about sequences."""
+"""The manual's steps of a move by logical replication, and the refusal of sequences that are behind."""
 
 import asyncio
 import os
 import subprocess
+import sys
 from dataclasses import replace
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 
-from streamfw import App, subscriber
+from streamfw import App, QueueTable, subscriber
+from streamfw.errors import BrokerRefused
 from streamfw_postgres import PostgresBroker, Queue, migrate
 from streamfw_postgres.schema.identifiers import quoted
 from tests.commands.cli_kit import commands_on
@@ -28,6 +31,13 @@ def warnings_of(tmp_path, monkeypatch):
         return error.splitlines()
 
     return run_migrate
+
+
+async def refusal_of(app):
+    with pytest.raises(BrokerRefused) as refusal:
+        async with app.running():
+            pass
+    return str(refusal.value)
 
 
 def statement_in(warning):
@@ -71,7 +81,8 @@ async def test_a_key_keeps_its_order_through_the_steps_of_the_manual(own_postgre
         await eventually(lambda: sql.fetchval("select bool_and(srsubstate = 'r') from pg_subscription_rel"), 120)
         await sql.execute(unsubscribe)
         await sql.close()
-        assert ["message_id_seq" in line for line in await warnings_of(new.dsn)] == [False, True]
+        assert ["message_id_seq" in line for line in await warnings_of(new.dsn)] == [True]
+        assert "message_id_seq continues with 1, but ids up to 7" in await refusal_of(App(broker=new.dsn))
         shell(copy_sequences)
         assert await warnings_of(new.dsn) == []
 
@@ -96,25 +107,65 @@ async def test_the_printed_statement_mends_each_sequence(database, warnings_of, 
     for (table,) in identities:
         await sql.execute(f"alter table {table} alter id restart")
     warnings = await warnings_of(database.dsn)
-    assert len(warnings) == len(identities)
+    refusal = await refusal_of(App(broker=PostgresBroker(database.dsn, schema=schema)))
+    assert refusal.count("setval") == len(identities)
+    assert [statement_in(warning) for warning in warnings] == [statement_in(refusal)]
     assert await warnings_of(database.dsn, "--plan") == warnings
-    for warning in warnings:
-        await sql.execute(statement_in(warning))
+    await sql.execute(statement_in(refusal))
     assert await warnings_of(database.dsn) == []
     await sql.close()
 
 
 @pytest.mark.usefixtures("migrated")
-@pytest.mark.parametrize("readable", ["tables", "sequences"])
-async def test_it_is_silent_without_the_right_to_look(database, warnings_of, readable):
+async def test_a_role_that_only_publishes_is_refused_too(database, tmp_path, monkeypatch):
     role = database.database
     await database.administer(f"""create role {role} login password 'x'; grant usage on schema streamfw to {role};
-        grant select on all tables in schema streamfw to {role};
-        revoke select on streamfw.message from {role};
-        grant select on {"streamfw.message" if readable == "tables" else "streamfw.message_id_seq"} to {role};
+        grant select on streamfw.migration, streamfw.consumer to {role};
         insert into streamfw.message (id, consumer, message_id, body) overriding system value values (9, 1, 'm', '')""")
-    assert len(await warnings_of(database.dsn)) == 1
-    assert await warnings_of(replace(database, user=role, password="x").dsn) == []
+    url = replace(database, user=role, password="x").dsn
+    refusal = await refusal_of(App(broker=url))
+    monkeypatch.setitem(sys.modules, "moved_shop", SimpleNamespace(app=App(broker=url)))
+    run = commands_on(database.dsn, tmp_path, monkeypatch, columns=2000)
+    assert (await asyncio.to_thread(run, "status"))[0] == 0
+    monkeypatch.delenv("STREAMFW_BROKERS__DEFAULT__URL", raising=False)
+    code, _, error = await asyncio.to_thread(run, "check", "moved_shop:app", "--connect")
+    assert (code, refusal in error) == (1, True), error
+
+
+@pytest.mark.usefixtures("migrated")
+async def test_the_ids_in_a_unique_key_are_not_given_again(database):
+    await database.administer("""select streamfw.place_unique('q', 'k', 'keep', 0, 'm', null, null, '', 0, 0, true);
+        delete from streamfw.message""")
+    await database.administer("alter table streamfw.message alter id restart")
+    await database.administer(statement_in(await refusal_of(App(broker=database.dsn))))
+    async with App(broker=database.dsn).running() as app:
+        await app.publish("q", 1)
+        await app.publish_unique("q", 2, unique_key="k")
+        assert [queue.waiting for queue in await app.connection().queues()] == [2]
+
+
+@pytest.mark.usefixtures("migrated")
+@pytest.mark.parametrize(
+    ("column", "ordered_by", "is_refused"),
+    [("bigserial", "key", True), ("int generated always as identity", None, True), ("bigserial", None, False)],
+)
+async def test_the_sequence_of_an_own_table(database, column, ordered_by, is_refused):
+    handled = []
+
+    @subscriber(QueueTable("Job", id="id", key="key", leased_until="until", payload="body"), ordered_by=ordered_by)
+    async def work(job: int) -> None:
+        handled.append(job)
+
+    sql = await database.connect()
+    await sql.execute(f"""create table "Job" (id {column} primary key, key text, until timestamptz, body text);
+        insert into "Job" (id, key, body) overriding system value values (5, 'k', '5')""")
+    await sql.close()
+    if is_refused:
+        await database.administer(statement_in(await refusal_of(App(work, broker=database.dsn))))
+        await database.administer("""insert into "Job" (key, body) values ('k', '6')""")
+    async with App(work, broker=database.dsn).running():
+        await eventually(lambda: len(handled) == 1 + is_refused)
+    assert handled == [5, 6][: 1 + is_refused]
 
 
 @pytest.mark.usefixtures("migrated")

@@ -373,14 +373,14 @@ async def test_a_group_is_a_queue_or_shared(site):
     await site.send("d1", delay=LONG)
     await site.sql.execute(PUBLISH, b"between")
     source = await admin.open(shared)
-    with pytest.raises(BrokerUnavailable, match="when its shared subscribers have stopped"):
+    with pytest.raises(BrokerRefused, match="reads a log table"):
         await admin.open(Subscription("jobs", "g"))
     with pytest.raises(BrokerRefused, match="still reads"):
         await admin.withdraw("jobs", "g")
     assert [(one.consumers, one.unread) for one in await admin.queues()] == [(1, 0)]
     await source.close()
+    assert await admin.withdraw("jobs", "g") == 5
     await (await admin.open(Subscription("jobs", "g"))).close()
-    assert texts(await admin.peek(Subscription("jobs", "g"))) == ["a1", "c1", "between", "d1"]
     with pytest.raises(BrokerRefused, match="streamfw forget jobs --group g"):
         await admin.open(shared)
     with pytest.raises(BrokerRefused, match="is a log"):
@@ -390,15 +390,6 @@ async def test_a_group_is_a_queue_or_shared(site):
     assert [await admin.withdraw("jobs", group) for group in ("g (log)", "g")] == [6, 4]
     await site.send("new")
     assert await take(await site.reader()) == ["new"]
-
-
-async def test_a_queue_gets_the_unlisted_messages_of_a_parked_key(site):
-    reader = await site.reader()
-    await site.send(*["a"] * 10_005, "b")
-    await eventually(lambda: reader.replica.machine.backlog.scan_position(0) == 10_006)
-    assert await take(reader, 2) == ["a", "b"]
-    await (await site.connection.open(Subscription("jobs", "g"))).close()
-    assert [one.waiting for one in await site.connection.queues() if one.group == "g"] == [10_004]
 
 
 @pytest.mark.parametrize("running", [False, True])
