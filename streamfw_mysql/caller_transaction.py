@@ -91,9 +91,8 @@ class CallerTransaction(SqlCallerUnit):
             # `in_long_transaction` commits the row of a new queue on a separate connection. Otherwise other publishers
             # would wait for that row until the caller commits.
             queues = PacketQueues(MySqlDialect(max_packet), self._settings.max_body, lambda names: None, self._inserts)
-            results = await queues.in_long_transaction(partial(self._write_separately, session)).store(
-                session, messages
-            )
+            queues = queues.in_long_transaction(partial(self._write_separately, session), finds_later_groups=True)
+            results = await queues.store(session, messages)
             # If the only message is that of a job and was stored, write the job's first record in the same session.
             if (record := self.record_with(messages)) is not None and results[0] is None:
                 run = partial(_run_and_flush, session)

@@ -209,7 +209,7 @@ class SqlRelays(RelayRegistry, HeldRows):
             rows = await session.rows(sql, [*consumers, now])
             if any(token is not None and until > now for _, _, token, until in rows):
                 return 0
-            groups = await self._queues.groups(session, destination)
+            groups = await self._queues.receivers(session, destination)
             # The copies get no digest, so they must not keep the priority that says they have one.
             sql = f"update streamfw_message set priority = 0 where consumer in ({qmarks(consumers)}) and priority = ?"
             await session.run(sql, [*consumers, _INDEXED_PRIORITY])

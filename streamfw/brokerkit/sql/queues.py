@@ -6,6 +6,8 @@
 A message may be published before any group exists. So a queue without groups has the *empty group*, whose name is "".
 It *keeps* the messages, and the first real group takes over its row.
 
+One row of each queue has the *marker*, a 1 in the column ``founder``. It moves to each new group; see `receivers`.
+
 Functions with a `session` run inside a transaction.
 """
 
@@ -45,6 +47,8 @@ _COPY_KEPT: Final = _copy_sql(consumer="?", copies="coalesce(copies, id)") + " w
 # Copies a message so that it is due at once. Takes the group's id, a new timestamp or null, `copies` and the headers.
 _COPY: Final = _copy_sql(consumer="?", due="null", created="coalesce(?, created)", copies="?", headers="?")
 _SET_OWN_TABLE: Final = "update streamfw_consumer set own_table = ? where queue = ?"
+_GROUPS: Final = "select grp, id from streamfw_consumer where queue = ?"
+_MARKED: Final = "select id from streamfw_consumer where queue = ? and founder = 1"
 _ABANDONED_AFTER: Final = 3600 * SECOND  # the time without a reader after which a reply queue is removed
 
 
@@ -58,19 +62,21 @@ class StandardTable:
     inserts: OwnInserts | None = None
     # Creates a queue outside of the caller's transaction. Only `in_long_transaction` sets it.
     _create_committed: Callable[[str], Awaitable[Mapping[str, int]]] | None = None
+    _finds_later_groups = False
 
     def __init__(self, dialect: Dialect, max_body: int, on_stored: Callable[[Iterable[str]], None]) -> None:
         self.dialect = dialect
         self.max_body = max_body
         self.on_stored = on_stored
 
-    def in_long_transaction(self, write: _WriteGroups) -> Self:
+    def in_long_transaction(self, write: _WriteGroups, finds_later_groups: bool = False) -> Self:
         """Return a copy for a long transaction, which commits a new queue at once through `write`.
 
         Otherwise the transaction would lock the new queue's row until its end, and other publishers would wait for
-        that.
+        that. `finds_later_groups` costs a statement per publish: see `receivers`.
         """
         queues = copy.copy(self)
+        queues._finds_later_groups = finds_later_groups
         queues._create_committed = lambda name: write(partial(self.groups, name=name))
         return queues
 
@@ -84,17 +90,35 @@ class StandardTable:
 
     async def groups(self, session: Session, name: str, create: bool = True) -> Mapping[str, int]:
         """Return the groups of a queue with their ids. `create`: a new queue gets the empty group."""
-        sql = "select grp, id from streamfw_consumer where queue = ?"
-        rows = await session.rows(sql, [name])
+        rows = await session.rows(_GROUPS, [name])
         if not rows and create:
             if self._create_committed is not None:
                 return await self._create_committed(name)
-            # ``founder`` is 1 only in a queue's first row, and (queue, founder) is unique. So two processes cannot both
-            # create that row, even after it was renamed to a real group.
+            # (queue, founder) is unique, so two processes cannot both create the queue, even if it has real groups now.
             insert = "insert into streamfw_consumer (queue, grp, founder) values (?, '', 1)"
             await session.run(f"{insert} {self.dialect.on_conflict(['queue', 'founder'])}", [name])
-            rows = await session.rows(f"{sql} {self.dialect.read_latest}", [name])
+            rows = await session.rows(f"{_GROUPS} {self.dialect.read_latest}", [name])
         return {row[0]: row[1] for row in rows}
+
+    async def receivers(self, session: Session, name: str, create: bool = True) -> Mapping[str, int]:
+        """Like `groups`, for storing messages.
+
+        The first groups may be copying the kept messages, and an old snapshot may hide groups. So a queue without
+        groups, or any with `finds_later_groups`, gets a shared lock on its marker, for which a new group waits. A
+        locking read of all groups would also lock all gaps beside them, so it is used only if the marker has moved.
+        """
+        groups = await self.groups(session, name, create)
+        if not self.dialect.read_latest or not groups or (any(groups) and not self._finds_later_groups):
+            return groups
+        marked = await session.rows(f"{_MARKED} {self.dialect.read_latest}", [name])
+        if marked and marked[0][0] in groups.values():
+            return groups
+        return {row[0]: row[1] for row in await session.rows(f"{_GROUPS} {self.dialect.read_latest}", [name])}
+
+    async def _move_marker(self, session: Session, name: str, consumer: int) -> None:
+        """Move the marker of a queue to a group. That waits for the open transactions that have published to it."""
+        await session.run("update streamfw_consumer set founder = null where queue = ? and founder = 1", [name])
+        await session.run("update streamfw_consumer set founder = 1 where id = ?", [consumer])
 
     async def register(self, session: Session, name: str, group: str) -> int:
         """Register a group, and return its id. The first one takes over the kept messages."""
@@ -104,9 +128,15 @@ class StandardTable:
         # The group exists already, or it takes over the row of the empty group.
         if (consumer := groups.get(group, groups.get(""))) is not None:
             await session.run("update streamfw_consumer set grp = ?, seen = ? where id = ?", [group, now, consumer])
+            if self.dialect.read_latest and not await session.rows(_MARKED, [name]):
+                await self._move_marker(
+                    session, name, max(groups.values())
+                )  # earlier releases remove it with its group
             return consumer
         await session.run("insert into streamfw_consumer (queue, grp, seen) values (?, ?, ?)", [name, group, now])
-        return (await self.groups(session, name))[group]
+        consumer = (await self.groups(session, name))[group]
+        await self._move_marker(session, name, consumer)
+        return consumer
 
     async def register_all(self, session: Session, name: str, groups: Sequence[str]) -> None:
         """Register groups together. If they are the first ones, each gets the kept messages."""
@@ -152,6 +182,9 @@ class StandardTable:
             await session.run("update streamfw_consumer set grp = '', seen = null where id = ?", [groups[group]])
         else:
             await session.run("delete from streamfw_consumer where id = ?", [groups[group]])
+            others = [consumer for other, consumer in groups.items() if other != group]
+            if others and not await session.rows(_MARKED, [name]):
+                await self._move_marker(session, name, max(others))
         return await session.run("delete from streamfw_message where consumer = ?", [groups[group]])
 
     async def record_readers(self, session: Session, consumers: Sequence[int]) -> None:
@@ -197,7 +230,7 @@ class StandardTable:
             if (error := self.refusal(message)) is None:
                 # `message.kept`: a queue without groups may keep the message. `any(groups)` is False if there is only
                 # the empty group.
-                groups = groups_by_name.get(message.name) or await self.groups(session, message.name, message.kept)
+                groups = groups_by_name.get(message.name) or await self.receivers(session, message.name, message.kept)
                 groups_by_name[message.name] = groups
                 if not any(groups) and message.name not in own_tables:
                     own_tables[message.name] = await self._own_table_without_group(session, message.name, groups)

@@ -78,5 +78,5 @@ class StandardRemoval:
             error = header_column.last_error(raw)
             headers = self._removal.letter_headers(self._subscription, original, attempts, error)
             letters.append((row_id, header_column.encode(headers)))
-        groups = await self._queues.groups(session, self._subscription.dead_letter or "")
+        groups = await self._queues.receivers(session, self._subscription.dead_letter or "")
         await self._queues.copy(session, groups, letters)

@@ -164,7 +164,7 @@ class StandardRows(SqlRows):
                 (update.row.id, header_column.encode(dead_letter_headers_of(update.row, update.outcome, group, name)))
                 for update in updates
             ]
-            await self._queues.copy(session, await self._queues.groups(session, name), letters)
+            await self._queues.copy(session, await self._queues.receivers(session, name), letters)
         if action in (DONE, DEAD):
             return await self._run_for_ids(session, self.layout.delete, [], [update.row.id for update in updates])
         now = await session.now()

@@ -17,7 +17,7 @@ from streamfw.brokerkit.leases.source import SourceOwner
 from streamfw.brokerkit.own_tables.rows import TableRow
 from streamfw.brokerkit.own_tables.source import RowSource
 from streamfw.contracts.store.transactions import UnitOfWork
-from streamfw.errors import LeaseLost, PublishError
+from streamfw.errors import BrokerUnavailable, LeaseLost, PublishError
 from streamfw.message import Outgoing
 from streamfw.outcome import Ack, Outcome
 from streamfw.unit_of_work import refusals, too_late
@@ -120,10 +120,19 @@ class SqlUnit(UnitOfWork):
         if errors := await refusals(self, messages):
             return errors
         self._published_names.update([message.name for message in messages])
+        return await self.open.run(lambda session: self._store(session, messages))
+
+    async def _store(self, session: Session, messages: Sequence[Outgoing]) -> list[PublishError | None]:
+        async def write_separately(work: Work[T]) -> T:
+            try:
+                return await self._database.settle(work)
+            except BrokerUnavailable:  # the lock of an earlier publish in this transaction can cover a new queue's gap
+                return await work(session)
+
         queues = self._queues
         if self._database.dialect.for_update:  # the database has row locks, so there are other writers meanwhile
-            queues = queues.in_long_transaction(self._database.write)
-        return await self.open.run(lambda session: queues.store(session, messages))
+            queues = queues.in_long_transaction(write_separately)
+        return await queues.store(session, messages)
 
     async def finish(self, outcome: Outcome) -> None:
         """See `UnitOfWork.finish`."""
