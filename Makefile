@@ -40,6 +40,9 @@ demo: .venv/.$(if $(filter kafka%,$(BROKER)),kafka,$(if $(filter amqp%,$(BROKER)
 	$(PY) -m examples.webhooks --broker "$(or $(BROKER),postgres+embedded://.cache/demo)" $(ARGS)
 endif
 
+# That file has the version of the NATS server, which is built with Go.
+.venv/.nats-server .venv/.bench: tests/services/nats.py
+
 # What the tests of each BROKER need besides Python. Without a BROKER, the tests need everything.
 SERVERS := postgres mysql kafka rabbit redis nats
 $(foreach server,$(SERVERS),$(eval NEEDS_$(server) := .venv/.$(server)-server))
@@ -122,7 +125,7 @@ lint: .venv/.test .venv/.lint
 	.venv/bin/mypy
 	.venv/bin/pyright
 
-# On the newest RabbitMQ, MySQL and NATS that scripts/newest-servers can install.
+# On the newest RabbitMQ and MySQL that scripts/newest-servers can install.
 bench: .venv/.bench
 	$(if $(filter-out render,$(or $(ARGS),all)),scripts/newest-servers with) $(PY) -m benchmarks $(ARGS)
 

@@ -44,7 +44,7 @@ class NatsBroker(Broker):
     - `lease` (30.0): the longest outage, in seconds, that repeats no message. The messages of a dead process go to
       others after 4/3 of that time, which becomes the ``ack_wait`` of a new consumer.
     - `declare` ("create"): ``create`` adds missing streams, consumers and the bucket. ``passive`` creates nothing.
-    - `replicas` (1): copies of each new stream and of the bucket in a cluster.
+    - `replicas` (none): copies of each new stream and of the bucket. By default, 3 on a cluster, and otherwise 1.
     - `bucket` ("streamfw"): key-value bucket for attempts, delays and locks. If it is empty, attempts count per
       process, and ``ordered_by=`` is refused.
     - `max_body` (983040): largest body that can be published. Keep it 64 KiB below the server's ``max_payload``.

@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing
-from typing import Final
 
 from streamfw.administration import Administration, DeadLetters, Discarding, Portion, Removal, Retrying, RetryingMessage
 from streamfw.broker import REPLY_PREFIX, Connection, Health, Preflight, QueueStatus, Source, Subscription
@@ -41,11 +40,6 @@ from .private import RAW_MESSAGES
 from .publisher import NatsPublisher
 from .settings import Settings
 from .topology import Topology
-
-_OLD_CLUSTER_WARNING: Final = (
-    "the server runs NATS 2.9, and in a cluster of that version a group can stall or repeat an attempt after a node "
-    "is killed: use 2.15 for replicas"
-)
 
 
 def _has_stream(subscription: Subscription) -> bool:
@@ -117,7 +111,8 @@ class NatsConnection(Administration, Retrying, Discarding, Preflight, Connection
         The first groups of a subject are created together, so that each of them gets the messages that the stream
         already has.
         """
-        warnings = [*await self.check_server(subscriptions)]
+        await self.check_server(subscriptions)
+        warnings: list[str] = []
         with_streams = list(filter(_has_stream, subscriptions))
         for subscription in with_streams:
             self._check_subscription(subscription)
@@ -128,11 +123,10 @@ class NatsConnection(Administration, Retrying, Discarding, Preflight, Connection
 
     async def check_server(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
         """See `Preflight.check_server`."""
-        if not any(map(_has_stream, subscriptions)):
-            return ()
-        await self._topology.must_create_bucket()  # raises if it must, and cannot
-        if self._client.settings.replicas > 1 and (await self._client.wire()).version < (2, 10):
-            return [_OLD_CLUSTER_WARNING]
+        await self._topology.check_version()
+        if with_streams := list(filter(_has_stream, subscriptions)):
+            await self._topology.must_create_bucket()  # raises if it must, and cannot
+            await self._topology.check_other_readers(with_streams)
         return ()
 
     async def check_subscription(self, subscription: Subscription) -> None:

@@ -20,9 +20,12 @@ def _read_file(option: str, path: str) -> bytes:
     except ImportError:
         raise BrokerRefused(f"{option}= needs nkeys: pip install 'streamfw[nats]'") from None
     try:
-        return Path(path).read_bytes().replace(b"\0", b"")  # PowerShell's ">" writes the ASCII text as UTF-16
+        content = Path(path).read_bytes()
     except OSError as error:
         raise BrokerRefused(f"{option}={path!r} cannot be read: {error.strerror}") from None
+    if b"\0" in content:
+        raise BrokerRefused(f"{option}={path!r} has NUL bytes, as a file in UTF-16 does: save it as UTF-8")
+    return content
 
 
 def nkey_login(path: str) -> dict[str, object]:

@@ -42,6 +42,18 @@ class NeedsMaxBytes(BrokerRefused):
     """The account allows no stream without ``max_bytes``."""
 
 
+class NoCluster(BrokerRefused):
+    """A single server cannot keep several replicas."""
+
+
+class NoPlacement(BrokerUnavailable):
+    """Too few nodes of the cluster can take a stream's replicas."""
+
+
+class NoTier(BrokerRefused):
+    """The account has no storage for streams with this number of replicas."""
+
+
 class Forbidden(BrokerRefused):
     """The user may not use a subject."""
 
@@ -54,8 +66,9 @@ _ERROR_TYPES: Final[dict[int, type[BrokerError]]] = {
     **dict.fromkeys((10013, 10058, 10065, 10071, 10105, 10148, 10164), Conflict),
     **dict.fromkeys((10002, 10023, 10027, 10047, 10077), Full),
     10113: NeedsMaxBytes,
-    10005: BrokerUnavailable,  # too few nodes are up to place the replicas
-    10074: BrokerRefused,  # replicas without a cluster
+    10005: NoPlacement,
+    10074: NoCluster,
+    10120: NoTier,
 }
 
 

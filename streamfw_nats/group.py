@@ -33,7 +33,7 @@ from streamfw.brokerkit import BrokerError
 from .client import log
 from .errors import Conflict, Full, NotFound
 from .jetstream import SECOND, ConsumerInfo, JetStream, PubAck
-from .names import escape_name
+from .names import escape_name, name_and_group
 from .wire import Request, Wire, publish_command
 
 ACK: Final = b"+ACK"
@@ -133,6 +133,10 @@ class ConsumerGroup:
         if info is None:
             raise NotFound(f"{self} was deleted at {self.jetstream.client.server}")
         return info
+
+    async def is_foreign(self) -> bool:
+        """Return whether the consumer is another client's: streamfw has not named it, and it has no keys."""
+        return name_and_group(self.durable) is None and not await self.keys("*") and not await self.keys("member.*")
 
     def ack_subject(self, sequence: int, info: ConsumerInfo) -> bytes:
         """Build the ack subject of a message that was delivered to another process, or not at all."""

@@ -26,6 +26,8 @@ from .wire import Request
 
 SECOND: Final = 1_000_000_000
 _MAX_CONCURRENT_REQUESTS: Final = 256  # because the server's queue of requests has a limit
+_MAX_LISTED_DELETIONS: Final = 50_000  # sequences in one response
+_MAX_BODIES: Final = 32  # stored messages that are read together
 
 
 class _Response(msgspec.Struct):
@@ -41,6 +43,19 @@ class PubAck(_Response):
     seq: int = 0
 
 
+class SubjectTransform(msgspec.Struct):
+    """Stores the messages that match `src`, or all without it, under the subject `dest`."""
+
+    src: str = ""
+    dest: str = ""
+
+
+class ConsumerLimits(msgspec.Struct):
+    """Defaults and upper limits that a stream has for its consumers."""
+
+    inactive_threshold: int = 0
+
+
 class StreamConfig(msgspec.Struct):
     name: str = ""
     subjects: list[str] = []
@@ -53,11 +68,28 @@ class StreamConfig(msgspec.Struct):
     max_msgs: int = -1
     max_bytes: int = -1
     max_msgs_per_subject: int = -1
+    discard_new_per_subject: bool = False
+    max_consumers: int = -1
+    persist_mode: str = ""
+    sealed: bool = False
+    allow_msg_counter: bool = False
+    subject_transform: SubjectTransform | None = None
+    consumer_limits: ConsumerLimits = msgspec.field(default_factory=ConsumerLimits)
+
+    def renames(self, subject: str) -> bool:
+        """Return whether the stream stores the messages of a subject under another one."""
+        transform = self.subject_transform
+        if transform is None or transform.dest in ("", subject, transform.src or ">"):
+            return False
+        return covers(transform.src or ">", subject)
 
 
 class StreamState(msgspec.Struct):
     messages: int = 0
+    first_seq: int = 0
     last_seq: int = 0
+    num_deleted: int = 0  # between the first and the last message
+    deleted: list[int] | None = None
     consumer_count: int = 0
     subjects: dict[str, int] | None = None
 
@@ -82,6 +114,10 @@ class ConsumerConfig(msgspec.Struct):
     max_batch: int = 0
     max_deliver: int = -1
     max_expires: int = 0
+    inactive_threshold: int = 0
+    mem_storage: bool = False
+    num_replicas: int = 0  # 0: as many as the stream
+    priority_groups: list[str] = []
 
     @property
     def filters(self) -> list[str]:
@@ -118,6 +154,7 @@ class ConsumerInfo(_Response):
     num_ack_pending: int = 0
     num_pending: int = 0
     num_waiting: int = 0
+    paused: bool = False
 
 
 class StoredMessage(msgspec.Struct):
@@ -263,6 +300,28 @@ class JetStream:
             for response in await self._call_each(f"STREAM.MSG.GET.{stream}", queries, _MessageResponse, timeout)
         ]
 
+    async def still_stored(self, stream: str, sequences: Sequence[int], max_reads: int | None = None) -> list[int]:
+        """Return those of the sequences whose messages have not been deleted.
+
+        If the stream has too many gaps to list them, the first `max_reads` messages are read. Further ones count as
+        stored.
+        """
+        info = await self.stream(stream) if sequences else None
+        if info is None:
+            return []
+        in_range = [sequence for sequence in sequences if info.state.first_seq <= sequence <= info.state.last_seq]
+        deleted: set[int] = set()
+        if info.state.num_deleted > _MAX_LISTED_DELETIONS:
+            to_read = in_range[:max_reads]
+            for first in range(0, len(to_read), _MAX_BODIES):
+                batch = to_read[first : first + _MAX_BODIES]
+                found = await self.get(stream, [{"seq": sequence} for sequence in batch])
+                deleted |= {sequence for sequence, stored in zip(batch, found, strict=True) if stored is None}
+        elif info.state.num_deleted:
+            (details,) = await self._call_each(f"STREAM.INFO.{stream}", [{"deleted_details": True}], StreamInfo)
+            deleted = set(details.state.deleted or () if details else in_range)
+        return [sequence for sequence in in_range if sequence not in deleted]
+
     async def scan(
         self, stream: str, filters: Sequence[str], after: int, last: int
     ) -> AsyncGenerator[StoredMessage, None]:
@@ -284,6 +343,6 @@ class JetStream:
                 for stored in (first, *following)
                 if stored and any(covers(pattern, stored.subject) for pattern in filters)
             ]
-            batch_size = min(2 * len(matches), 32) or 1
+            batch_size = min(2 * len(matches), _MAX_BODIES) or 1
             for stored in matches:
                 yield stored

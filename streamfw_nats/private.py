@@ -39,6 +39,7 @@ class RawClient(Client):
     def __init__(self, receive: _Receiver) -> None:
         super().__init__()
         self.receive = receive
+        self.greeting: dict[str, Any] = {}  # the server's first INFO
 
     async def _process_msg(self, sid: int, subject: bytes, reply: bytes, data: bytes, headers: bytes) -> None:
         self.receive(sid, subject, reply, data, headers)
@@ -48,6 +49,8 @@ class RawClient(Client):
 
         Before 2.17, nats-py ignores its option ``tls`` and sends the password, unless the server demands TLS.
         """
+        if initial_connection:
+            self.greeting = info
         if initial_connection and "tls" in self.options:
             if not info.get("tls_required") and not info.get("tls_available"):
                 raise SecureConnWantedError

@@ -40,7 +40,7 @@ class Settings(BrokerOptions, frozen=True, kw_only=True):
     command_timeout: float = 10.0
     lease: float = 30.0
     declare: Literal["create", "passive"] = "create"
-    replicas: int = 1
+    replicas: int | None = None
     bucket: str = "streamfw"
     max_body: int = MAX_BODY
 
@@ -74,7 +74,8 @@ _URL_READER: Final = UrlReader(
 
 
 def _mistakes(settings: Settings) -> Iterator[str]:
-    yield from range_mistakes(settings, _RANGES, ("replicas", "max_body"))  # these two are integers
+    ranges = {name: bounds for name, bounds in _RANGES.items() if name != "replicas" or settings.replicas is not None}
+    yield from range_mistakes(settings, ranges, ("replicas", "max_body"))  # these two are integers
     yield from tls_mistakes(settings, "nats+tls://")
     if not re.fullmatch(r"[\w-]{0,200}", settings.bucket, re.ASCII):
         yield f"bucket={settings.bucket!r}: only letters, digits, '_' and '-' are allowed"

@@ -1,6 +1,6 @@
 """`Topology`: finds the streams, consumers and key-value bucket that an app needs, and creates the missing ones.
 
-It changes nothing that exists, but warns of settings that lose messages. A *name* is a subject, and a subscriber's
+It changes nothing that exists, but refuses unsafe settings (see `checks`). A *name* is a subject, and a subscriber's
 *group* is a durable consumer. A name belongs to the stream that covers its subject. If there is none, the name gets its
 own stream with interest retention, which keeps a message until every consumer has acknowledged it.
 
@@ -12,22 +12,23 @@ prevents that. The steps are:
 3. Add the subject to the stream. Messages are kept from now on.
 4. When the first groups subscribe, create their consumers at the stream's first message, and delete the placeholder.
 
-Any process can finish the steps that another has started. The subject of dead letters also gets a placeholder if it
-lies in an interest stream that streamfw has not created.
+Any process can finish the steps that another has started. In a stream that streamfw has not created, a name has a
+placeholder while its first groups are being created. So has the subject of dead letters, if that is an interest stream.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Final
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit import BrokerRefused, BrokerUnavailable, backoff, term_of
 
+from . import checks
 from .client import log
-from .errors import Conflict, Full, NeedsMaxBytes
+from .errors import Conflict, Forbidden, Full, NeedsMaxBytes, NoCluster, NoPlacement, NoTier
 from .group import ConsumerGroup
 from .jetstream import SECOND, ConsumerInfo, JetStream, StreamInfo
 from .names import PLACEHOLDER, NatsConsumer, covers, durable_name_of, name_and_group, placeholder_of, stream_name_of
@@ -35,6 +36,7 @@ from .names import PLACEHOLDER, NatsConsumer, covers, durable_name_of, name_and_
 # A new stream or consumer may need several tries to become visible, because the nodes of a cluster learn of it one
 # after another.
 _MAX_TRIES: Final = 7
+_CLUSTER_REPLICAS: Final = 3  # the fewest that go on after the loss of a node
 _STREAM_WARNING_THRESHOLD: Final = 20  # streams that one process creates by publishing, until it warns
 # Sizes for an account that requires ``max_bytes``. The server reserves them, so each takes only a share of the account.
 _MAX_STREAM_BYTES: Final = 256 * 1024 * 1024
@@ -101,7 +103,7 @@ class Topology:
         config: dict[str, object] = {"name": stream, "retention": "interest", "storage": "file"}
         if (info := await jetstream.stream(stream)) is None:
             subscriptions = [self._by_dead_letter_name[name]] if name in self._by_dead_letter_name else []
-            config = await self._create_with_limit(config, await self._replicas_for(subscriptions), _MAX_STREAM_BYTES)
+            config = await self._create_replicated(config, subscriptions, _MAX_STREAM_BYTES)
             self._count_stream(name)
         # A stream that was created without subjects has its own name as its only subject. Any other subjects mean that
         # it is not half created.
@@ -138,6 +140,31 @@ class Topology:
                 return True
         return False
 
+    async def _create_replicated(
+        self, config: dict[str, object], subscriptions: Sequence[Subscription], max_bytes: int
+    ) -> dict[str, object]:
+        """Create a stream that serves these subscriptions, such as their bucket. Return its whole configuration.
+
+        It gets at least as many replicas as their own streams have, so that it survives the same failures.
+        """
+        served_replicas = await self._most_replicas(subscriptions)
+        replicas = self._settings.replicas
+        if replicas is None and (await self._jetstream.client.wire()).may_be_clustered:
+            try:
+                return await self._create_with_limit(config, max(_CLUSTER_REPLICAS, served_replicas), max_bytes)
+            except NoCluster:
+                pass
+            except (NoPlacement, NoTier) as error:
+                text = (
+                    f"{error}. On a cluster, a new stream gets {_CLUSTER_REPLICAS} replicas. If this one cannot have "
+                    "them, set replicas= lower; with 1, the loss of a node loses its messages"
+                )
+                if "offline" in str(error):  # ``selectPeerError`` in the source of nats-server
+                    raise NoPlacement(text) from None
+                if not served_replicas:  # otherwise the owner of the existing streams has chosen already
+                    raise BrokerRefused(text) from None
+        return await self._create_with_limit(config, max(replicas or 1, served_replicas), max_bytes)
+
     async def _create_with_limit(self, config: dict[str, object], replicas: int, max_bytes: int) -> dict[str, object]:
         """Create a stream, of at most `max_bytes` bytes if the account requires a limit.
 
@@ -156,12 +183,9 @@ class Topology:
             log.warning(text, config["name"], config["max_bytes"])
         return config
 
-    async def _replicas_for(self, subscriptions: Sequence[Subscription]) -> int:
-        """Return the number of replicas for a new stream that serves these subscriptions, such as their bucket.
-
-        It gets as many replicas as their own streams have, so that it survives the same failures.
-        """
-        replicas = self._settings.replicas
+    async def _most_replicas(self, subscriptions: Sequence[Subscription]) -> int:
+        """Return the highest number of replicas among the streams of these subscriptions, or 0 if none exists."""
+        replicas = 0
         for subscription in subscriptions:
             group = await self.locate_group(subscription)
             if group is not None and (info := await self._jetstream.stream(group.stream)) is not None:
@@ -203,7 +227,7 @@ class Topology:
         }  # fmt: skip
         try:
             with suppress(Conflict):
-                await self._create_with_limit(config, await self._replicas_for(subscriptions), _MAX_BUCKET_BYTES)
+                await self._create_replicated(config, subscriptions, _MAX_BUCKET_BYTES)
         except Full as error:
             raise Full(f"{error}; to consume without a bucket, set bucket=''") from None
 
@@ -268,6 +292,7 @@ class Topology:
         self._subscribed_names.add(name)
         if subscription.dead_letter is not None:
             self._by_dead_letter_name[subscription.dead_letter] = subscription
+        await self.check_version()
         await self.require_bucket([subscription, *among])
         for attempt in range(_MAX_TRIES):
             if is_plain:
@@ -289,18 +314,24 @@ class Topology:
     async def check_group(self, subscription: Subscription) -> tuple[ConsumerGroup | None, ConsumerInfo | None]:
         """Return a group and its consumer, as far as they exist. Only reads.
 
-        Raises `BrokerRefused` if the consumer cannot be used, or is missing and must not be created.
+        Raises `BrokerRefused` if the consumer cannot be used, or is missing and must not be created. The same holds for
+        the streams of its messages and of its dead letters.
         """
         group = await self.locate_group(subscription)
+        stream = await self._jetstream.stream(group.stream) if group else None
         info = await self._jetstream.consumer(group.stream, group.durable) if group else None
-        if group is not None and info is not None:
-            await self._check_consumer(subscription, group, info)
+        if stream is not None and subscription.source is None:
+            _refuse(checks.stream_refusals(stream.config, subscription.name))
+        if group is not None and stream is not None and info is not None:
+            await self._check_consumer(subscription, group, info, stream)
         elif subscription.source is not None:
             raise BrokerRefused(f"{group} does not exist at {self._server}: create it, or correct the NatsConsumer")
         elif not self._may_create:
             raise BrokerRefused(
                 f"{self._server} has no group {subscription.group!r} of {subscription.name!r}, {_PASSIVE_ADVICE}"
             )
+        for name in dict.fromkeys(filter(None, (subscription.dead_letter, subscription.listed_at))):
+            await self._check_dead_letters(subscription, name)
         return group, info
 
     async def _create_groups(self, stream: str, subscription: Subscription, among: Sequence[Subscription]) -> None:
@@ -310,12 +341,16 @@ class Topology:
         """
         name = subscription.name
         placeholder = placeholder_of(stream, name)
-        has_placeholder = await self._jetstream.consumer(stream, placeholder) is not None
+        # In this order. If another process has created a first group and the placeholder is gone, it has created all.
         existing = await self.group_names(stream, name)
+        has_placeholder = await self._jetstream.consumer(stream, placeholder) is not None
         are_first = has_placeholder or not existing
         groups = {subscription.group}
         if are_first:
             groups |= {other.group for other in among if other.name == name and other.source is None}
+        if len(groups) > 1 and not has_placeholder and await self._allows_placeholder(stream):
+            # Otherwise a process that sees only one of these groups would take the others for later ones.
+            has_placeholder = await self._create_consumer(stream, placeholder, {"filter_subject": name})
         config: dict[str, object] = {
             "filter_subject": name,
             "deliver_policy": "all" if are_first else "new",
@@ -329,6 +364,11 @@ class Topology:
         if has_placeholder and all(created):
             await self._jetstream.change(f"CONSUMER.DELETE.{stream}.{placeholder}")
 
+    async def _allows_placeholder(self, stream: str) -> bool:
+        """Return whether a stream is sure to accept a placeholder beside its groups."""
+        info = await self._jetstream.stream(stream)
+        return info is not None and info.config.retention != "workqueue" and info.config.max_consumers <= 0
+
     async def _create_consumer(self, stream: str, durable: str, config: dict[str, object]) -> bool:
         """Create a consumer, and return whether it exists now."""
         body = {"stream_name": stream, "config": {"durable_name": durable, "ack_policy": "explicit", **config}}
@@ -339,42 +379,79 @@ class Topology:
                 raise
             return True  # another process was quicker, with other settings
 
-    async def _check_consumer(self, subscription: Subscription, group: ConsumerGroup, info: ConsumerInfo) -> None:
+    # -- checks
+
+    async def check_version(self) -> None:
+        """Raise `BrokerRefused` if the server is too old."""
+        _refuse(checks.server_refusals(await self._jetstream.client.wire()))
+
+    async def _check_consumer(
+        self, subscription: Subscription, group: ConsumerGroup, info: ConsumerInfo, stream: StreamInfo
+    ) -> None:
         """Raise `BrokerRefused` if the consumer's settings do not allow streamfw to read from it."""
         config = info.config
         dead_letter = subscription.listed_at
-        if config.deliver_subject:
-            raise BrokerRefused(f"{group} is a push consumer: create a pull consumer for streamfw")
-        if config.ack_policy != "explicit":
-            raise BrokerRefused(f"{group} has the ack policy {config.ack_policy!r}: streamfw needs 'explicit'")
-        if config.headers_only:
-            raise BrokerRefused(f"{group} delivers only headers: create a consumer without headers_only")
+        refusals = [*checks.consumer_refusals(group, config, stream.config)]
+        if isinstance(subscription.source, NatsConsumer):
+            refusals += checks.inactivity_refusals(stream.config)
+            refusals += checks.filter_refusals(group, config, subscription.source)
+        _refuse(refusals)
         is_covered = dead_letter is not None and any(covers(pattern, dead_letter) for pattern in config.filters)
         if is_covered and await self.find_stream(dead_letter or "") == group.stream:
             raise BrokerRefused(
                 f"{group} covers its own dead letters at {dead_letter!r}: set dead_letter= to another subject"
             )
 
+    async def _check_dead_letters(self, subscription: Subscription, name: str) -> None:
+        """Raise `BrokerRefused` if the dead letters at `name` would not be kept, or be taken for other messages."""
+        stream = await self.find_stream(name)
+        info = await self._jetstream.stream(stream) if stream else None
+        if info is not None:
+            _refuse(checks.dead_letter_refusals(info.config, name, subscription))
+        if self._may_create:
+            return
+        if stream is None or info is None:
+            raise BrokerRefused(f"no stream covers the dead letters at {name!r}, {_PASSIVE_ADVICE}")
+        if info.config.retention == "interest" and not await self.reader_names(stream, name):
+            raise BrokerRefused(
+                f"no consumer keeps the dead letters at {name!r} in the stream {stream!r}, {_PASSIVE_ADVICE}"
+            )
+
+    async def check_other_readers(self, subscriptions: Sequence[Subscription]) -> None:
+        """Raise `BrokerRefused` if another client's consumer would get dead letters among the messages they stem from.
+
+        `subscriptions` are those of the app. A user that may not list consumers learns of none.
+        """
+        sources = [subscription.source for subscription in subscriptions]
+        joined = {(source.stream, source.durable) for source in sources if isinstance(source, NatsConsumer)}
+        for subscription in subscriptions:
+            name = subscription.listed_at
+            stream = await self.find_stream(name) if name else None
+            if name is None or stream is None or stream == stream_name_of(name):
+                continue
+            group = await self.locate_group(subscription)
+            if group is None or group.stream != stream:
+                continue
+            with suppress(Forbidden):
+                readers = set(await self.reader_names(stream, name))
+                readers &= set(await self.reader_names(stream, checks.subject_of(subscription)))
+                for durable in sorted(readers):
+                    reader = ConsumerGroup(self._jetstream, stream, durable)
+                    if (stream, durable) not in joined and await reader.is_foreign():
+                        raise BrokerRefused(
+                            f"{reader} would read the dead letters at {name!r} as ordinary messages: "
+                            f"{checks.another_dead_letter(subscription, name)}"
+                        )
+
     async def warnings(self, subscription: Subscription, group: ConsumerGroup, info: ConsumerInfo) -> list[str]:
-        """Return the settings of a group's stream and consumer that can lose messages, or that overrule an option."""
+        """Return the settings of a group's streams that can lose messages, and those that overrule an option."""
         stream = await self._jetstream.stream(group.stream)
-        texts = list(_stream_warnings(stream)) if stream else []
-        if stream is not None and await self._restart_can_lose(stream):
-            texts.append("NATS before 2.10.25 can lose messages or stall a group when it restarts: upgrade the server")
+        texts = list(checks.stream_warnings(stream.config)) if stream else []
         if stream is not None and group.bucket:
             texts += await self._bucket_warnings(stream)
         config = info.config
         source = subscription.source
         dead_letter = subscription.dead_letter
-        if config.max_deliver > 0:
-            texts.append(
-                f"{group} has max_deliver={config.max_deliver}. The server then gives up a message without a dead "
-                "letter, and it also counts releases and restarts: set it to -1"
-            )
-        if isinstance(source, NatsConsumer) and config.filters not in ([source.subject], [">"]):
-            texts.append(
-                f"{group} delivers {', '.join(config.filters)}, and not {source.subject} as its NatsConsumer says"
-            )
         # `config.lease` is the consumer's ack_wait, which should be 4/3 of the option ``lease`` (`term_of`).
         if source is None and abs(config.lease - term_of(self._settings.lease)) > 0.001:
             effect = "shortens" if config.lease < term_of(self._settings.lease) else "lengthens"
@@ -397,45 +474,14 @@ class Topology:
             f"loss of a node can stop its groups: run `nats stream edit {bucket.config.name} --replicas {needed}`"
         ]
 
-    async def _restart_can_lose(self, stream: StreamInfo) -> bool:
-        """Return whether a crash or a restart of the server can lose messages of a stream, or stall its groups.
-
-        The server stores a consumer's state late, so after a crash it may wait for messages that it has deleted. Before
-        2.10.25, it cannot skip those (``getNextMsg`` in the source of nats-server). Earlier versions also drop
-        unfinished messages then (``checkPending``), and before 2.9.16 even at an orderly restart
-        (``checkForOrphanMsgs``).
-        """
-        if stream.config.retention == "limits":  # an acknowledgement deletes nothing
-            return False
-        wire = await self._jetstream.client.wire()
-        return wire.version < (2, 10, 25)
-
     async def _dead_letter_warnings(self, name: str) -> list[str]:
-        """Return warnings if the dead letters at `name` would not be kept."""
+        """Return the settings by which the stream of the dead letters at `name` loses them."""
         stream = await self.find_stream(name)
         info = await self._jetstream.stream(stream) if stream else None
-        if stream is None or info is None:
-            return [] if self._may_create else [f"no stream covers the dead letters at {name!r}, {_PASSIVE_ADVICE}"]
-        texts = list(_stream_warnings(info))
-        if info.config.retention == "interest" and not self._may_create:
-            readers = await self.reader_names(stream, name)
-            if not any(durable == PLACEHOLDER or name_and_group(durable) for durable in readers):
-                texts.append(
-                    f"no consumer keeps the dead letters at {name!r} in the stream {stream!r}, {_PASSIVE_ADVICE}"
-                )
-        return texts
+        return list(checks.stream_warnings(info.config)) if info else []
 
 
-def _stream_warnings(stream: StreamInfo) -> Iterator[str]:
-    """Yield a warning for each setting by which a stream loses messages."""
-    config = stream.config
-    limits = {"max_age": config.max_age, "max_msgs_per_subject": config.max_msgs_per_subject}
-    if config.discard == "old":  # with "new", a full stream refuses messages instead
-        limits |= {"max_msgs": config.max_msgs, "max_bytes": config.max_bytes}
-    if set_limits := [name for name, value in limits.items() if value > 0]:
-        yield (
-            f"the stream {config.name!r} has {' and '.join(set_limits)}, so it discards messages that no "
-            "group has handled"
-        )
-    if config.storage == "memory":
-        yield f"the stream {config.name!r} is in memory, so a restart of the server loses its messages"
+def _refuse(refusals: Iterable[str]) -> None:
+    """Raise `BrokerRefused` with all of these texts, if there are any."""
+    if text := "; ".join(refusals):
+        raise BrokerRefused(text)

@@ -119,6 +119,17 @@ class Wire:
         version = self._client.connected_server_version
         return version.major, version.minor, version.patch
 
+    @property
+    def runs_jetstream(self) -> bool:
+        """Whether this server answers our requests to JetStream. A leaf node may only pass them on to its hub."""
+        greeting = self._client.greeting
+        return bool(greeting.get("jetstream")) and self._domain in (None, greeting.get("domain"))
+
+    @property
+    def may_be_clustered(self) -> bool:
+        """Whether JetStream may run on a cluster. A leaf node has a cluster's name even if it is alone."""
+        return "cluster" in self._client.greeting or not self.runs_jetstream
+
     async def connect(self, **options: Any) -> None:
         """Log in with these options of nats-py. Raises `BrokerError`. Call `close` in any case."""
         try:

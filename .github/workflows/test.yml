@@ -40,4 +40,9 @@ jobs:
             image: python:3.14-bookworm
     steps:
       - uses: actions/checkout@v4
+      - uses: actions/setup-go@v5 # for the NATS server
+        if: endsWith(matrix.target, '=nats') || endsWith(matrix.target, '=mixed')
+        with:
+          go-version: "1.26"
+          cache: false
       - run: make ${{ matrix.target }}

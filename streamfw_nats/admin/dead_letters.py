@@ -17,7 +17,7 @@ from streamfw.message import ORIGIN, ORIGIN_GROUP
 from streamfw_nats.consume.delivery import ORIGIN_CONSUMER
 from streamfw_nats.group import ConsumerGroup, KeyWrite, SequenceList
 from streamfw_nats.jetstream import JetStream
-from streamfw_nats.names import durable_name_of, name_and_group, name_mistake
+from streamfw_nats.names import durable_name_of, name_mistake
 from streamfw_nats.publisher import NatsPublisher
 from streamfw_nats.topology import Topology
 
@@ -115,13 +115,8 @@ class NatsDeadLetters(DeadLetters):
         readers = {reader_name: ConsumerGroup(self._jetstream, stream or "", reader_name) for reader_name in durables}
         if readers.pop(durable, None) is None:
             return [f"its group was removed, or it comes from another client: {_REQUEUE_ADVICE}"] * len(dead_letters)
-        # A consumer belongs to another client if streamfw has not named it and it has no keys in the bucket.
         for reader in readers.values():
-            if (
-                name_and_group(reader.durable) is None
-                and not await reader.keys("*")
-                and not await reader.keys("member.*")
-            ):
+            if await reader.is_foreign():
                 return [f"{reader}, which streamfw does not read, would get it too: {_REQUEUE_ADVICE}"] * len(
                     dead_letters
                 )

@@ -59,6 +59,8 @@ class GroupSnapshot:
                 for sequence in await group.noted_sequences()
                 if info.ack_floor.stream_seq < sequence <= info.delivered.stream_seq
             ]
+            # A note outlives a message that a limit or another client has deleted.
+            noted = await group.jetstream.still_stored(group.stream, noted, _MAX_NOTES)
             notes = await group.notes(noted[:max_notes])
             self.notes = {sequence: entry for sequence, entry in notes.items() if entry.time >= self._created_at}
             self._omitted_notes = len(noted) - len(noted[:max_notes])
@@ -117,7 +119,9 @@ class GroupSnapshot:
             # Do not count the copies of dead letters that were requeued for other groups.
             skipped_entry = await self.group.read_sequences("skipped")
             skipped = skipped_entry.value.sequences if skipped_entry.time >= self._created_at else []
-            waiting -= min(info.num_pending, sum(sequence > info.delivered.stream_seq for sequence in skipped))
+            skipped = [sequence for sequence in skipped if sequence > info.delivered.stream_seq]
+            skipped = await self.group.jetstream.still_stored(self.group.stream, skipped, _MAX_NOTES)
+            waiting -= min(info.num_pending, len(skipped))
             due_times += [message.timestamp for _, message in await _take_first(self.unread(), 1)]
         crashes, crashed = await self._most_crashes()
         last_seen_at = max((entry.time for entry in self._member_entries.values()), default=None)

@@ -111,10 +111,10 @@ def parse_delivery(stream: str, subject: bytes, receipt: bytes, body: bytes, raw
     """Read a delivered message.
 
     Its receipt, the subject for acknowledgements, is ``$JS.ACK.STREAM.CONSUMER.COUNT.SEQUENCE.NUMBER.STAMP.BACKLOG``.
-    Newer servers may put a domain and an account before the stream, and further tokens at the end.
+    Its long form has a domain and an account before the stream, and may have further tokens at the end.
     """
     tokens = receipt.split(b".")
-    # COUNT is the number of deliveries of this message, and NUMBER is its consumer sequence. The old format has 9
+    # COUNT is the number of deliveries of this message, and NUMBER is its consumer sequence. The short form has 9
     # tokens.
     count, sequence, number, stamp, backlog = map(int, tokens[4:] if len(tokens) == 9 else tokens[6:11])
     message_id, key, headers = decode_envelope(raw_headers)

@@ -3,16 +3,11 @@
 `request` asks for a batch and returns at once. The messages then arrive through a subscription, and go to a callback. A
 request ends when its batch is complete, when the server sends a status such as "no messages", or when nothing arrives
 for too long.
-
-A known defect of NATS 2.9.10: it miscounts a redelivery that is due while the request of a killed process is still
-open, and rarely a retry that is due just as a request expires. That message is then late by ``ack_wait``, and another
-one may come twice.
 """
 
 from __future__ import annotations
 
 import asyncio
-import random
 import secrets
 from collections.abc import Callable
 from typing import Final
@@ -62,8 +57,8 @@ class Puller:
     def request(self, wire: Wire, config: ConsumerConfig, count: int, max_bytes: int, seconds: float) -> None:
         """Request up to `count` messages that are there, or let the server wait `seconds` for the first.
 
-        `max_bytes` only limits the count, by the size of recent bodies. It is not sent, because older servers lose
-        track of a redelivery that exceeds the ``max_bytes`` of a request.
+        `max_bytes` only limits the count, by the size of recent bodies. It is not sent, because the server would never
+        deliver a larger message.
         """
         if wire is not self._wire:
             self.close()
@@ -78,9 +73,7 @@ class Puller:
         if config.max_expires:
             seconds = min(seconds, config.max_expires / SECOND)
         if seconds:
-            # NATS 2.9.10 drops a request that expires just as a retry is due, and may repeat the last message. With a
-            # fixed expiry, delays of round lengths would often end at that moment.
-            body["expires"] = int(seconds * random.uniform(0.7, 1.0) * SECOND)
+            body["expires"] = int(seconds * SECOND)
         self.is_open = True
         self.is_empty = False
         self._timers = [
@@ -96,8 +89,8 @@ class Puller:
         """Request the messages that are there, and wait for all of them. Raises `BrokerError`.
 
         Only a request without an expiry proves that no message is due. But NATS 2.10 never answers it if all due
-        messages were deleted, as after a crash. So after a silence, a request with an expiry goes first, which lets a
-        server from 2.10.25 on skip those. It does so from then on, because each sweep makes them due again.
+        messages were deleted, as after a crash. So after a silence, a request with an expiry goes first, which lets
+        the server skip those. It does so from then on, because each sweep makes them due again.
         """
         if self._has_been_silent:
             await self._pull(wire, config, count, _SKIP_DELETED_SECONDS)

@@ -55,6 +55,7 @@ TICK_SECONDS: Final = 0.25  # between two rounds of maintenance, and between two
 _MAX_PULL_SECONDS: Final = 5.0
 _REOPEN_TIMEOUT_SECONDS: Final = 5.0
 _CLOSE_TIMEOUT_SECONDS: Final = 4.5  # the runtime waits 5 seconds for `close`
+_MARKER_HEADER: Final = "Nats-Marker-Reason"  # see a stream's ``subject_delete_marker_ttl``
 
 
 class NatsSource(Source):
@@ -156,9 +157,11 @@ class NatsSource(Source):
         self._claims.add(delivery)
 
     def _is_wanted(self, delivery: NatsDelivery) -> bool:
-        """Return False for a copy that was requeued for another group, or a dead letter that only a
-        wildcard matches.
+        """Return False for a copy that was requeued for another group, a dead letter that only a wildcard matches,
+        or a marker that the server has left in place of an expired message. In a bucket, a marker is a change of a key.
         """
+        if not delivery.body and _MARKER_HEADER in delivery.headers and not self._group.stream.startswith("KV_"):
+            return False
         if self._skip_filters and is_stray_dead_letter(self._skip_filters, delivery.name, delivery.headers):
             return False
         return is_for(delivery, self._group.durable)
@@ -498,7 +501,8 @@ class NatsSource(Source):
         if self._is_standby or self._is_limited or self._crash_recovery.must_wait:
             return ()
         info = await self._group.info()
-        return [info.delivered.consumer_seq] if info.num_pending or self._claims.ready else ()
+        has_unread = info.num_pending > 0 and not info.paused
+        return [info.delivered.consumer_seq] if has_unread or self._claims.ready else ()
 
 
 def _first_that_fit(deliveries: list[NatsDelivery], max_bytes: int) -> list[NatsDelivery]:

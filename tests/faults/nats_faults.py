@@ -1,7 +1,6 @@
 """Processes of three groups on a NATS stream, and its servers, are killed and cut off; see `nats_member`."""
 
 import asyncio
-import math
 import random
 import re
 import time
@@ -34,22 +33,10 @@ class Servers:
         self._server, self._nodes = server, server.nodes if self._cluster else [server]
         self.proxies = [Proxy.to_tcp("127.0.0.1", node.port) for node in self._nodes]
         self.outages = []
-        self._is_old = self._nodes[0].is_before(2, 10, 25)
-
-    def create_a_safe_stream_if_old(self):
-        """See "Servers before 2.10.25" in nats.md. On a newer server, the members create the stream."""
-        if self._is_old:
-            config = {"name": "kept", "subjects": [NAME], "retention": "limits", "num_replicas": len(self._nodes)}
-            assert "error" not in self._server.api("STREAM.CREATE.kept", config)
 
     def url(self, direct=False):
         ports = [one.port for one in (self._nodes if direct else self.proxies)]
-        return f"{self._server.url_at(*ports)}?replicas={len(ports)}"
-
-    def times_in_doubt(self):
-        """When the server itself may have caused a repeat. An old one can at any time: a crash loses acknowledgements
-        of any age, and a closed connection can repeat the last message (see `streamfw_nats.consume.pulls`)."""
-        return [(-math.inf, math.inf)] if self._is_old else self.outages
+        return self._server.url_at(*ports)
 
     def stream(self):
         (name,) = self._server.api("STREAM.NAMES", {"subject": NAME})["streams"]
@@ -86,7 +73,6 @@ async def nats_run(server, directory, seed, faults, waves):
     chance, pace, servers = random.Random(seed), Pace(waves, faults), Servers(server)
     plan, harmed, unknown = fault_plan(WEIGHTS, faults, chance), {}, set()
     members = Processes(directory, "nats_member", lambda log: [servers.url(), str(log)], "member")
-    await asyncio.to_thread(servers.create_a_safe_stream_if_old)
     async with AsyncExitStack() as stack:
         for proxy in servers.proxies:
             await stack.enter_async_context(proxy)
@@ -118,7 +104,7 @@ async def nats_run(server, directory, seed, faults, waves):
             harmed.setdefault(log.stem, "lease ended")
     happened = Counter(plan)
     counts = {"kills": happened.pop(KILLED), "faults": dict(happened), "outcome_unknown": len(unknown)}
-    return counts | judged_with_outages(lines_of(directory), waves * KEYS, harmed, unknown, servers.times_in_doubt())
+    return counts | judged_with_outages(lines_of(directory), waves * KEYS, harmed, unknown, servers.outages)
 
 
 def judged_with_outages(lines, published, harmed, unknown, outages):

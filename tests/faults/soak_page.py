@@ -48,11 +48,6 @@ process which handled the message was killed, was suspended or lost a lease at a
   [delete it](../../brokers/rabbitmq-operation.md#temporary-deleted-and-broken-queues). Its retries wait in the
   process meanwhile.
 - On a busy machine, recovery on RabbitMQ can take 18 s, where `rabbit-cuts` allows 5 s. So that suite runs alone.
-- A crash of NATS before 2.10.25 can [lose messages or stall a group](../../brokers/nats.md#servers-before-21025). On
-  such a server, the suite uses a stream with the retention `limits`, and asks for no cause of a duplicate.
-- A [cluster](../../brokers/nats.md#clusters) of NATS 2.9.10 can stall after a node is killed, or stop
-  counting messages that a group has not handled. It has also repeated messages outside the time that the suite allows
-  for a killed node. The causes are unknown. Use NATS 2.15.
 - On Postgres, a publish under repeatable read can [register its queue twice](../../brokers/postgres.md#publishing). No
   suite has this case.
 - A start that reads the write-ahead log hung once after it was cancelled, on the lowest allowed versions of our

@@ -26,7 +26,6 @@ __all__ = [
     "member_of",
     "other_client",
     "outgoing",
-    "warnings_of",
 ]
 
 STREAM, GROUP = "streamfw-orders", "orders==default"  # of the name "orders"
@@ -64,11 +63,6 @@ async def other_client(server):
         yield client
     finally:
         await client.close()
-
-
-async def warnings_of(connection, *subscriptions):
-    """Return the warnings at the start of these subscriptions, except the one about an old server."""
-    return [text for text in await connection.expect(subscriptions) if "upgrade the server" not in text]
 
 
 async def has_counted(server, stream, consumer, count):

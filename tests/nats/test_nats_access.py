@@ -198,7 +198,6 @@ def rights_of_the_manual():
 async def test_the_rights_of_the_manual_are_enough(services_directory, order):
     seen = []
 
-    # The pause is short, because NATS 2.9.10 is late with a retry that is due as a pull request expires.
     @subscriber("orders", attempts=2, backoff=Backoff(first=0.01), ordered_by=order)
     async def ship(order: int, message: Message) -> int:
         seen.append((order, message.attempt))

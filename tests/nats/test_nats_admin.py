@@ -5,13 +5,17 @@ tests/generated/guarantees and tests/generated/operations compare that with the 
 
 import asyncio
 
+import pytest
+
 from streamfw import Retry
 from streamfw.broker import Subscription
 from streamfw.brokerkit import RELEASE, dead_letter_headers
 from streamfw.discarding import discard, purge
+from streamfw_nats import jetstream
+from tests.helpers import eventually
 from tests.unit.kept_broker import runner
 
-from .kit import bodies, broker_of, member_of, outgoing
+from .kit import GROUP, STREAM, bodies, broker_of, has_counted, member_of, outgoing
 
 
 async def counts(connection):
@@ -34,6 +38,38 @@ async def test_a_retry_is_listed_with_its_error_and_can_be_started_early(own_nat
         taken = {one.body: one.attempt for one in await member.take(3)}
         assert taken == {b"retried": 2, b"released": 1, b"unread": 1}
         assert await counts(connection) == {"default": (0, 0, 4)}
+
+
+@pytest.mark.parametrize(
+    ("requests", "max_listed", "expected"),
+    [
+        ([("PURGE", {"seq": 3})], 100, (3, 1, 1)),
+        ([("PURGE", {"keep": 1})], 100, (1, 0, 0)),
+        ([("MSG.DELETE", {"seq": sequence}) for sequence in (2, 4, 6)], 100, (1, 2, 1)),
+        ([("MSG.DELETE", {"seq": sequence}) for sequence in (2, 4, 6)], 0, (1, 2, 1)),
+    ],
+)
+async def test_messages_that_another_client_has_deleted_do_not_count(
+    own_nats, monkeypatch, requests, max_listed, expected
+):
+    monkeypatch.setattr(jetstream, "_MAX_LISTED_DELETIONS", max_listed)
+    async with member_of(broker_of(own_nats)) as member:
+        await member.send("orders", *[b"retried"] * 3, b"released", b"running")
+        *retried, released, _ = await member.take(5)
+        await member.source.stop()
+        await member.settle(retried, Retry(600))
+        await member.settle([released], RELEASE)
+        await member.send("orders", b"unread", b"unread")
+        await has_counted(own_nats, STREAM, GROUP, 2)
+        for action, body in requests:
+            assert "error" not in own_nats.api(f"STREAM.{action}.{STREAM}", body)
+
+        def has_noticed():
+            info = own_nats.api(f"CONSUMER.INFO.{STREAM}.{GROUP}")
+            return info["num_pending"] + info["num_ack_pending"] == sum(expected)
+
+        await eventually(has_noticed)
+        assert await counts(member.connection) == {"default": expected}
 
 
 async def test_a_discard_and_a_purge_leave_the_other_group_its_messages(own_nats):

@@ -6,11 +6,11 @@ import pytest
 
 from streamfw import Message, subscriber
 from streamfw.broker import Subscription
-from streamfw.errors import OutcomeUnknown, Unavailable
-from streamfw_nats import NatsBroker
+from streamfw.errors import BrokerRefused, OutcomeUnknown, Unavailable
 from tests.helpers import eventually, worked_off
+from tests.services import nats
 
-from .kit import app_of
+from .kit import app_of, bodies, broker_of, member_of, outgoing
 
 STREAM, GROUP = "streamfw-orders", "orders==shop"
 
@@ -44,7 +44,7 @@ async def test_a_new_leader_is_an_outage_and_uses_no_attempt(own_nats_cluster, o
         for stream in (STREAM, "KV_streamfw"):
             cluster.api(f"STREAM.LEADER.STEPDOWN.{stream}")
 
-    async with app_of(cluster, ship, replicas=3, command_timeout=3).running() as app:
+    async with app_of(cluster, ship, command_timeout=3).running() as app:
         await publish(range(10))
         await eventually(lambda: attempts)
         await asyncio.gather(asyncio.to_thread(disturb), publish(range(10, 30)))
@@ -56,10 +56,25 @@ async def test_a_new_leader_is_an_outage_and_uses_no_attempt(own_nats_cluster, o
     assert [cluster.api(f"STREAM.INFO.{one}")["config"]["num_replicas"] for one in (STREAM, "KV_streamfw")] == [3, 3]
 
 
-@pytest.mark.parametrize("replicas", [1, 3])
-async def test_replicas_on_an_old_server_get_a_warning(own_nats_cluster, replicas):
-    broker = NatsBroker(own_nats_cluster.url.partition("?")[0], replicas=replicas)
-    async with broker.connect() as connection:
-        warnings = await connection.expect([Subscription("orders", "shop")])
-    is_old = "2.9." in own_nats_cluster.version()
-    assert any("runs NATS 2.9" in text for text in warnings) == (is_old and replicas > 1)
+def replicas_of(cluster):
+    return {one["config"]["name"]: one["config"]["num_replicas"] for one in cluster.api("STREAM.LIST")["streams"]}
+
+
+async def test_new_streams_get_three_replicas_and_existing_ones_keep_theirs(own_nats_cluster):
+    async with broker_of(own_nats_cluster, replicas=1).connect() as connection:
+        assert await connection.publish([outgoing("mails", b"stored")]) == [None]
+    async with member_of(broker_of(own_nats_cluster), "mails") as member:
+        await member.send("orders", b"x")
+        assert bodies(await member.take(1)) == [b"stored"]
+    assert replicas_of(own_nats_cluster) == {"streamfw-mails": 1, "KV_streamfw": 3, STREAM: 3}
+
+
+async def test_a_cluster_of_two_needs_a_choice_except_for_the_dead_letters_of_an_existing_stream(services_directory):
+    orders = Subscription("orders", "shop", dead_letter="dead")
+    with nats.own_cluster(services_directory, size=2) as cluster:
+        async with broker_of(cluster).connect() as connection, broker_of(cluster, replicas=2).connect() as chosen:
+            with pytest.raises(BrokerRefused, match="set replicas="):
+                await connection.expect([orders])
+            await chosen.expect([orders])
+            await connection.create_group(orders, [])
+        assert replicas_of(cluster) == {"KV_streamfw": 2, STREAM: 2, "streamfw-dead": 2}

@@ -125,19 +125,11 @@ async def test_a_missing_consumer_is_not_created(own_nats):
             pass
 
 
-async def test_settings_that_lose_messages_get_a_warning(own_nats):
-    existing(own_nats, {"max_msgs": 10, "storage": "memory"}, max_deliver=3, filter_subject="orders.new")
-    async with member_of(broker_of(own_nats), JOINED) as member:
-        warnings = await member.connection.expect([member.subscription])
-    words = "has max_msgs", "is in memory", "max_deliver=3", "delivers orders.new, and not orders.*"
-    assert [part in warning for part, warning in zip(words, warnings, strict=True)] == [True] * 4
-
-
 async def test_without_a_bucket_retries_wait_in_the_process(own_nats):
     existing(own_nats)
     attempts, done = [], asyncio.Event()
 
-    @subscriber(JOINED, attempts=3)
+    @subscriber(JOINED, attempts=3, dead_letter=None)
     async def bill(message: Message) -> None:
         attempts.append(message.attempt)
         if message.attempt == 1:

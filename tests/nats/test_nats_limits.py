@@ -9,7 +9,7 @@ from streamfw.broker import Subscription
 from streamfw.errors import Blocked, BrokerError
 from tests.helpers import eventually, worked_off
 
-from .kit import STREAM, Storage, app_of, broker_of, limit_account, member_of, outgoing, warnings_of
+from .kit import STREAM, Storage, app_of, broker_of, limit_account, member_of, outgoing
 
 
 @pytest.mark.parametrize("of_account", [False, True])
@@ -104,15 +104,15 @@ async def test_the_bucket_and_dead_letters_follow_the_replicas_of_the_stream(own
     cluster = own_nats_cluster
     cluster.api("STREAM.CREATE.SHOP", {"name": "SHOP", "subjects": ["orders"], "num_replicas": 3})
     mails, orders = Subscription("mails", "shop"), Subscription("orders", "shop", dead_letter="dead")
-    async with broker_of(cluster).connect() as connection:
-        assert await warnings_of(connection, mails, orders) == []
+    async with broker_of(cluster, replicas=1).connect() as connection:
+        assert await connection.expect([mails, orders]) == []
         await connection.create_group(orders, [])
     for stream in ("KV_streamfw", "streamfw-dead"):
         assert cluster.api(f"STREAM.INFO.{stream}")["config"]["num_replicas"] == 3
 
-    async with broker_of(cluster, bucket="single").connect() as connection:
-        assert await warnings_of(connection, mails) == []
-        (warning,) = await warnings_of(connection, orders)
+    async with broker_of(cluster, replicas=1, bucket="single").connect() as connection:
+        assert await connection.expect([mails]) == []
+        (warning,) = await connection.expect([orders])
     assert "nats stream edit KV_single --replicas 3" in warning
 
 
@@ -120,7 +120,7 @@ async def test_a_shorter_lease_than_that_of_the_consumer_gets_a_warning(own_nats
     found = []
     for lease in (600, 600, 30):
         async with broker_of(own_nats, lease=lease).connect() as connection:
-            found += await warnings_of(connection, Subscription("orders", "shop"))
+            found += await connection.expect([Subscription("orders", "shop")])
     (warning,) = found
     assert "lengthens lease=30: run `nats consumer edit --wait 40s`" in warning
 

@@ -33,7 +33,7 @@ async def test_only_a_pattern_that_asks_gets_dead_letters(own_nats, pattern, exp
     def letters():
         return own_nats.api("STREAM.INFO.SHOP", {"subjects_filter": LETTER})["state"].get("subjects")
 
-    existing(own_nats, {"subjects": ["orders.>"], "retention": retention}, filter_subject=pattern)
+    existing(own_nats, {"subjects": ["orders.*", "orders.*.dead"], "retention": retention}, filter_subject=pattern)
     seen = []
     async with app_of(own_nats, *reader_and_failing_group(pattern, seen)).running() as app:
         await app.publish("orders.paid", 1)
@@ -57,7 +57,7 @@ async def test_a_test_app_reads_the_same(pattern, expected):
 
 
 async def test_a_wildcard_skips_dead_letters_of_any_name(own_nats):
-    existing(own_nats, {"subjects": ["orders.>"]}, filter_subject="orders.>")
+    existing(own_nats, {"subjects": ["orders.paid", "orders.failed", LAST]}, filter_subject="orders.>")
     seen = []
     handlers = reader_and_failing_group("orders.>", seen, dead_letter="orders.failed")
     async with app_of(own_nats, *handlers).running() as app:
@@ -69,7 +69,7 @@ async def test_a_wildcard_skips_dead_letters_of_any_name(own_nats):
 
 
 async def test_a_work_queue_does_not_drop_a_dead_letter_unseen(own_nats):
-    existing(own_nats, {"retention": "workqueue"})
+    existing(own_nats, {"subjects": ["orders.dead"], "retention": "workqueue"})
     seen = []
     async with app_of(own_nats, *reader_and_failing_group("orders.*", seen, "orders")).running() as app:
         await app.publish("orders", 1)

@@ -82,9 +82,11 @@ async def test_an_nkey(services_directory, tmp_path):
         async with judge(url, nkeys_seed=str(path)) as other:
             assert other.is_connected
         broker = broker_of(url, nkeys_seed=path)
-        for encoding in ("ascii", "utf-8-sig", "utf-16"):
+        for encoding in ("ascii", "utf-8-sig"):
             path.write_text(f"{seed}\r\n{users[0]['nkey']}\r\n# {another}", encoding)
             await assert_works(broker)
+        path.write_text(seed, "utf-16")
+        await assert_refused(broker, "UTF-16.*save it as UTF-8")
         for text, words in {another: "refuses the login", SECRET: "has 0", f"{seed} {another}": "has 2"}.items():
             path.write_text(text)
             await assert_refused(broker, words)
@@ -115,8 +117,6 @@ async def test_the_scheme_tls(services_directory, own_nats):
 
 async def test_tls_before_the_greeting(services_directory):
     with nats.own(services_directory, tls=True) as server:
-        if server.version().startswith("NATS 2.9."):
-            pytest.skip("handshake_first needs NATS 2.10")
         server.stop()
         files = {"cert_file": "server.crt", "key_file": "server.key"}
         server.settings["tls"] = {**files, "timeout": 60, "handshake_first": True}

@@ -1,5 +1,7 @@
 """Streams that others have created, and what is deleted under a running app."""
 
+from contextlib import suppress
+
 import pytest
 
 from streamfw import Headers, Retry, subscriber
@@ -14,7 +16,7 @@ from streamfw_nats.jetstream import JetStream
 from streamfw_nats.topology import Topology
 from tests.helpers import eventually
 
-from .kit import GROUP, STREAM, app_of, bodies, broker_of, has_counted, member_of, outgoing, warnings_of
+from .kit import GROUP, STREAM, app_of, bodies, broker_of, has_counted, member_of, outgoing
 
 
 def create_shop(server, *subjects, **config):
@@ -24,7 +26,7 @@ def create_shop(server, *subjects, **config):
 
 @pytest.mark.parametrize("retention", ["interest", "workqueue", "limits"])
 async def test_a_stream_that_covers_the_dead_letters_keeps_them(own_nats, retention):
-    create_shop(own_nats, "orders.>", retention=retention)
+    create_shop(own_nats, "orders.*", "orders.*.dead", retention=retention)
 
     @subscriber("orders.new", attempts=1)
     async def ship(order: int) -> None:
@@ -115,21 +117,34 @@ async def test_an_overtaken_process_leaves_the_placeholder_to_first_groups_that_
     await has_counted(own_nats, STREAM, "orders==shipping", 1)
 
 
-async def test_a_stream_that_loses_dead_letters_gets_a_warning(own_nats):
-    create_shop(own_nats, "orders.*", retention="interest", max_age=3600 * 10**9)
-    async with member_of(broker_of(own_nats)), broker_of(own_nats, declare="passive").connect() as connection:
-        age, interest = await warnings_of(connection, Subscription("orders", "default", dead_letter="orders.dead"))
-    assert "'SHOP' has max_age" in age
-    assert "no consumer keeps the dead letters" in interest
+@pytest.mark.parametrize("moment", ["while it creates", "after it has died"])
+async def test_all_first_groups_get_the_stored_messages_of_a_foreign_stream(own_nats, monkeypatch, moment):
+    create_shop(own_nats, "orders")
+    create_consumer = Topology._create_consumer
 
+    async def create_overtaken(topology, stream, durable, config):
+        if await topology.group_names(stream, "orders"):
+            monkeypatch.setattr(Topology, "_create_consumer", create_consumer)
+            if moment == "after it has died":
+                raise ProcessLookupError
+            await start_first_groups(own_nats)
+        return await create_consumer(topology, stream, durable, config)
 
-@pytest.mark.parametrize(("retention", "deletes"), [("interest", True), ("workqueue", True), ("limits", False)])
-async def test_an_old_server_gets_one_warning_if_its_streams_delete_finished_messages(own_nats, retention, deletes):
-    for name in ("orders", "mails"):
-        own_nats.api(f"STREAM.CREATE.{name}", {"name": name, "subjects": [name], "retention": retention})
     async with broker_of(own_nats).connect() as connection:
-        warnings = await connection.expect([Subscription("orders", "shop"), Subscription("mails", "shop")])
-    assert sum("upgrade the server" in text for text in warnings) == (deletes and own_nats.is_before(2, 10, 25))
+        assert await connection.publish([outgoing("orders")]) == [None]
+    monkeypatch.setattr(Topology, "_create_consumer", create_overtaken)
+    with suppress(ProcessLookupError):
+        await start_first_groups(own_nats)
+    await start_first_groups(own_nats)
+    consumers = own_nats.api("CONSUMER.LIST.SHOP")["consumers"]
+    assert {one["name"]: one["num_pending"] for one in consumers} == {"orders==billing": 1, "orders==shipping": 1}
+
+
+async def test_a_stream_that_loses_dead_letters_gets_a_warning(own_nats):
+    create_shop(own_nats, "orders.dead", max_age=3600 * 10**9)
+    async with broker_of(own_nats).connect() as connection:
+        (warning,) = await connection.expect([Subscription("orders", "default", dead_letter="orders.dead")])
+    assert "'SHOP' has max_age" in warning
 
 
 async def test_a_stream_for_all_subjects_is_refused(own_nats):

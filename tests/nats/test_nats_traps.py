@@ -182,7 +182,7 @@ async def test_nothing_that_exists_is_changed(own_nats):
         warnings = await member.connection.expect([member.subscription])
     assert configs() == before
     assert sorted(own_nats.api("STREAM.NAMES")["streams"]) == ["KV_streamfw", "SHOP"]
-    assert "'SHOP' has max_age" in warnings[-2]  # on NATS 2.9, the warning about replicas comes first
+    assert "'SHOP' has max_age" in warnings[0]
     assert "ack_wait of 400 s, which shortens lease=600" in warnings[-1]
 
 
@@ -332,26 +332,21 @@ async def test_a_release_that_is_lost_on_its_way_keeps_the_order_and_uses_no_att
     assert (again.body, again.attempt) == (b"released", 1)
 
 
-async def test_a_restart_keeps_the_backlog_of_an_idle_group_or_the_app_warns(own_nats):
+async def test_a_restart_keeps_the_backlog_of_an_idle_group(own_nats):
     async with member_of(broker_of(own_nats), group="absent"):
         pass
     async with member_of(broker_of(own_nats)) as member:
-        warnings = await member.connection.expect([member.subscription])
         await member.send("orders", *[b"x"] * 5)
         await member.acknowledge(await member.take(5))
 
     for _ in range(10):  # the loss needs the idle group first in the server's random order, as in 7 of 8 starts
         own_nats.stop()
         own_nats.start()
-    is_lost = own_nats.api(f"STREAM.INFO.{STREAM}")["state"]["messages"] < 5
-    assert is_lost == own_nats.is_before(2, 9, 16)
-    assert not is_lost or any("upgrade the server" in text for text in warnings)
+    assert own_nats.api(f"STREAM.INFO.{STREAM}")["state"]["messages"] == 5
 
 
 async def test_an_ordered_group_goes_on_although_the_server_waits_for_deleted_messages(own_nats, monkeypatch):
     """A crash can lose acknowledgements, although the stream has deleted their messages. 2.10.27 needs our help."""
-    if own_nats.is_before(2, 10, 25):
-        pytest.skip("the server cannot skip such messages")
     monkeypatch.setattr(pulls, "_SILENCE_SECONDS", 0.5)
     consumers = own_nats.home / "data" / "jetstream" / "$G" / "streams" / STREAM / "obs"
     async with member_of(broker_of(own_nats), ordered_by="key") as member:

@@ -1,5 +1,6 @@
-"""Debian's NATS server, with JetStream. It starts in milliseconds, so each test has its own.
+"""A NATS server with JetStream. It starts in milliseconds, so each test has its own.
 
+``python -m tests.services.nats build`` builds it from its makers' Go module, because Debian's is too old.
 ``python -m tests.services.nats run -- COMMAND...`` runs a command beside one. {url} in its arguments becomes the URL.
 """
 
@@ -29,8 +30,39 @@ from ._homes import Service, fail, free_port, register, run_directory, running
 __all__ = ["Cluster", "Nats", "own", "own_cluster"]
 
 USER = "streamfw"
+VERSION = "2.15.3"
+_OLDEST_GO = (1, 26)  # that builds this version
+_BUILT = Path(__file__).parents[2] / ".cache" / f"nats-{VERSION}" / "nats-server"
 _PATIENCE = 120.0
 """Seconds for which a server may not answer, or a cluster have no leader."""
+
+
+def program() -> str | None:
+    """Return the path of the server's program, or None if it is missing."""
+    path = f"{os.environ.get('PATH', '')}:/usr/sbin"
+    return shutil.which(os.environ.get("TEST_NATS_SERVER") or _BUILT, path=path)
+
+
+def build() -> None:
+    """Build the server unless it is there. Exit with the reason if that is impossible."""
+    if program() is not None:
+        return
+    if named := os.environ.get("TEST_NATS_SERVER"):
+        sys.exit(f"TEST_NATS_SERVER names {named!r}, which is no program")
+    environment = {**os.environ, "GOTOOLCHAIN": "local", "CGO_ENABLED": "0", "GOBIN": str(_BUILT.parent)}
+    go = ""
+    if shutil.which("go"):
+        asked = subprocess.run(["go", "env", "GOVERSION"], env=environment, capture_output=True, text=True, check=False)
+        go = asked.stdout.strip()
+    if tuple(map(int, re.findall(r"\d+", go))) < _OLDEST_GO:
+        sys.exit(
+            f"NATS {VERSION} is built with Go {'.'.join(map(str, _OLDEST_GO))} or later, and this machine has "
+            f"{go or 'no Go'}. Install a newer Go, or set TEST_NATS_SERVER to a nats-server of 2.10.25 or later"
+        )
+    print(f"building NATS {VERSION} with {go}", flush=True)
+    command = ["go", "install", f"github.com/nats-io/nats-server/v2@v{VERSION}"]
+    if subprocess.run(command, env=environment, timeout=900, check=False).returncode:
+        sys.exit(f"NATS {VERSION} could not be built")
 
 
 class Nats(Service):
@@ -73,9 +105,6 @@ class Nats(Service):
         with socket.create_connection(("127.0.0.1", self.port), _PATIENCE) as link, link.makefile("rb") as lines:
             return f"NATS {json.loads(lines.readline().removeprefix(b'INFO'))['version']}"
 
-    def is_before(self, *version: int) -> bool:
-        return tuple(map(int, re.findall(r"\d+", self.version()))) < version
-
     def api(self, subject: str, body: object = None, *, timeout: float = _PATIENCE) -> dict[str, Any]:
         """Ask ``$JS.API.<subject>`` without any client library, and not over TLS. A refusal has the key "error".
 
@@ -105,13 +134,12 @@ class Nats(Service):
         fail(f"NATS does not start: {self.log[-2000:]}")
 
     def _listens(self, port: int) -> bool:
-        path = f"{os.environ.get('PATH', '')}:/usr/sbin"
-        program = shutil.which(os.environ.get("TEST_NATS_SERVER", "nats-server"), path=path)
-        if program is None:
-            fail("the tests need NATS: apt-get install nats-server")
+        path = program()
+        if path is None:
+            fail("the tests need NATS: run scripts/setup nats-server")
         self._configure(port)
         with (self.home / "log").open("wb") as log:
-            command = [os.path.abspath(program), "--config", "conf"]
+            command = [os.path.abspath(path), "--config", "conf"]
             self.process = subprocess.Popen(command, cwd=self.home, stdout=log, stderr=log, process_group=0)
         (self.home / "pid").write_text(str(self.process.pid))
         while self.process.poll() is None:
@@ -187,10 +215,10 @@ class Nats(Service):
 
 
 class Cluster:
-    """Three servers that form one JetStream cluster. They tell their clients of no other addresses."""
+    """Servers that form one JetStream cluster. They tell their clients of no other addresses."""
 
-    def __init__(self, run: Path, **settings: Any) -> None:
-        routes = [f"127.0.0.1:{free_port()}" for _ in range(3)]
+    def __init__(self, run: Path, size: int = 3, **settings: Any) -> None:
+        routes = [f"127.0.0.1:{free_port()}" for _ in range(size)]
         self.nodes: list[Nats] = []
         for number, route in enumerate(routes):
             others = [f"nats://{other}" for other in routes if other != route]
@@ -251,8 +279,8 @@ class Cluster:
                     time.sleep(0.05)
 
     def wait_until_whole(self) -> None:
-        """Wait until a stream can be placed on all three nodes."""
-        self.api("STREAM.CREATE.whole", {"name": "whole", "subjects": ["tests.whole"], "num_replicas": 3})
+        """Wait until a stream can be placed on all nodes."""
+        self.api("STREAM.CREATE.whole", {"name": "whole", "subjects": ["tests.whole"], "num_replicas": len(self.nodes)})
         self.leader("whole")
         while "whole" in (self.api("STREAM.NAMES")["streams"] or ()):
             with suppress(OSError):
@@ -274,9 +302,9 @@ def own(run: Path, **settings: Any) -> Iterator[Nats]:
 
 
 @contextmanager
-def own_cluster(run: Path, **settings: Any) -> Iterator[Cluster]:
+def own_cluster(run: Path, size: int = 3, **settings: Any) -> Iterator[Cluster]:
     """A cluster that has elected its leader. Each node takes the arguments of `Nats`."""
-    cluster = Cluster(run, **settings)
+    cluster = Cluster(run, size, **settings)
     with ExitStack() as stack:
         for node in cluster.nodes:
             stack.enter_context(running(node))
@@ -285,6 +313,9 @@ def own_cluster(run: Path, **settings: Any) -> Iterator[Cluster]:
 
 
 if __name__ == "__main__":
+    if sys.argv[1:] == ["build"]:
+        build()
+        sys.exit()
     if sys.argv[1:3] != ["run", "--"] or len(sys.argv) < 4:
         sys.exit(__doc__)
     home = run_directory(f"command-{os.getpid()}") / "nats-command"
