@@ -48,8 +48,6 @@ process which handled the message was killed, was suspended or lost a lease at a
   [delete it](../../brokers/rabbitmq-operation.md#temporary-deleted-and-broken-queues). Its retries wait in the
   process meanwhile.
 - On a busy machine, recovery on RabbitMQ can take 18 s, where `rabbit-cuts` allows 5 s. So that suite runs alone.
-- On Postgres, a publish under repeatable read can [register its queue twice](../../brokers/postgres.md#publishing). No
-  suite has this case.
 - A start that reads the write-ahead log hung once after it was cancelled, on the lowest allowed versions of our
   dependencies. The cause is unknown.
 - On an overloaded machine, a random service can lose a lease of 3 s and repeat its messages, which fails its round.
