@@ -311,6 +311,11 @@ OPTIONS: dict[str, tuple[Broker, object, dict[str, Any]]] = {
         None,
         {},
     ),
+    "RabbitMQ, ordered quorum queues with a delivery limit of 20": (
+        RabbitBroker(_RABBIT, delivery_limit=20),
+        None,
+        {"ordered_by": "key"},
+    ),
     "own tables": (KINDS["Postgres"], QueueTable("job", id="id", form="advisory"), {}),
     "NATS without a `bucket`": (NatsBroker("nats://example", bucket=""), None, {}),
     "`NatsConsumer`": (KINDS["NATS"], NatsConsumer("orders", stream="shop", durable="ship"), {}),

@@ -12,9 +12,9 @@ AIORMQ = PrivateParts(
     "7.2.4",
     "streamfw cannot read from RabbitMQ or write to it",
     {
-        "aiormq:Connection": "_Connection__reader _on_reader_done channels closing connection_tune ready "
+        "aiormq:Connection": "_Connection__reader _on_reader_done channels closing connection_tune "
         "server_properties update_secret write_queue",
-        "aiormq:Channel": "_get_frame _on_get_frame _read_content consumers create_future create_task frames lock "
+        "aiormq:Channel": "_get_frame _on_get_frame _read_content consumers create_future create_task lock "
         "rpc rpc_frames write_queue",
         "aiormq.connection:FrameReceiver": "reader",
     },
