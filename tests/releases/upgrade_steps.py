@@ -41,5 +41,7 @@ CHANGED_SIGNATURES = {
         "streamfw.contracts.store.sql:Loan.keep_call is gone",
         # Every page needs the token now, from any machine. The step is to delete the argument.
         "streamfw.dashboard:Dashboard: remote is gone",
+        # There is one AMQP transport. The step is to delete the argument.
+        "streamfw_rabbit:RabbitBroker: transport is gone",
     ],
 }
