@@ -35,7 +35,7 @@ SELECTIVE_WORD: Final = "only=1"
 It says that the member skips the dead letters that are requeued for other groups.
 """
 REBALANCE_STATES: Final = ("PreparingRebalance", "CompletingRebalance")
-"""The states of a group in which the server lists its members without their partitions."""
+"""The states of a group that rebalances. The server may then list its members without their partitions."""
 HIDDEN_GROUPS_WARNING: Final = (
     f"access rules may hide groups from this user, so a topic may have further readers; {GROUP_RIGHTS_HINT}"
 )

@@ -157,7 +157,7 @@ async def read_queues(cluster: Cluster) -> Sequence[QueueStatus]:
             status = queue.with_counts(status, retry_depths.get(key, RetryDepth()), ages, key.topic not in unreadable)
         if queue.mirrors is not None:
             status = _as_shared(status, queue.mirrors)
-        elif key.group in rebalancing:  # the server does not say meanwhile which topics the members read
+        elif key.group in rebalancing:  # the server may not say meanwhile which topics the members read
             status = msgspec.structs.replace(status, consumers=None, rebalancing=True)
         statuses.append(status)
     return statuses
