@@ -82,7 +82,7 @@ def capture(
     - `batch`: how many changes are sent together.
     - `publication`: a publication of your own, for some rows or columns.
     - `shards`: how many processes can send at the same time; see `Wal`.
-    - `reselect`: read large values that an update has left unchanged from the table (default: only for ``row``).
+    - `reselect`: read large values that an update has left unchanged from the table (default: not for ``debezium``).
       If the column has got another kind of type since the change, the value stays missing, with a warning.
     - `debezium`: the options of that envelope.
     - `operations`, `failover`: see `Wal`.
@@ -108,7 +108,7 @@ def capture(
             slot=f"streamfw_{group}",
             publication=publication,
             shards=shards,
-            reselect=envelope == "row" if reselect is None else reselect,
+            reselect=envelope != "debezium" if reselect is None else reselect,
             skip_other_tables=publication is not None,
         )
         if mistakes := wal.mistakes():

@@ -122,13 +122,13 @@ class Wal(LogSource, frozen=True, repr_omit_defaults=True):
       one process reads). Each shard has a slot, and the server reads its log once per slot. Needs Postgres 15.
       Truncations are not delivered then, because they belong to no shard. `streamfw postgres reshard` changes the
       number.
-    - `reselect`: read large values that an update has left unchanged from the table (default: no). They may be newer
-      than the change.
+    - `reselect`: read large values that an update has left unchanged from the table (default: those that the handler's
+      type takes). They may be newer than the change. With False, their fields get their defaults.
     - `skip_other_tables`: skip the changes of published tables without a subscriber on this slot (default: no).
     - `max_stall`: the app is unhealthy if its oldest change stays unfinished for this many seconds (default: 300). For
       a change that has already failed, the limit is a tenth of that time.
 
-    streamfw reads omitted large values even without `reselect` during a copy, and for an update of the primary key
+    streamfw reads omitted large values even with ``reselect=False`` during a copy, and for a new primary key
     under `snapshot`, `shards` or `publication`. With a deferrable primary key, two rows can have the same key within a
     transaction. If the enum or composite type of a waiting change was dropped, the app warns, because the log lacks its
     definition. An exclusive lock on the table delays the app's start, copies and `reselect`, but no other changes.
@@ -143,7 +143,7 @@ class Wal(LogSource, frozen=True, repr_omit_defaults=True):
     operations: tuple[Operation, ...] = OPERATIONS
     snapshot: bool = False
     shards: int = 1
-    reselect: bool = False
+    reselect: bool | None = None
 
     @property
     def name(self) -> str:

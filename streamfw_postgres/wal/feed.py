@@ -29,7 +29,7 @@ from streamfw.message import LEFT_OUT, NO_HEADERS
 from .change import LogSource, Wal
 from .emitted_messages import EmittedMessages, unpack_message
 from .pgoutput import ChangedRow, LogicalMessage, Relation
-from .rows import RowDecoder, change_as_json, key_of
+from .rows import RowDecoder, change_as_json, is_reselected, key_of
 
 log = logging.getLogger("streamfw.postgres")
 _NEW_TUPLE = ord("N")  # in the sixth byte of an Update message: the change has no old row
@@ -138,6 +138,10 @@ class Feed:
         """Raise `BrokerRefused` if the handler cannot take rows of this table."""
         if self._decoder is not None:
             self._decoder.check(relation)
+
+    def reselects(self, column: str) -> bool:
+        """Return whether the subscriber needs the values of a column that an update omits."""
+        return isinstance(self.wal, Wal) and is_reselected(self.wal, self._decoder, column)
 
     def put(self, rows: Sequence[ChangedRow], number: int, message_id_of: Callable[[int], str]) -> int:
         """Queue changes of one transaction, table and operation, and return their bytes.

@@ -373,7 +373,7 @@ async def _missing_statements(
         return [f"create publication {name}"]
     for oid, source in state.tables_to_add.items():
         entries.append(await _table_clause(plan, session, oid, source))
-        if source.snapshot or source.reselect:
+        if source.snapshot:
             await check_readable(session, oid, source)
     options = f"publish = '{', '.join(state.operations)}', {_VIA_ROOT}"
     if session.get_server_version().major >= GENERATED_COLUMNS_VERSION:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 import asyncpg
@@ -36,8 +37,9 @@ from .fan_out import fan_out_warnings
 from .handover import needs_with_surplus, read_surplus_plans
 from .plans import LogServer, SlotPlan
 from .reader import LogReader
+from .rights import check_may_record, check_may_reselect
 from .routes import TableRoutes
-from .rows import RowDecoder
+from .rows import RowDecoder, is_reselected
 from .setup import SlotNeeds, create_missing, plan_slots, read_needs
 from .shards import ShardShare
 from .slot_records import SLOT_MIGRATIONS
@@ -151,6 +153,7 @@ class LogReaders:
         # Find out what the slots lack that have no reader yet, create it, and then create their readers.
         surplus = await read_surplus_plans(server, plans[0]) if plans[0].tables else []
         all_needs = await read_needs(server, [plan for plan in (*plans, *surplus) if plan.slot not in self._readers])
+        await self._check_rights(subscription, self._primary_connection, plans[0])
         if surplus:
             surplus = await read_surplus_plans(server, plans[0])  # another process may have dropped one meanwhile
         for needs in all_needs:
@@ -195,10 +198,20 @@ class LogReaders:
         connection = self._host.new_dedicated("looking after the log")
         try:
             plans = _plans_for(wal, subscription.group, self._expected)
-            for needs in await needs_with_surplus(self.log_server(connection), plans):
+            all_needs = await needs_with_surplus(self.log_server(connection), plans)
+            await self._check_rights(subscription, connection, plans[0])
+            for needs in all_needs:
                 self._check_may_create(needs)
+            await self._host.require_tables(SLOT_MIGRATIONS)
         finally:
             await self._host.close_dedicated(connection)
+
+    async def _check_rights(self, subscription: Subscription, primary: DedicatedConnection, plan: SlotPlan) -> None:
+        """Raise `BrokerRefused` if the role cannot store gaps, or read the large values that the subscriber needs."""
+        await primary.run(lambda session: check_may_record(session, self._host.settings.schema))
+        if isinstance(wal := subscription.source, Wal):
+            is_wanted = partial(is_reselected, wal, self._decoders.get((subscription.name, subscription.group)))
+            await primary.run(lambda session: check_may_reselect(session, wal, plan.publication, is_wanted))
 
     async def after_preparing(self, server: LogServer, all_needs: Sequence[SlotNeeds]) -> None:
         """End a command that has created what was missing: log the warnings of a start, and move idle slots to the end
@@ -226,8 +239,7 @@ class LogReaders:
         self._check_may_create(needs)
         if any(table.snapshot for table in needs.plan.tables):
             await self._host.require_tables(COPY_MIGRATIONS)
-        with suppress(BrokerError):  # The reader works without this table, and warns later.
-            await self._host.require_tables(SLOT_MIGRATIONS)
+        await self._host.require_tables(SLOT_MIGRATIONS)
         return await create_missing(server, needs)
 
     def _check_may_create(self, needs: SlotNeeds) -> None:

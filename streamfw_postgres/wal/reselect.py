@@ -49,15 +49,19 @@ class Reselector:
         self._warn = warn
         self._was_refused = False
 
-    async def complete(self, rows: Sequence[ChangedRow], is_required: bool) -> None:
-        """Put the missing values into changes of one table. Raises `BrokerError`.
+    async def complete(self, rows: Sequence[ChangedRow], required: Sequence[int]) -> None:
+        """Put missing values into changes of one table. Raises `BrokerError`.
 
-        Unless the values are required (`is_required`), a table that cannot be read only causes a warning.
+        `required` has the indexes of the columns that the subscriber needs. If none of them is missing, all columns
+        are read, and a table that cannot be read only causes a warning.
         """
+        images = [row.images()[1] or [] for row in rows]  # the new row of each change
+        is_required = any(image[index] is UNCHANGED for image in images for index in required)
+        needed = required if is_required else range(len(rows[0].relation.columns))
         reason = "their row, or its key or column, was deleted or altered before they were read"
         try:
             await self._wait_until_visible({row.transaction.xid for row in rows})
-            await self._connection.run(partial(self._fill_from_table, rows))
+            await self._connection.run(partial(self._fill_from_table, rows, needed))
         except BrokerRefused as error:
             # A data error means that an old key does not fit its column's new type, which only causes the warning.
             if not is_data_error(error.__cause__):
@@ -66,7 +70,8 @@ class Reselector:
                 self._was_refused = True
                 reason = str(error)
         for row in rows:
-            if UNCHANGED in (row.images()[1] or ()):
+            new = row.images()[1] or []
+            if any(new[index] is UNCHANGED for index in needed):
                 # A row filter may have turned the update into an insert. But an insert promises all values.
                 row.operation = "update"
                 self._warn(f"changes of {row.relation.name!r} lack their unchanged large values: {reason}")
@@ -82,8 +87,10 @@ class Reselector:
                 raise BrokerRefused(f"Postgres: large values cannot be read, because {COUNTS_AS_STANDBY}")
             await asyncio.sleep(_POLL_INTERVAL)
 
-    async def _fill_from_table(self, rows: Sequence[ChangedRow], session: asyncpg.Connection) -> None:
-        """Read the missing values by the rows' keys, and put them into the data of each change."""
+    async def _fill_from_table(
+        self, rows: Sequence[ChangedRow], needed: Sequence[int], session: asyncpg.Connection
+    ) -> None:
+        """Read the missing values of the `needed` columns by the rows' keys, and put them into each change's data."""
         relation = rows[0].relation
         images = [row.images()[1] or [] for row in rows]  # the new row of each change
         async with session.transaction():
@@ -97,7 +104,7 @@ class Reselector:
                 for index, column in enumerate(relation.columns)
                 if column.name in current_names
             }
-            wanted = _readable_columns(relation, table, indexes, images)
+            wanted = [name for name in _readable_columns(relation, table, indexes, images) if indexes[name] in needed]
             has_whole_key = bool(table.identity) and all(column.name in indexes for column in table.identity)
             if not wanted or not has_whole_key:
                 return

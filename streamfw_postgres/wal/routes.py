@@ -5,7 +5,7 @@ The log describes a table as it was at the time of a change, and each such *desc
 error ends when its cause is fixed, although the old changes are still in the log.
 
 The log omits a TOAST value, a large value that is stored out of line, if an update has not changed it. Where the
-subscriber may never have got that value, the `Reselector` reads it from the table.
+subscriber's handler takes that value, or may never have got it, the `Reselector` reads it from the table.
 
 A *review* compares the slot's publication with its subscribers (see `publications`). A *gap* is a report that changes
 may have been missed.
@@ -40,6 +40,8 @@ from .tables import describe_table
 log = logging.getLogger("streamfw.postgres")
 # In the sixth byte of a change: it has the old key, because the key has changed or the row was deleted.
 _OLD_KEY: Final = ord("K")
+# The common types of fixed size, whose values are never omitted: boolean, numbers, dates and times, and uuid.
+_SMALL_TYPES: Final = frozenset({16, 20, 21, 23, 700, 701, 1082, 1083, 1114, 1184, 1186, 2950})
 _FIRST_RESELECT_ROWS: Final = 8  # changes that are completed together before their size is known
 _MAX_RESELECT_BYTES: Final = 4 * 1024 * 1024  # of large values that are read together
 
@@ -76,6 +78,8 @@ class TableRoutes:
         self.feeds_by_relation: dict[Relation, Feed | None] = {}
         """The feed for each description in this session. None: its changes are skipped."""
         self._plain_relations: set[Relation] = set()  # the descriptions whose changes never need completing
+        # For each description: the indexes of the columns that an update may omit, and that the subscriber needs.
+        self._required_columns: dict[Relation, list[int]] = {}
         self._latest_relations: dict[int, Relation] = {}  # by the table's oid
         # The last description in the stream, which may be that of a partition.
         self._last_described: Relation | None = None
@@ -88,6 +92,7 @@ class TableRoutes:
         self._completer.clear()
         self.feeds_by_relation.clear()
         self._plain_relations.clear()
+        self._required_columns.clear()
         self._latest_relations.clear()
         self._partition_keys.clear()
 
@@ -161,11 +166,11 @@ class TableRoutes:
                 relation: self.feeds_by_relation[relation] for relation in self._latest_relations.values()
             }
             self._plain_relations.intersection_update(self.feeds_by_relation)
+            self._required_columns = {relation: self._required_columns[relation] for relation in self.feeds_by_relation}
         plain = self._plain_relations
         count = len(events)
         capacity = self._reselect_rows
-        # The incomplete changes, and whether their values are required.
-        lacking: dict[Relation, tuple[list[ChangedRow], bool]] = {}
+        lacking: dict[Relation, list[ChangedRow]] = {}  # the incomplete changes
         for event in events:
             if type(event) is ChangedRow:
                 relation = event.relation
@@ -179,23 +184,24 @@ class TableRoutes:
                     and isinstance(wal := feed.wal, Wal)
                     and self._lacks_values(event, wal, copied_table)
                 ):
-                    lacking.setdefault(relation, ([], wal.reselect))[0].append(event)
+                    lacking.setdefault(relation, []).append(event)
                     if not (capacity := capacity - 1):
                         count = events.index(event) + 1
                         break
             elif type(event) is Relation:
                 self._last_described = event
-        for rows, is_required in lacking.values():
-            await self._reselector.complete(rows, is_required)
+        for relation, rows in lacking.items():
+            await self._reselector.complete(rows, self._required_columns[relation])
             # Size the next batch by the largest row.
             self._reselect_rows = max(1, _MAX_RESELECT_BYTES // max(len(row.data) for row in rows))
         return count
 
     def _lacks_values(self, row: ChangedRow, wal: Wal, copied_table: tuple[str, str] | None) -> bool:
-        """Return whether a change lacks TOAST values that its subscriber may never have got.
+        """Return whether a change lacks TOAST values that its subscriber needs, or may never have got.
 
         As a side effect, it corrects the old row of a partition that has logged only its key.
         """
+        required: Sequence[int] = ()
         if row.operation == "insert":
             # An insert can lack values only if it really is an update, which has moved the row into a row filter.
             is_wanted = self.is_sharded or wal.publication is not None
@@ -210,9 +216,15 @@ class TableRoutes:
                 wal.snapshot or self.is_sharded or wal.publication is not None
             )
             may_have_moved = may_have_moved or (wal.snapshot and row.relation.identity == "i")
-            is_wanted = wal.reselect or may_have_moved or (copied_table is not None and wal.place == copied_table)
+            required = self._required_columns[row.relation]
+            is_wanted = may_have_moved or (copied_table is not None and wal.place == copied_table)
         # The search for the byte "u", which marks an unchanged value, is a cheap test before decoding.
-        return is_wanted and b"u" in row.data and UNCHANGED in (row.images()[1] or ())
+        if not (is_wanted or required) or b"u" not in row.data:
+            return False
+        new = row.images()[1] or ()
+        if UNCHANGED not in new:
+            return False
+        return is_wanted or any(new[index] is UNCHANGED for index in required)
 
     async def _add_route(self, row: ChangedRow) -> None:
         """Route the description of a table, at its first change."""
@@ -228,12 +240,18 @@ class TableRoutes:
                 keys[partition.oid] = partition.key
         feed = await self.resolve_relation(relation, row.transaction.xid)
         self.feeds_by_relation[relation] = feed
+        required = [
+            index
+            for index, column in enumerate(relation.columns)
+            if feed is not None and column.type_oid not in _SMALL_TYPES and feed.reselects(column.name)
+        ]
+        self._required_columns[relation] = required
         if feed is not None and relation.oid in self._latest_relations and row.operation != "truncate":
             await self.check_for_gap()  # the server describes its tables again after a publication has changed
         self._latest_relations[relation.oid] = relation
         if feed is not None and isinstance(wal := feed.wal, Wal):
             has_partial_old_rows = relation.identity == "f" and self._partition_keys.get(relation.oid)
-            if has_partial_old_rows or wal.snapshot or wal.reselect or self.is_sharded or wal.publication is not None:
+            if has_partial_old_rows or wal.snapshot or required or self.is_sharded or wal.publication is not None:
                 return  # its changes may need completing
         self._plain_relations.add(relation)
 

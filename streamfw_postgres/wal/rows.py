@@ -28,6 +28,7 @@ from streamfw.codec.row_types import AcceptedTypes, RowType
 from streamfw.codec.type_hints import without_none
 from streamfw.errors import BrokerRefused
 
+from .change import Wal
 from .pgoutput import UNCHANGED, ChangedRow, Relation
 from .row_json import RowJson
 from .values import ColumnType, Converter
@@ -108,6 +109,10 @@ class RowDecoder:
     def _json_decoder(self) -> Converter:
         return JsonCodec().decoder(self._annotation)
 
+    def takes(self, column: str) -> bool:
+        """Return whether the handler's type gets the values of a column."""
+        return self._row_type.accepted_types(column) is not None
+
     def check(self, relation: Relation) -> None:
         """Raise `BrokerRefused` if the table lacks a column that the handler needs."""
         names = {column.name for column in relation.columns}
@@ -185,10 +190,17 @@ class RowDecoder:
                     raise ValueError(f"column {name!r}: {error}; a str field takes any value") from error
             elif name in self._row_type.fields and self._row_type.fields[name].required:
                 raise ValueError(
-                    f"column {name!r} is large and unchanged, so the log lacks it: give the field a default, or use "
-                    "Wal(reselect=True)"
+                    f"column {name!r} is large and unchanged, so the log lacks it, and it was not read from the table: "
+                    "give the field a default"
                 )
         return self._row_type.build(values)
+
+
+def is_reselected(wal: Wal, decoder: RowDecoder | None, column: str) -> bool:
+    """Return whether a subscriber needs the values of a column that an update omits. `decoder` is its handler's."""
+    if wal.reselect is None:
+        return decoder is not None and decoder.takes(column)
+    return bool(wal.reselect)
 
 
 def _struct_fields(row_type: Any) -> Iterable[msgspec.structs.FieldInfo]:

@@ -1,7 +1,7 @@
 """The table ``slot_record``, which has a *record* for each slot: what was known about it at the last check.
 
-`continuity` compares a slot with its record, to notice *gaps* (changes that may have been missed). A reader also works
-without the table, and without the right to write it.
+`continuity` compares a slot with its record, to notice *gaps* (changes that may have been missed). A subscriber does
+not start without the table and the right to write it (see `rights`). Commands and publishers also work without them.
 """
 
 from __future__ import annotations
@@ -102,11 +102,9 @@ class SlotRecords:
         if not self._has_warned:
             self._has_warned = True
             log.warning(
-                "slot %s: a gap is only noticed while it is read, and a restart forgets it: %s. Run %s, and let the "
-                "user select, insert and update that table",
+                "slot %s: a gap is only noticed while it is read, and a restart forgets it: %s",
                 slot,
                 with_broker_url(reason, self._address),
-                with_broker_url("`streamfw postgres migrate`", self._address),
             )
         return False
 

@@ -123,20 +123,14 @@ async def test_a_gap_outlasts_restarts_until_it_is_accepted(server, sql, command
 
 
 @newest
-async def test_the_records_of_an_earlier_release(server, sql, caplog):
-    """Without the migration, a gap is only logged. The old record keeps its evidence, and old processes can write."""
+async def test_the_records_of_an_earlier_release(server, sql):
+    """The old record keeps its evidence through the migration, and old processes can write."""
     follower, shop = Follower(server), Shop(server.dsn, server.database)
     await follower.run(sql)
     name = (await made(sql))[0]
     alter = f"alter publication {name} drop table orders; alter publication {name} add table orders"
     await sql.execute(f"""alter table streamfw.slot_record drop gaps, drop lineage;
         delete from streamfw.slots_migration where version = 2; {alter}""")
-    async with shop.app(auto_migrate=False).running() as app:
-        await shop.gets(sql, 1)
-        assert (app.health().ok, metric(app, "gap")) == (True, 1)
-    assert "was out of it" in caplog.text
-    assert "a restart forgets it" in caplog.text
-    assert "Run `streamfw postgres migrate --broker " in caplog.text
     await follower.run(sql)
     await sql.execute("""insert into streamfw.slot_record select slot, published, noted_at from streamfw.slot_record
         on conflict (slot) do update set published = excluded.published, noted_at = excluded.noted_at""")

@@ -8,6 +8,7 @@ import shutil
 import pytest
 
 from streamfw import App, DeadLetter, Drop, Message, subscriber
+from streamfw.errors import BrokerRefused
 from streamfw.inbox import Inbox
 from streamfw.inbox.mark_ids import MarkScope
 from streamfw.memory import MemoryBroker
@@ -22,7 +23,7 @@ from tests.helpers import eventually
 from tests.services.postgres import NEWEST, own
 
 from .kit import Order, app_of
-from .mirrors import SLOTS, Follower, advised, caught_up, drop_slots, made, newest
+from .mirrors import SLOTS, Follower, advised, caught_up, drop_slots, newest
 
 pytestmark = pytest.mark.slow
 
@@ -166,19 +167,16 @@ async def test_a_new_slot_for_a_publication_of_the_user_is_reported(server, sql,
 
 
 @newest
-async def test_the_tables_of_an_earlier_release_need_no_migration(server, sql, caplog, monkeypatch):
-    monkeypatch.setattr(reader, "_STATUS_INTERVAL", 0.05)
+async def test_the_tables_of_an_earlier_release_lack_the_records_of_slots(server, sql):
     await Follower(server).run(sql)
     await sql.execute("drop table streamfw.slot_record, streamfw.slots_migration")
-    name = (await made(sql))[0]
 
     @subscriber(Wal("orders"))
     async def take(order: Order) -> None: ...
 
-    async with App(take, name=server.database, broker=server.dsn).running():
-        assert "streamfw postgres migrate" in caplog.text
-        await sql.execute(f"alter publication {name} drop table orders; alter publication {name} add table orders")
-        await eventually(lambda: "was out of it" in caplog.text)
+    with pytest.raises(BrokerRefused, match="streamfw postgres migrate"):
+        async with App(take, name=server.database, broker=server.dsn).running():
+            pass
 
 
 @newest

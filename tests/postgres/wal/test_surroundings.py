@@ -208,6 +208,7 @@ async def test_a_new_slot_waits_for_a_long_transaction_and_names_it(server, sql,
 async def test_a_table_of_another_owner(server, sql):
     await server.administer("alter table orders owner to postgres")
     follower = Follower(server)
+    await server.administer(advised(await follower.refused("omits a large value")))
     error = await follower.refused("the owner of the tables")
     assert not await made(sql)
     await server.administer(f"{advised(error)}; grant insert on orders to {server.user}")
