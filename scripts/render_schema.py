@@ -41,6 +41,7 @@ PURPOSES = {
     "log_once": "Tokens of recent appends to a log, so that a repeated append is not stored twice.",
     "log_record": "The messages of all logs.",
     "mark": "The inbox: ids of handled messages, by which duplicates are dropped.",
+    "crash_record": "Working processes under locks or `Wal`, and after a crash the messages that they handle.",
     "member": "The processes that share an ordered or limited subscriber, and the share of each.",
     "message": "The messages of all queues, also delayed ones, dead letters and those of the outbox.",
     "pause": "The groups that are paused in all their processes, also those of other brokers.",

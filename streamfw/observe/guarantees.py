@@ -62,7 +62,7 @@ def guarantees(
         ("settlement", "none: the broker expects no answer" if capabilities.at_most_once else settlement),
         ("retries", _describe_retries(capabilities, subscription.ordered_by is not None)),
         ("delays", _describe_delays(capabilities.delay)),
-        ("attempts", _describe_attempts(capabilities, in_memory)),
+        ("attempts", _describe_attempts(capabilities, in_memory, standing)),
         (
             "dead letters",
             "moved by the broker in one step"
@@ -84,9 +84,11 @@ def _unknown_promises(standing: Standing) -> dict[str, str]:
     return {OVERALL: f"{UNKNOWN}: {standing.unknown}"} | dict.fromkeys(PROMISES, UNKNOWN)
 
 
-def _describe_attempts(capabilities: Capabilities, in_memory: bool) -> str:
+def _describe_attempts(capabilities: Capabilities, in_memory: bool, standing: Standing) -> str:
     if capabilities.attempts == "durable":
         return "counted by the broker: a crash does not start the count again"
+    if "poison message" not in standing.exceptions:  # its broker is a `CrashStore`
+        return "counted in this process, and after a crash also in the database"
     if capabilities.retry and not in_memory:
         return (
             "counted in this process, and kept with a message that is given back for its delay: a crash forgets the "

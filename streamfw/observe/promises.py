@@ -22,6 +22,7 @@ from streamfw.broker import PROMISES, Broker, Capabilities, Exemption, Subscript
 from streamfw.brokerkit.own_tables.guarantees import table_exemptions
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.contracts.broadcasts import effective_broker, is_broadcast
+from streamfw.contracts.store.crashes import CrashStore
 from streamfw.contracts.store_backed import StoreBackedSource
 from streamfw.errors.passwords import without_passwords
 
@@ -76,6 +77,9 @@ _DELIVERIES_NOT_RECORDED: Final = Exemption(
     ("crash counts", "poison message"),
     "deliveries are not recorded, so a message that kills its process is delivered again for ever",
 )
+_FIRST_CRASH: Final = Exemption(
+    ("crash counts",), "the first crash is not counted, because that would cost a write per message"
+)
 _PARTITION_IN_SEQUENCE: Final = Exemption(
     ("waiting key", "any backlog"),
     "a partition is handled in one sequence, so a waiting message holds back all later ones",
@@ -120,7 +124,8 @@ def exemptions_for(broker: Broker, subscription: Subscription) -> list[Exemption
     If several name the same promise, the first one gives the reason.
     """
     broker = effective_broker(subscription.name, broker)  # a broadcast has its own guarantees
-    implied = _implied_exemptions(broker.capabilities_of(subscription), subscription, broker.process_local)
+    capabilities = broker.capabilities_of(subscription)
+    implied = _implied_exemptions(capabilities, subscription, broker.process_local, broker.offers(CrashStore))
     return [*_declared_exemptions(broker, subscription), *implied]
 
 
@@ -210,9 +215,9 @@ def _declared_exemptions(broker: Broker, subscription: Subscription) -> Sequence
 
 
 def _implied_exemptions(
-    capabilities: Capabilities, subscription: Subscription, process_local: bool
+    capabilities: Capabilities, subscription: Subscription, process_local: bool, stores_crashes: bool = False
 ) -> Iterator[Exemption]:
-    """Yield the exceptions that hold on any broker."""
+    """Yield the exceptions that hold on any broker. `stores_crashes`: its connections are a `CrashStore`."""
     source = subscription.source
     permits = subscription.permits
     if process_local:
@@ -224,7 +229,7 @@ def _implied_exemptions(
         yield _AT_MOST_ONCE
         yield _RETRY_NOT_STORED
     if capabilities.attempts == "process":
-        yield _DELIVERIES_NOT_RECORDED
+        yield _FIRST_CRASH if stores_crashes else _DELIVERIES_NOT_RECORDED
     if isinstance(source, StoreBackedSource):
         yield from source.exemptions
     if isinstance(source, QueueTable):

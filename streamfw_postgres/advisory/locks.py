@@ -253,7 +253,7 @@ class AdvisoryLockedTable(Generic[Row]):
                 await self._inner.store_attempts(rows)
 
     async def store_recovered(self, row: Row, recovered: int) -> None:
-        """Do nothing. With advisory locks, a crash leaves no trace in the row, so crashes are not counted."""
+        """Do nothing. With advisory locks, a crash leaves no trace in the row, so `CrashGuard` counts it."""
 
     async def remove_late_successes(self, rows: Mapping[RowId, Version]) -> tuple[int, Collection[RowId]]:
         return await self._inner.remove_late_successes(rows)

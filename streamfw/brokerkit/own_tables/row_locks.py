@@ -146,6 +146,10 @@ class RowLockSource(RowSource):
             self._claim_size = self._min_claim_size  # the next rows may be slow ones
             await locked.transaction.discard()
             return rows
+        for row in rows:
+            # A locked row cannot store that it runs alone. So it is no suspect here, and `CrashGuard` isolates it.
+            if row.recovered:
+                row.recovered = 1
         locked.rows = {row.id: row for row in rows}
         locked.token = claim.token
         self._claims[claim.token] = locked

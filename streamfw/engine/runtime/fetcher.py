@@ -23,6 +23,7 @@ from streamfw.brokerkit.backoff import backoff
 from streamfw.brokerkit.signal import Signal
 from streamfw.errors import BrokerClosed, BrokerError
 
+from .crash_guard import CrashGuard
 from .key_handover import Handover
 from .prefetch_release import PrefetchRelease
 from .pump_lifecycle import Lifecycle
@@ -130,8 +131,11 @@ class Fetcher:
         self._tick_timer: asyncio.TimerHandle | None = None  # runs while the pump has messages
         self._early_timer: asyncio.TimerHandle | None = None  # set while an early check is scheduled
 
-    async def run(self) -> None:
-        """Fetch whenever the budget allows it, until the pump stops. Raises a `BrokerError` that is not transient."""
+    async def run(self, guard: CrashGuard | None) -> None:
+        """Fetch whenever the budget allows it, until the pump stops. Raises a `BrokerError` that is not transient.
+
+        `guard` counts crashes, if the source does not.
+        """
         lifecycle = self._lifecycle
         budget = self._budget
         fetch = lifecycle.source.fetch
@@ -140,6 +144,10 @@ class Fetcher:
             if not fetch_count:
                 await budget.capacity_signal.wait()
                 continue
+            if guard is not None and guard.is_careful and not budget.expects_failure:
+                fetch_count = await guard.wait_for_room(fetch_count)
+                if not fetch_count:
+                    continue
 
             if self._prefetch_release.released_lanes:  # This fetch cannot overtake releases that are already settled.
                 self._prefetch_release.forget_released_lanes()
@@ -158,6 +166,10 @@ class Fetcher:
                 return  # Closing the source releases the fetched messages.
             if not batch:  # `fetch` returns nothing only after the source was stopped.
                 raise BrokerClosed(f"{self._plan.where}: its source was stopped by somebody else")
+            if guard is not None and guard.is_needed:
+                batch = await guard.admit(batch)
+                if not batch or guard.has_withheld:
+                    continue
 
             self._record_fetch(batch)
             self._give_to_workers(batch)

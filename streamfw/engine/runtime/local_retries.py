@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Callable
 from typing import Final
 
 from streamfw.broker import Delivery
@@ -55,12 +56,15 @@ class LocalRetries:
         self._budget = budget
         self._known_retries = known_retries
         self._frozen: dict[int, Delivery] = {}  # by their `id`; see `freeze`
+        self.on_retry: Callable[[Delivery], None] | None = None  # gets each delivery that begins to wait
         self._has_warned_of_delay = False  # whether `_cap_delay` has logged its warning
 
     def wait(self, delivery: Delivery, delay: float, keeps_lane: bool) -> None:
         """Keep a delivery in this process until its next attempt."""
         self._lanes.delay(delivery, self._cap_delay(delay), keeps_lane)
         self._lifecycle.source.note_attempt(delivery)  # Lets the source store the attempt and its delay.
+        if self.on_retry is not None:
+            self.on_retry(delivery)
         # `has_turn` lets a due retry run before new messages. If it is set already, a retry has failed again. The retry
         # queue may then admit a new message, so that failing retries do not starve the backlog.
         if delivery.has_turn:

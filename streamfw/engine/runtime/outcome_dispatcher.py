@@ -87,6 +87,8 @@ class OutcomeDispatcher:
             self._troubles.record(STARTING_HANDLERS, None)  # This delivery has an outcome, so the problem is over.
 
         if outcome is SETTLED:
+            if self._settler.on_ended is not None:
+                self._settler.on_ended((delivery,))
             self._counters.settled += 1
             self._counters.acked += 1
             self._budget.remove_in_flight(1)

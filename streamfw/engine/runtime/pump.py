@@ -22,12 +22,14 @@ from typing import Any
 
 from streamfw.broker import Connection, Health, Source
 from streamfw.contracts.solo import Solo
+from streamfw.contracts.store.crashes import CrashStore
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.deprecated.members import released_pump
 from streamfw.observe.diagnosis import Diagnosis
 from streamfw.observe.logs import SubscriberLog
 from streamfw.util.quantities import counted
 
+from .crash_guard import CrashGuard
 from .fetched_messages import FetchedMessages
 from .fetcher import Fetcher, SourceReopener
 from .key_handover import Handover
@@ -65,6 +67,8 @@ class Pump:
         lifecycle = Lifecycle(on_failure)
         self._lifecycle = lifecycle
         parts = PumpParts(plan, lifecycle, self.log)  # Observers read them through the following attributes.
+        self._parts = parts
+        self._crash_guard: CrashGuard | None = None  # see `open`
         self.counters = parts.counters
         self.troubles = parts.troubles  # the current errors that health reports
         self.known_retries = parts.known_retries
@@ -150,8 +154,21 @@ class Pump:
         if self.plan.limiter is not None:
             await self.plan.limiter.connect(self.plan.subscription)
         self.loop = asyncio.get_running_loop()
+        if isinstance(connection, CrashStore) and self._needs_crash_guard:
+            guard = CrashGuard(self.plan, self._lifecycle, self._parts, connection)
+            await guard.open()
+            self._crash_guard = guard
+            self.settler.on_ended = guard.record_ended
+            self._parts.local_retries.on_retry = guard.record_retry
         self.source = await self._lifecycle.open(connection, self.plan.subscription)
         self.control.source = self.source
+
+    @property
+    def _needs_crash_guard(self) -> bool:
+        """Whether crashes can end a message, and the source does not count them."""
+        subscription = self.plan.subscription
+        has_limit = subscription.attempts is not None or subscription.dead_letter is not None
+        return has_limit and self.plan.capabilities.attempts == "process"
 
     def start(self) -> None:
         """Start to fetch, handle and settle. Call `open` first."""
@@ -167,7 +184,9 @@ class Pump:
             per_call = self.plan.batch.size if self.plan.batch else 1
             quota_member.open(self.queue, per_call, self.budget.capacity_signal.set)
         self.worker_pool.start()
-        self._lifecycle.spawn("fetching", self._fetcher.run())
+        if self._crash_guard is not None:
+            self._crash_guard.start()
+        self._lifecycle.spawn("fetching", self._fetcher.run(self._crash_guard))
         self._lifecycle.spawn("settling", self.settler.run(self.source))
 
     def fail(self, error: BaseException) -> None:
@@ -217,6 +236,8 @@ class Pump:
             self.queue.quota_member.close()
         if self.plan.limiter is not None:
             await self._run_drain_step("giving its rate back", self.plan.limiter.close(), GRACE_SECONDS)
+        if self._crash_guard is not None:  # before the source lets other processes have the messages
+            await self._run_drain_step("recording its clean end", self._crash_guard.close(), GRACE_SECONDS)
         if not self.has_stuck_threads:
             self.control.solo.quit(self.control)
             await self._run_drain_step("close", self.source.close(), GRACE_SECONDS)
@@ -239,6 +260,8 @@ class Pump:
         if not await self._pauses.quiesce(deadline - loop.time()):  # Wait until the running handlers have ended.
             return
         # The remainder is messages that are not fetched yet but must finish too, such as the rest of a transaction.
+        if self._crash_guard is not None and self._crash_guard.has_withheld:
+            return  # The remainder would overtake the withheld messages.
         remainder = self.source.remainder(deadline - loop.time())
         while True:
             self.budget.add_in_flight(len(remainder))

@@ -29,7 +29,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Sequence, Sized
+from collections.abc import Awaitable, Callable, Iterable, Sequence, Sized
 
 from streamfw.broker import Delivery, Settlement, Source
 from streamfw.brokerkit.backoff import backoff
@@ -107,6 +107,7 @@ class Settler:
         self._linger_signal = Signal()  # ends the lingering of a small group
         self._retry_signal = Signal()  # ends the backoff after a failed settlement
         self._on_settled = on_settled
+        self.on_ended: Callable[[Iterable[Delivery]], None] | None = None  # gets the deliveries that are settled
         self._on_errors = on_errors
         self._may_linger = may_linger
         self._send_dead_letter = dead_letter
@@ -282,6 +283,8 @@ class Settler:
                     sum(settlement.outcome is ACK and id(settlement.delivery) in failed_ids for settlement in group),
                 )
             self._settling = ()
+            if self.on_ended is not None:
+                self.on_ended(settlement.delivery for settlement in group)
             self._on_settled(len(group), not_acked)
             return True
 

@@ -32,6 +32,7 @@ KEPT_TABLES = {
     r"consumer": "groups stay until they are removed",
     r"inbox.*": "marks stay for their keep=",
     r"job": "records stay for their keep=",
+    r"crash_record": "the unclean end of a process is remembered, so that its successors count crashes",
     r"rate": "starts stay for the window of their limit",
     r"relay": "an outbox remembers its relays, for apps that only store",
     r"log|log_record|journal.*": "a log keeps its messages for its keep=, and a group its state",
