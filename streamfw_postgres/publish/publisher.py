@@ -24,6 +24,7 @@ from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
 
 import msgspec
 
+from streamfw.brokerkit.own_tables.names import unrouted
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import (
     BrokerClosed,
@@ -41,7 +42,7 @@ from streamfw_postgres.sessions.dedicated import Cut, DedicatedConnection
 from streamfw_postgres.sessions.shared import SharedConnection
 
 from .encoding import EncodedMessage, encode_content, has_delayed_by_queue, to_columns
-from .statements import PublishStatements
+from .statements import PublishStatements, refused_queues
 
 # Limits of one statement. Its values are in memory three times: here, in the packet, and in the server.
 _MAX_BATCH_MESSAGES = 1000
@@ -311,11 +312,13 @@ class PostgresPublisher:
         # `publish` catches `_UnknownQueue` and tries again. A caller sees this reason only if the queue is unknown
         # again right after its registration.
         reason = "nobody has subscribed to it" if needs_subscriber else "its queue is being removed"
-        return {
-            i: error_class(reason, name=message.name, message_id=message.message_id)
-            for i, (message, _) in enumerate(items)
-            if message.name in unknown
-        }
+        failed: dict[int, PublishError] = {}
+        for i, (message, _) in enumerate(items):
+            if own_table := unknown.get(message.name):
+                failed[i] = unrouted(message, own_table)
+            elif message.name in unknown:
+                failed[i] = error_class(reason, name=message.name, message_id=message.message_id)
+        return failed
 
     async def _store_separately(self, items: list[EncodedMessage]) -> dict[int, PublishError]:
         """Use two statements: for messages that are kept without a subscriber, and for those that are not."""
@@ -332,10 +335,11 @@ class PostgresPublisher:
         failed.update({middle + i: error for i, error in (await self._store(items[middle:])).items()})
         return failed
 
-    async def _insert(self, items: list[EncodedMessage], needs_subscriber: bool = False) -> Sequence[str]:
-        """Send one statement. Return the unknown queues, whose messages were not stored.
+    async def _insert(self, items: list[EncodedMessage], needs_subscriber: bool = False) -> dict[str, str | None]:
+        """Insert messages. Return the queues that have not taken theirs, as `refused_queues` does.
 
-        It uses the cheapest statement that fits: for one message, for one queue, or the general one.
+        It uses the cheapest statement that fits: for one message, for one queue, or the general one. If a cheaper one
+        stores nothing, the general one finds out why.
         """
         first_queue = items[0][0].name
         # The usual case: all messages go to one queue, and none is delayed.
@@ -352,19 +356,17 @@ class PostgresPublisher:
             else:
                 stored = await self._connection.count(self._sql.insert_single, *content, first_queue)
                 key = first_message.key
-            if not stored:
-                return (first_queue,)
-            # Remember the key only if this is the queue's only new message.
-            self._unannounced_keys[first_queue] = None if first_queue in self._unannounced else key
-            self._unannounced.setdefault(first_queue, False)
-            return ()
+            if stored:
+                # Remember the key only if this is the queue's only new message.
+                self._unannounced_keys[first_queue] = None if first_queue in self._unannounced else key
+                self._unannounced.setdefault(first_queue, False)
+                return {}
         has_delayed = has_delayed_by_queue(items)
         values = to_columns(items)
         delays = [message.delay for message, _ in items]
         sql = self._sql.publish_if_subscribed if needs_subscriber else self._sql.publish
-        unknown: list[str] = await self._connection.value(
-            sql, [message.name for message, _ in items], *values, delays, list(has_delayed)
-        )
+        names = [message.name for message, _ in items]
+        unknown = refused_queues(await self._connection.value(sql, names, *values, delays, list(has_delayed)))
         for name in unknown:
             del has_delayed[name]
         self._record_queues(has_delayed)

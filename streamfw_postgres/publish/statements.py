@@ -9,6 +9,7 @@ The *content* of a message is its id, key, headers and body.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import lru_cache
 
 from streamfw_postgres.schema.content import CONTENT_COLUMNS, content_params, insert_sql
@@ -19,11 +20,14 @@ _N_CONTENT = len(CONTENT_COLUMNS)  # parameters after the content are numbered f
 _CONTENT_ARRAYS = content_params(2, arrays=True)
 # A message without a priority gets the `usual_priority` of its group, which is 0 unless the queue is fair.
 _PRIORITY = "coalesce(nullif(u.priority, 0), {}.usual_priority)"
+# The own table that is recorded at the name of a queue, or null. It counts only if the queue has no named group.
+_OWN_TABLE = "(select o.own_table from {{schema}}.consumer o where o.queue = {} and o.grp = '')"
 
 # The general insert. Its parameters are arrays with one element per message: $1 queues, then the content, priorities
 # and delays. An array without values may be null. The last parameter has the distinct queues.
 #
-# It returns the unknown queues, whose messages were not stored. So no message is lost to a queue that was just removed.
+# It returns the queues whose messages were not stored, so no message is lost to a queue that was just removed. Each is
+# followed by its own table or null; see `refused_queues`.
 _RUN_AT = "case when u.delay > 0 then {now} + u.delay * interval '1 s' end"
 _INSERT_MANY = f"""
 with c as materialized (
@@ -33,8 +37,9 @@ stored as (
   from unnest($1::text[], {", ".join(_CONTENT_ARRAYS.values())}, ${_N_CONTENT + 2}::int[], ${_N_CONTENT + 3}::float8[])
     with ordinality u (queue, {", ".join(CONTENT_COLUMNS)}, priority, delay, n)
   join c on c.queue = u.queue order by u.n)
-select array(select q from unnest(${_N_CONTENT + 4}::text[]) q where q not in (select queue from c))"""
-_RECEIVERS_OF_EACH = receivers_sql("q.queue")
+select array(select unnest(array[q, {_OWN_TABLE.format("q")}])
+  from unnest(${_N_CONTENT + 4}::text[]) q where q not in (select queue from c))"""
+_RECEIVERS_OF_EACH = receivers_sql("q.queue", is_publish=True)
 _NAMED_GROUPS_OF_EACH = "(select id, usual_priority from {schema}.consumer where queue = q.queue and grp <> '')"
 # Only the first message of each queue is marked to wake its subscribers at the commit.
 _WAKE_ONCE_PER_QUEUE = "case when u.n = array_position($1::text[], u.queue) then {schema}.must_wake(c.id) end"
@@ -48,7 +53,7 @@ _INSERT_INTO_ONE_QUEUE = f"""
     select array_agg(c.id) as ids, array_agg(c.usual_priority) as usual,
       {", ".join([f"unnest({array}) as {column}" for column, array in _CONTENT_ARRAYS.items()])},
       unnest(${_N_CONTENT + 2}::int[]) as priority
-    from {receivers_sql("$1::text")} c) m) u"""
+    from {receivers_sql("$1::text", is_publish=True)} c) m) u"""
 
 # One message without delay and priority: its content, then its queue. It inserts no row if the queue is unknown.
 _INSERT_SINGLE_HEAD = insert_sql(
@@ -56,15 +61,22 @@ _INSERT_SINGLE_HEAD = insert_sql(
 )
 _INSERT_SINGLE = f"""
 {_INSERT_SINGLE_HEAD}
-from {receivers_sql(f"${_N_CONTENT + 1}::text")} c"""
+from {receivers_sql(f"${_N_CONTENT + 1}::text", is_publish=True)} c"""
 
 # One message with a unique key. Parameters: queue, unique key, what to do if a message with that key waits, its window
-# in seconds, the content, priority, delay, whether no transaction is open, and whether the message is kept. It returns
-# no row if the message is not kept and the queue has no subscriber group.
+# in seconds, the content, priority, delay, whether no transaction is open, and whether the message is kept. If the
+# queue does not take the message, it returns "unroutable" and the own table or null.
 _INSERT_UNIQUE = f"""
-select {{schema}}.place_unique($1::text, $2::text, $3::text, $4::float8, {", ".join(content_params(5).values())},
-  ${_N_CONTENT + 5}::int, ${_N_CONTENT + 6}::float8, ${_N_CONTENT + 7}::bool)
-where ${_N_CONTENT + 8}::bool or exists (select from {{schema}}.consumer c where c.queue = $1::text and c.grp <> '')"""
+select case when exists (select from {{schema}}.consumer c where c.queue = $1::text and c.grp <> '')
+    or ${_N_CONTENT + 8}::bool and {_OWN_TABLE.format("$1::text")} is null
+  then {{schema}}.place_unique($1::text, $2::text, $3::text, $4::float8, {", ".join(content_params(5).values())},
+    ${_N_CONTENT + 5}::int, ${_N_CONTENT + 6}::float8, ${_N_CONTENT + 7}::bool)
+  else array['unroutable', {_OWN_TABLE.format("$1::text")}] end"""
+
+
+def refused_queues(result: Sequence[str | None]) -> dict[str, str | None]:
+    """Return the queues whose messages the general insert has not stored, each with its own table or None."""
+    return {str(queue): table for queue, table in zip(result[::2], result[1::2], strict=True)}
 
 
 class PublishStatements:

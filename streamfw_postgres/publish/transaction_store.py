@@ -10,12 +10,13 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Protocol, TypeAlias
 
 from streamfw.brokerkit.own_tables import QueueTable
+from streamfw.brokerkit.own_tables.names import unrouted
 from streamfw.errors import BrokerError, PublishError, Rejected, Unavailable, Unroutable
 from streamfw.message import Outgoing, Placed
 
 from .encoding import EncodedMessage, encode_content, text_mistake, to_columns
 from .publisher import to_publish_error
-from .statements import PublishStatements
+from .statements import PublishStatements, refused_queues
 
 Fetch: TypeAlias = Callable[[str, Sequence[Any]], Awaitable[Any]]
 """Executes a statement with parameters $1, $2, .. in the transaction and returns its only value, or None."""
@@ -80,17 +81,22 @@ class TransactionStore:
         unknown = await self._insert(items, kept)
         refused: dict[str, BrokerError] = {}
         if unknown and kept:
-            for name in unknown:
+            for name in [name for name, own_table in unknown.items() if own_table is None]:
                 try:
                     await self._register(name)
                 except BrokerError as error:
                     refused[name] = error
-            retried = [item for item in items if item[0].name in unknown and item[0].name not in refused]
-            unknown = [*refused, *(await self._insert(retried, kept) if retried else ())]
-        return [
-            None if message.name not in unknown else self._unknown_queue_error(message, refused.get(message.name))
-            for message, _ in items
-        ]
+            if retried := [item for item in items if item[0].name in unknown and item[0].name not in refused]:
+                unknown = dict.fromkeys(refused) | await self._insert(retried, kept)
+        errors: list[PublishError | None] = []
+        for message, _ in items:
+            if message.name not in unknown:
+                errors.append(None)
+            elif own_table := unknown[message.name]:
+                errors.append(unrouted(message, own_table))
+            else:
+                errors.append(self._unknown_queue_error(message, refused.get(message.name)))
+        return errors
 
     @staticmethod
     def _unknown_queue_error(message: Outgoing, error: BrokerError | None) -> PublishError:
@@ -107,13 +113,13 @@ class TransactionStore:
         )
         return Unavailable(reason, name=message.name, message_id=message.message_id)
 
-    async def _insert(self, items: list[EncodedMessage], kept: bool) -> Sequence[str]:
-        """Insert the messages. Return the unknown queues, whose messages were not stored."""
+    async def _insert(self, items: list[EncodedMessage], kept: bool) -> dict[str, str | None]:
+        """Insert the messages. Return the queues that have not taken theirs, as `refused_queues` does."""
         sql = self._sql.publish_in_transaction if kept else self._sql.publish_if_subscribed
         names = [message.name for message, _ in items]
         delays = [message.delay for message, _ in items]
-        unknown: Sequence[str] = await self._fetch(sql, (names, *to_columns(items), delays, list(dict.fromkeys(names))))
-        return unknown or ()
+        result = await self._fetch(sql, (names, *to_columns(items), delays, list(dict.fromkeys(names))))
+        return refused_queues(result or ())
 
 
 def single_values(messages: Sequence[Outgoing], max_body: int) -> tuple[object, ...] | None:
@@ -145,7 +151,9 @@ async def store_unique(
         return Rejected(f"unique_key: {mistake}", name=message.name, message_id=message.message_id)
     values = (message.name, unique.key, unique.if_waiting, unique.window)
     placement = await fetch(sql, (*values, *content, message.priority, message.delay, is_autocommit, message.kept))
-    if placement is None:
+    if placement[0] == "unroutable":
+        if own_table := placement[1]:
+            return unrouted(message, own_table)
         return Unroutable("nobody has subscribed to it", name=message.name, message_id=message.message_id)
     # `placement` has "new", "kept" or "replaced", then the id of the message that waits now, and then the ids of the
     # replaced messages.

@@ -20,7 +20,7 @@ begin
       on conflict do nothing;
       return true;
     end if;
-    exit when not kept_;
+    exit when not kept_ or exists (select from {schema}.consumer c where c.queue = queue_ and c.own_table <> '');
     if not exists (select from {schema}.consumer c where c.queue = queue_) then
       perform {schema}.ensure_queue(queue_);
     end if;

@@ -44,6 +44,7 @@ KINDS = [
     ({"name": "new"}, None),
     ({"name": "newer", "delay": 5}, None),
     ({"name": "unread", "kept": False}, Unroutable),
+    ({"name": "mail"}, Unroutable),
     ({"name": "unregistered"}, Unavailable),
     ({"name": "removed"}, Unavailable),
     ({"body": bytes(MAX_BODY + 1)}, TooLarge),
@@ -84,7 +85,7 @@ class Server:
     async def register(self, name):
         if name == "unregistered":
             raise Cut("cut")
-        self.queues |= {name} - {"removed"}
+        self.queues |= {name} - {"removed", "mail"}
 
     async def value(self, _sql, names, ids, _keys, _headers, bodies, priorities, delays, queues):
         self.groups.append(len(ids))
@@ -93,7 +94,8 @@ class Server:
             raise self.error or caused(asyncpg.CheckViolationError("bad"))
         rows = zip(ids, names, priorities or [0] * len(ids), delays, strict=True)
         self.stored += [row for row in rows if row[1] in self.queues]
-        return [name for name in queues if name not in self.queues]
+        own_tables = {"mail": "job"}
+        return [value for name in queues if name not in self.queues for value in (name, own_tables.get(name))]
 
     async def count(self, sql, *values):
         if sql != SQL.publish_to_one_queue:
