@@ -89,7 +89,6 @@ class GroupJoiner:
         self.retry_max_bytes: int | None = None
         self.retry_retention: float | None = None  # in seconds; None: unknown
         self._has_checked_retention = False  # the dead letter topic is checked only at the first join
-        cluster.new_topic_configs.add_subscription(subscription, self.retry_topic_name)
         # The partitions that existed before the first join. With ``start="latest"`` each has its end at that time, and
         # otherwise None.
         self._initial_partitions: dict[TopicPartition, int | None] | None = None
@@ -278,6 +277,7 @@ class GroupJoiner:
     # -- topics
 
     async def _ensure_topics(self) -> None:
+        self.cluster.new_topic_configs.add_subscription(self.subscription, self.retry_topic_name)
         await self.cluster.ensure_topics(self._required_topics(), f"{self.subscription!r}")
         await self._check_partitions()
 
