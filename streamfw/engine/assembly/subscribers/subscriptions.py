@@ -97,7 +97,8 @@ class SubscriptionDraft:
 def _is_tracked(declaration: Declaration, services: Services) -> bool:
     """Return whether a `Tracked` covers a subscriber's name. One without names covers whatever its publishers track."""
     app = services.app
-    for layers in (app.middleware, app.publish_middleware, declaration.middleware):
+    given: tuple[object, ...] = app.middleware, app.publish_middleware, declaration.middleware
+    for layers in given:
         if not isinstance(layers, Sequence):  # reported elsewhere
             continue
         for layer in layers:
