@@ -158,6 +158,7 @@ async def test_the_sequence_of_an_own_table(database, column, ordered_by, is_ref
 
     sql = await database.connect()
     await sql.execute(f"""create table "Job" (id {column} primary key, key text, until timestamptz, body text);
+        create index on "Job" (key, id);
         insert into "Job" (id, key, body) overriding system value values (5, 'k', '5')""")
     await sql.close()
     if is_refused:

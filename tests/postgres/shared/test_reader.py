@@ -380,14 +380,16 @@ async def test_a_group_is_a_queue_or_shared(site):
     assert [(one.consumers, one.unread) for one in await admin.queues()] == [(1, 0)]
     await source.close()
     assert await admin.withdraw("jobs", "g") == 5
-    await (await admin.open(Subscription("jobs", "g"))).close()
+    with pytest.raises(BrokerRefused, match=r"was forgotten \(1\)"):  # the delayed message has not reached the log yet
+        await admin.open(Subscription("jobs", "g"))
+    await site.sql.execute("select streamfw.register_group('jobs', 'g')")
     with pytest.raises(BrokerRefused, match="streamfw forget jobs --group g"):
         await admin.open(shared)
     with pytest.raises(BrokerRefused, match="is a log"):
         await admin.dead_letters("jobs")
     await admin.open_journal(site.table.identity, "g")  # as an earlier release leaves it
-    assert [(one.group, one.waiting) for one in await admin.queues()] == [("g", 3), ("g (log)", 5)]
-    assert [await admin.withdraw("jobs", group) for group in ("g (log)", "g")] == [6, 4]
+    assert [(one.group, one.waiting) for one in await admin.queues()] == [("g", 0), ("g (log)", 5)]
+    assert [await admin.withdraw("jobs", group) for group in ("g (log)", "g")] == [6, 0]
     await site.send("new")
     assert await take(await site.reader()) == ["new"]
 
