@@ -178,8 +178,6 @@ nav:
       - migrating/from-a-poller.md
       - migrating/library-versions.md
       - migrating/to-another-broker.md
-      - migrating/upgrading.md
-      - migrating/upgrading-older-releases.md
   - Reference:
       - reference/configuration.md
       - reference/cli.md

@@ -68,7 +68,6 @@ NOT_IN_SEARCH = "---\nsearch:\n  exclude: true\n---\n"
 # These pages would come before the guides for everyday words, such as "retry".
 UNSEARCHED_PAGES = (
     DOCS / "reference/api-extensions.md",
-    DOCS / "migrating/upgrading-older-releases.md",
     DOCS / "contents.md",
     ROOT / "CHANGELOG.md",
 )

@@ -16,7 +16,7 @@
     if __name__ == "__main__":
         app.run()
 
-Configure the broker with ``STREAMFW_BROKERS__DEFAULT__URL`` or in ``streamfw.toml``. The default is ``memory://``.
+Configure the broker with ``STREAMFW_BROKERS__DEFAULT__URL`` or in ``streamfw.toml``.
 
 Errors are in `streamfw.errors`, codecs in `streamfw.codec`. Brokers are written with `streamfw.broker` and
 `streamfw.brokerkit`.
@@ -24,8 +24,6 @@ Errors are in `streamfw.errors`, codecs in `streamfw.codec`. Brokers are written
 
 import importlib as _importlib
 import typing as _typing
-
-from .deprecated import imports as _released
 
 if _typing.TYPE_CHECKING:
     from streamfw.unit_of_work import outside_transaction
@@ -125,18 +123,13 @@ _NAMES_BY_MODULE = {
     "features.scheduling.decorators": "cron every",
 }
 _MODULE_BY_NAME = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names.split()}
-_released.install()  # keeps the module paths of earlier releases importable
 
 
 def _import_lazily(name: str) -> _typing.Any:
-    """Import a public name at its first use, and cache it in this module.
-
-    Any other name is looked up among the deprecated names of earlier releases. If it is not there either,
-    `AttributeError` is raised.
-    """
+    """Import a public name at its first use, and cache it in this module."""
     module = _MODULE_BY_NAME.get(name)
     if module is None:
-        return _released.moved(__name__, name, stacklevel=4)  # the level makes the warning point at the user's code
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     value = getattr(_importlib.import_module(f"{__name__}.{module}"), name)
     globals()[name] = value
     return value

@@ -1,7 +1,6 @@
 """The public names of `streamfw.contracts.administration`, for programs that inspect and manage queues."""
 
 from streamfw.contracts.administration import (
-    PORTION,
     Administration,
     DeadLetters,
     Detail,
@@ -19,7 +18,6 @@ from streamfw.contracts.administration import (
 )
 
 __all__ = [
-    "PORTION",
     "Administration",
     "DeadLetters",
     "Detail",

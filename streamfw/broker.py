@@ -29,7 +29,6 @@ from streamfw.contracts.broker import (
     Waiting,
 )
 from streamfw.contracts.preflight import Preflight
-from streamfw.deprecated.imports import keep_names
 
 __all__ = [
     "PROMISES",
@@ -56,5 +55,3 @@ __all__ = [
     "UnitOfWork",
     "Waiting",
 ]
-
-keep_names(__name__)  # names that earlier releases had in this module stay importable

@@ -7,7 +7,7 @@ from typing import Any, Generic, Literal, TypeAlias, TypeVar
 
 import msgspec
 
-__all__ = ["Change", "Operation"]
+__all__ = ["Change"]
 
 Row = TypeVar("Row")
 Operation: TypeAlias = Literal["insert", "update", "delete", "truncate", "snapshot"]

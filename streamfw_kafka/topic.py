@@ -16,14 +16,12 @@ import msgspec
 from streamfw.broker import Position, Route, Subscription
 from streamfw.brokerkit.patterns import is_unasked_copy
 from streamfw.contracts.broadcasts import BROADCAST_PREFIX
-from streamfw.deprecated.members import ReleasedTopic
 from streamfw.message import ON_DEAD_LETTER
 
 from .settings import is_legal_name
 
 
-# The metaclass keeps accepting the positional arguments of an earlier release.
-class Topic(msgspec.Struct, frozen=True, repr_omit_defaults=True, metaclass=ReleasedTopic):
+class Topic(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     """A Kafka topic: ``@subscriber(Topic("orders", start="latest"))``.
 
     - `name`: the topic. With `pattern`, it only names the subscriber and its dead letter topic.

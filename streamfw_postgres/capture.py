@@ -44,7 +44,7 @@ from .wal.pgoutput import ChangedRow, Relation
 from .wal.rows import key_of
 from .wal.values import VALUE_FORMATS
 
-__all__ = ["DebeziumOptions", "Envelope", "capture", "change_shards", "create_missing"]
+__all__ = ["DebeziumOptions", "capture"]
 
 log = logging.getLogger("streamfw.postgres")
 # Encoders that are cached per table. Each connection and shard describes the table again, which adds one.

@@ -8,7 +8,6 @@ except ImportError as error:
     raise ImportError("streamfw_rabbit needs aiormq: pip install 'streamfw[rabbit]'", name="aiormq") from error
 
 from streamfw.contracts.store.offsets import MemoryOffsets
-from streamfw.deprecated.imports import keep_names
 from streamfw.vocabulary.parameters import DeliveryField
 from streamfw_rabbit.amqp.channel import Properties
 from streamfw_rabbit.stream.server_offsets import ServerOffsets
@@ -41,6 +40,3 @@ MessageProperties: TypeAlias = Annotated[Properties, DeliveryField("properties")
 
 Offset: TypeAlias = Annotated[int, DeliveryField("offset")]
 """Marks a parameter that receives the message's offset in its stream: ``offset: Offset``."""
-
-# Keeps deprecated imports from this module working, through a module-level `__getattr__`.
-keep_names(__name__)

@@ -11,7 +11,6 @@ SQLite rewrites a whole row when its size changes, as in a retry. So large value
 from __future__ import annotations
 
 import re
-import sqlite3
 from contextlib import suppress
 from datetime import datetime, time
 from typing import Final
@@ -21,7 +20,6 @@ from streamfw.brokerkit.own_tables.options import TIME_ROLES, QueueTable
 from streamfw.brokerkit.sql.database import SECOND, ResultRow
 from streamfw.brokerkit.sql.own_columns import OwnColumn
 
-_NULLS_LAST: Final = " nulls last" if sqlite3.sqlite_version_info >= (3, 30) else ""
 # The first pattern that matches the declared type counts.
 _KIND_BY_PATTERN: Final[dict[str, ColumnKind]] = {
     "BOOL": "boolean",
@@ -138,7 +136,7 @@ class DeclaredColumn(OwnColumn):
         An indexed column is sorted as it is, so that the index is used. That is the right order if its texts are
         spelled alike.
         """
-        return (self.sql if self._is_indexed else self.time_order) + (_NULLS_LAST if self.nullable else "")
+        return (self.sql if self._is_indexed else self.time_order) + (" nulls last" if self.nullable else "")
 
     def compare_time(self, operator: str) -> str:
         """See `Column.compare_time`."""

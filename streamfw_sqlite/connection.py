@@ -104,14 +104,8 @@ class SqliteConnection(SqlStore, SqlWindows, SqlBroadcasts):
         return await super().publish(messages)
 
     async def processes(self) -> Sequence[StoredReport]:
-        """Return the latest status report of each process; see `ProcessStore.processes`.
-
-        Reports are files. A process of streamfw 0.8 has a row instead. While the database is locked, such a process
-        overrides its row with a file, which is empty if the process has ended.
-        """
-        in_files = await self.database.call_in_reader(self._reports.read)
-        latest = {stored.process: stored for stored in (*await super().processes(), *in_files)}
-        return [stored for stored in latest.values() if stored.report]
+        """Return the latest status report of each process, from its file; see `ProcessStore.processes`."""
+        return [stored for stored in await self.database.call_in_reader(self._reports.read) if stored.report]
 
     async def note_process(self, process: str, report: bytes | None) -> None:
         """Store the status report of a process in its file. None removes it."""

@@ -37,10 +37,9 @@ class SqliteDatabase(Database):
 
     def __init__(self, settings: Settings, on_other_commit: Callable[[], None]) -> None:
         if sqlite3.sqlite_version_info < (3, 30):  # it has no `nulls last`, and before 3.26 no `table_xinfo`
-            too_old = f"Python's library SQLite {sqlite3.sqlite_version} is too old: upgrade it to 3.30 or later"
-            if sqlite3.sqlite_version_info < (3, 24):  # it has no upsert
-                raise BrokerRefused(too_old)
-            self.log.warning("%s, or your own tables may fail, and their rows without a due time come first", too_old)
+            raise BrokerRefused(
+                f"Python's library SQLite {sqlite3.sqlite_version} is too old: upgrade it to 3.30 or later"
+            )
         files = DatabaseFiles(settings.path)
         self._reader = ConnectionThread(settings, files)
         self._writer = ConnectionThread(settings, files, on_other_commit)

@@ -7,13 +7,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 LIST = Path(__file__).parents[1] / "docs/reference/public-names.txt"
-_LINE = re.compile(r"(\S+) +(?:since (\d+\.\d+)|old (\d+\.\d+)-(\d+\.\d+))")
+_LINE = re.compile(r"(\S+) +since (\d+\.\d+)")
 
 
 class Line(NamedTuple):
     path: str
     first: str
-    last: str | None  # only for a name that is kept for old programs
 
 
 def lines() -> list[Line]:
@@ -21,14 +20,14 @@ def lines() -> list[Line]:
     for text in LIST.read_text().splitlines():
         if text and not text.startswith("#"):
             match = _LINE.fullmatch(text)
-            assert match, f"{LIST.name}: write `NAME since 0.3` or `NAME old 0.1-0.2` instead of `{text}`"
-            found.append(Line(match[1], match[2] or match[3], match[4]))
+            assert match, f"{LIST.name}: write `NAME since 0.3` instead of `{text}`"
+            found.append(Line(match[1], match[2]))
     return found
 
 
 def offered_by(version: str) -> list[str]:
     """Return the public names of a version such as ``0.5``."""
-    return [one.path for one in lines() if _number(one.first) <= _number(version) <= _number(one.last or version)]
+    return [one.path for one in lines() if _number(one.first) <= _number(version)]
 
 
 def _number(version: str) -> list[int]:

@@ -15,9 +15,10 @@ import yaml
 from streamfw.asyncapi import DocumentError, breaking_changes, document_of
 from streamfw.asyncapi.schemas import msgspec_version_problem
 from streamfw.util.printable import one_line
+from streamfw.util.quantities import counted
 
 from .app_loading import app_name_or_default, load_app_to_inspect
-from .output import AsJson, CommandError, counted, reporting, say, say_json
+from .output import AsJson, CommandError, reporting, say, say_json
 from .run import AppName
 
 MAX_DOCUMENT_BYTES: Final = 16 * 1024 * 1024

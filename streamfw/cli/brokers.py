@@ -41,20 +41,7 @@ from streamfw.outbox.outbox import queue_of
 from .app_loading import DJANGO_TASKS_APP, django_tasks_app, ignoring_refusals, load_app_to_inspect
 from .output import CommandError, warn, warn_of_placeholders
 
-__all__ = [
-    "BrokerKind",
-    "Place",
-    "app_of_settings",
-    "broker_of_command",
-    "built_of",
-    "missing_data",
-    "not_memory",
-    "on_broker",
-    "place_of",
-    "places_of",
-    "places_to_change",
-    "require_queue",
-]
+__all__ = ["BrokerKind", "Place", "on_broker", "places_of"]
 
 T = TypeVar("T")
 B = TypeVar("B", bound=Broker)

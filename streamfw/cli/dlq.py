@@ -37,7 +37,7 @@ from streamfw.jobs.keys import FINAL_SUFFIX, key_of
 from streamfw.jobs.lookup import job_store_name
 from streamfw.jobs.requeues import with_job_reopening
 from streamfw.message import ERROR_PLACE, ORIGIN_ATTEMPT, Message
-from streamfw.observe.depths import Depth
+from streamfw.observe.depths import Depth, missing_data
 from streamfw.observe.error_groups import group_by_error
 from streamfw.observe.messages import (
     OF_LETTERS,
@@ -51,17 +51,9 @@ from streamfw.observe.messages import (
     time_of,
 )
 from streamfw.util.printable import one_line
-from streamfw.util.quantities import join_first_few
+from streamfw.util.quantities import age, join_first_few, number
 
-from .brokers import (
-    build_if_app_or_store,
-    missing_data,
-    not_memory,
-    on_broker,
-    place_of,
-    require_queue,
-    url_if_elsewhere,
-)
+from .brokers import build_if_app_or_store, not_memory, on_broker, place_of, require_queue, url_if_elsewhere
 from .group_dead_letters import letters_of_group
 from .jobs import release_sets
 from .message_output import TaskOption, as_records, show_message
@@ -70,12 +62,10 @@ from .output import (
     AsJson,
     BrokerUrl,
     CommandError,
-    age,
     cell,
     confirm_on,
     console,
     needs_table,
-    number,
     reporting,
     say,
     say_json,

@@ -25,25 +25,19 @@ from streamfw.broker import Connection, QueueStatus, Subscription
 from streamfw.config.command_urls import with_broker
 from streamfw.contracts.administration import Administration
 from streamfw.contracts.store.pauses import GroupPause
+from streamfw.discarding import removing
 from streamfw.discarding.removal_context import is_outbox
 from streamfw.discarding.removing import OUTBOX_LOSS
 from streamfw.engine.assembly.tables.table_routes import routes_of
 from streamfw.errors import BrokerError, Unsupported
 from streamfw.features.shared.options import Shared
 from streamfw.jobs.lookup import job_store_name
+from streamfw.observe.depths import missing_data
 from streamfw.util.printable import one_line
+from streamfw.util.quantities import age, counted
 
-from .brokers import (
-    Place,
-    build_if_app_or_store,
-    missing_data,
-    not_memory,
-    on_broker,
-    place_of,
-    places_to_change,
-    url_if_elsewhere,
-)
-from .output import AppOption, BrokerUrl, CommandError, age, confirm_on, counted, reporting, say, warn
+from .brokers import Place, build_if_app_or_store, not_memory, on_broker, place_of, places_to_change, url_if_elsewhere
+from .output import AppOption, BrokerUrl, CommandError, confirm_on, reporting, say, warn
 from .peek import resolve_subscription
 
 
@@ -196,8 +190,8 @@ class _GroupRemover:
             return 0
         if self._place.broker_name != "default" and subscription not in self._place.subscriptions:
             return 0  # a purge would take it for a queue of the default broker
-        # `discarding.refusal` returns the reason why this queue cannot be purged, or None.
-        if is_outbox(subscription.name) or discarding.refusal(connection, subscription):
+        # `removing.refusal` returns the reason why this queue cannot be purged, or None.
+        if is_outbox(subscription.name) or removing.refusal(connection, subscription):
             return 0
         try:
             removed = await discarding.purge(connection, subscription, built=built)

@@ -21,8 +21,9 @@ from streamfw.broker import Broker, Connection
 from streamfw.discarding.cancelled_jobs import remove_cancelled
 from streamfw.errors import StreamError
 from streamfw.jobs import Job, JobStore, Ledger
+from streamfw.jobs.filters import STATES
 from streamfw.jobs.keys import FINAL_SUFFIX
-from streamfw.jobs.listing import MOST, STATES, JobPage, list_jobs
+from streamfw.jobs.listing import MOST, JobPage, list_jobs
 from streamfw.jobs.lookup import NO_RECORD, JobView, job_store_name, look_up_job, progress_or_error
 from streamfw.jobs.set_retention import release_purged
 from streamfw.message import Message

@@ -35,7 +35,6 @@ from streamfw.errors import CommandError, StreamError, text_with_location
 from streamfw.util.json_text import indent_json
 from streamfw.util.printable import one_line, printable
 from streamfw.util.program import with_program_name
-from streamfw.util.quantities import age, counted, number
 
 from .completion import complete_app
 from .fitting_table import FittingTable
@@ -43,29 +42,7 @@ from .fitting_table import FittingTable
 if TYPE_CHECKING:
     from streamfw.engine.assembly.built_app import BuiltSubscriber
 
-__all__ = [
-    "AppOption",
-    "AsJson",
-    "BrokerUrl",
-    "CommandError",
-    "age",
-    "cell",
-    "confirm",
-    "console",
-    "counted",
-    "errors_of",
-    "handler_of",
-    "meant",
-    "needs_table",
-    "number",
-    "reporting",
-    "say",
-    "say_json",
-    "show_errors",
-    "source_of",
-    "table",
-    "warn",
-]
+__all__ = ["AppOption", "AsJson", "BrokerUrl", "CommandError", "reporting", "say", "say_json", "table"]
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -23,12 +23,13 @@ from streamfw.discarding.removal_context import RemovalContext
 from streamfw.engine.assembly.built_app import Built
 from streamfw.errors import BrokerError, Unsupported
 from streamfw.message import Message
+from streamfw.observe.depths import missing_data
 from streamfw.observe.message_search import MessageFilter, read_oldest, search_claimed, search_waiting, without_ids_of
 from streamfw.observe.messages import time_of
 from streamfw.util.printable import one_line
 from streamfw.util.quantities import counted
 
-from .brokers import Place, build_if_app_or_store, missing_data, not_memory, on_broker, place_of, require_queue
+from .brokers import Place, build_if_app_or_store, not_memory, on_broker, place_of, require_queue
 from .message_output import TaskOption, as_records, show_message
 from .output import AppOption, AsJson, BrokerUrl, CommandError, reporting, say, say_json, warn
 

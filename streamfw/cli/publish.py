@@ -38,14 +38,16 @@ from streamfw.jobs import Jobs
 from streamfw.jobs.keys import key_of
 from streamfw.jobs.used_ids import refuse_used_id
 from streamfw.message import CONTENT_TYPE, EXPIRES, Headers, Outgoing, new_message_id, with_due, with_json_type
+from streamfw.observe.depths import missing_data
 from streamfw.outbox.waiting_messages import WaitingMessages
 from streamfw.util.printable import one_line
+from streamfw.util.quantities import counted
 from streamfw.util.remedies import UTF8_REMEDY
 from streamfw.vocabulary.sizes import check_sizes
 
-from .brokers import Place, built_of, missing_data, not_memory, place_of
+from .brokers import Place, built_of, not_memory, place_of
 from .lines import BadLine, json_lines
-from .output import AppOption, BrokerUrl, CommandError, console, counted, reporting, show_errors, warn
+from .output import AppOption, BrokerUrl, CommandError, console, reporting, show_errors, warn
 
 _BATCH_SIZE = 1000  # messages per call of Connection.publish
 _DEFAULT_MAX_BODY = 512 * 1024 * 1024  # bytes of a body, if the broker names no limit

@@ -21,11 +21,13 @@ from streamfw.app.suggested_commands import complete_commands, suggest_command
 from streamfw.broker import Broker, Connection, Subscription
 from streamfw.config.command_urls import with_broker
 from streamfw.contracts.administration import Administration
+from streamfw.discarding import removing
 from streamfw.discarding.removing import outbox_refusal
 from streamfw.errors import Unsupported
+from streamfw.util.quantities import counted
 
 from .brokers import build_if_app_or_store, not_memory, on_broker, place_of, url_if_elsewhere
-from .output import AppOption, AsJson, BrokerUrl, CommandError, confirm_on, counted, reporting, say, say_json
+from .output import AppOption, AsJson, BrokerUrl, CommandError, confirm_on, reporting, say, say_json
 from .peek import resolve_subscription
 
 NameArgument: TypeAlias = Annotated[str, typer.Argument(metavar="NAME", help="The queue or topic.")]
@@ -184,22 +186,23 @@ class _TargetQueue:
         """Raise `CommandError` if the removal is impossible, before the user is asked to confirm it."""
 
         async def find_refusal(connection: Connection) -> str | None:
-            return discarding.refusal(connection, self.subscription, one=single_message, dead_letter=dead_letter)
+            return removing.refusal(connection, self.subscription, one=single_message, dead_letter=dead_letter)
 
         if refusal := on_broker(self.broker, find_refusal):
             raise CommandError(with_broker(refusal, self.broker))
 
     async def count_unclaimed(self, connection: Connection) -> int | None:
         """Return the number of messages that no process has claimed, or None if the broker cannot count them."""
-        admin = Administration.of(connection)
         subscription = self.subscription
         try:
-            queues = await admin.queues([subscription])
+            queues = await Administration.of(connection).queues([subscription])
         except Unsupported:
             return None
         for queue in queues:
             if (queue.name, queue.group) == (subscription.name, subscription.group) and queue.waiting is not None:
-                delayed = await admin.count_delayed(subscription) if queue.delayed is None else queue.delayed
+                delayed = queue.delayed
+                if delayed is None:
+                    delayed = await Administration.of(connection).count_delayed(subscription)
                 return queue.waiting + (delayed or 0)
         return None
 

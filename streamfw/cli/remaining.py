@@ -30,10 +30,11 @@ from streamfw.observe.left_behind import queues_at_former_names
 from streamfw.outbox.outbox import queue_of
 from streamfw.outbox.routing import queue_of_target
 from streamfw.util.addresses import same_broker
+from streamfw.util.quantities import counted
 
 from .app_loading import load_app
 from .brokers import built_of, not_memory, on_broker
-from .output import counted, warn
+from .output import warn
 
 
 class RemainingQueue(msgspec.Struct, frozen=True):

@@ -18,9 +18,9 @@ from streamfw.observe.http.activity import SubscriberActivity
 from streamfw.observe.http.reports import Report
 from streamfw.observe.outbox_queues import RELAY_GROUP, outbox_wait
 from streamfw.observe.stored_reports import ProcessReports
-from streamfw.util.quantities import format_size
+from streamfw.util.quantities import age, counted, format_size, number
 
-from .output import age, console, counted, number, say, table
+from .output import console, say, table
 
 _TEXT_COLUMNS: Final = ("queue", "group", "state", "host", "version", "queues")  # the other columns have numbers
 

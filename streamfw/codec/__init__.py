@@ -35,7 +35,7 @@ from .framing import framing_of
 from .frozen_time import decode_date, is_date_class, real_date
 from .value_free_text import describe_without_values
 
-__all__ = ["Codec", "JsonCodec", "KeyedDecoder", "MsgpackCodec", "RawCodec", "decoded", "undecoded"]
+__all__ = ["Codec", "JsonCodec", "KeyedDecoder", "MsgpackCodec", "RawCodec"]
 
 
 @runtime_checkable

@@ -137,6 +137,7 @@ class DeadLetters(ABC):
 class Administration(Contract):
     """For a connection: what the commands ``status``, ``peek``, ``dlq`` and ``forget`` need."""
 
+    _lack: ClassVar[str] = "cannot tell what waits"
     peek_delivers: ClassVar[bool] = False
     """Whether `peek` may count as a delivery, so that repeating it turns waiting messages into dead letters."""
     max_peeked: ClassVar[int] = 200_000

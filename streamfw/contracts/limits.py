@@ -25,7 +25,6 @@ from .optional import Contract
 
 __all__ = [
     "Limit",
-    "LimitKind",
     "PermitClaim",
     "PermitGrant",
     "PermitStore",
@@ -35,7 +34,6 @@ __all__ = [
     "RateStore",
     "Rates",
     "StoredPermits",
-    "limits_of",
 ]
 
 LimitKind: TypeAlias = Literal["group", "key"]

@@ -160,7 +160,7 @@ class Scan(msgspec.Struct, array_like=True, omit_defaults=True, gc=False, tag=1)
     - `hashes`, `addresses`: one integer per record, encoded by `pack_int64s`. `addresses` is empty if the range has no
       gaps.
     - `term`: a number by which the log can tell later whether it still has these records, such as Kafka's leader epoch,
-      or -1 for none. Earlier releases skip it.
+      or -1 for none.
 
     A reader writes a scan into its journal as it is, so the fields and the tag are a stored format.
     """

@@ -8,7 +8,7 @@ writes ``Pausing.of(connection).pause(name)``.
 from __future__ import annotations
 
 from abc import ABC
-from typing import Self, cast
+from typing import ClassVar, Self, cast
 
 from streamfw.errors import Unsupported
 
@@ -21,13 +21,16 @@ class Contract(ABC):  # noqa: B024 - each contract has its own methods
     `Broker.offers` tells before any I/O whether it does.
     """
 
+    _lack: ClassVar[str] = ""  # what a back end without the contract cannot do, for errors that users see
+
     @classmethod
     def of(cls, back_end: object) -> Self:
         """Return a connection or a broker, typed as this contract.
 
-        If it lacks the contract, either this call or the later call of a method raises `Unsupported`.
+        Raises `Unsupported` if it lacks the contract.
         """
-        # An object that only has the methods counts too, such as a connection that was written for an earlier release.
+        # An object that only has the methods counts too, such as a wrapper around a connection.
         if isinstance(back_end, cls) or all(hasattr(back_end, name) for name in cls.__abstractmethods__):
             return cast(Self, back_end)
-        raise Unsupported(f"{type(back_end).__name__} does not implement {cls.__module__}.{cls.__name__}")
+        lack = cls._lack or f"does not implement {cls.__module__}.{cls.__name__}"
+        raise Unsupported(f"{type(back_end).__name__} {lack}")

@@ -12,9 +12,7 @@ from streamfw.message import Headers
 
 ROUTING_KEY: Final = "x-streamfw-routing-key"
 """The header that carries ``routing_key=`` to the broker's connection, also if the message waits in an outbox on its
-way. Earlier releases refuse to publish a header with this name on RabbitMQ. So their relays, which forward the outbox,
-make a dead letter of the message instead of wrongly routing it by its key.
-"""
+way."""
 _MAX_KEY_BYTES: Final = 255  # the limit of AMQP for a routing key
 
 

@@ -17,7 +17,6 @@ import sys
 from collections.abc import Callable, Hashable, Sequence
 from typing import Literal, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
-from streamfw.deprecated.members import completed_pump, renamed_method
 from streamfw.message import Headers
 from streamfw.message.delivery import Delivery
 from streamfw.outcome import DeadLetter, Outcome
@@ -38,9 +37,6 @@ class Waiting(NamedTuple):
     holds_key: bool = False
 
 
-# The decorators keep the methods' names of earlier releases working.
-@renamed_method("vouch", "claims_valid_for", look="check")
-@renamed_method("leaves_to_others", "defer_if_busy")
 class PumpControl(Protocol):
     """The pump of a subscriber, as its source sees it. These controls cost the pump one comparison per message.
 
@@ -360,8 +356,7 @@ class Subscription:
         self.running_per_key: int | None = None
         self.locks: Locks | None = None
         self.tracked = False
-        # `completed_pump` accepts a pump of an earlier release, and takes the methods that it lacks from a `NoPump`.
-        self.pump: PumpControl = NoPump() if pump is None else completed_pump(pump, NoPump)
+        self.pump: PumpControl = NoPump() if pump is None else pump
 
     @property
     def listed_at(self) -> str | None:
@@ -372,9 +367,6 @@ class Subscription:
         return f"Subscription({self.name!r}, group={self.group!r})"
 
 
-# The decorators keep the methods' names of earlier releases working.
-@renamed_method("vouch", "claims_valid_for", look="check")
-@renamed_method("leaves_to_others", "defer_if_busy")
 class NoPump:
     """A `PumpControl` that does nothing, for a source that runs without a running app, as in a command or a test."""
 

@@ -30,7 +30,7 @@ from streamfw.message import DUE, EXPIRES, Headers, Placed, Unique
 
 from .optional import Contract
 
-__all__ = ["UniqueMessages", "placement"]
+__all__ = ["UniqueMessages"]
 
 
 def placement(unique: Unique, message_id: str, known: str, waits: bool, serves_all: bool, in_window: bool) -> Placed:

@@ -16,7 +16,7 @@ from starlette.responses import Response
 
 from streamfw.broker import Subscription
 from streamfw.contracts.administration import Discarding
-from streamfw.discarding import refusal
+from streamfw.discarding.removing import refusal
 from streamfw.observe.findings import as_sentence
 from streamfw.observe.message_search import MessageFilter
 from streamfw.observe.outbox_queues import outbox_wait

@@ -20,7 +20,8 @@ from starlette.responses import Response
 from streamfw.broker import Connection
 from streamfw.discarding.cancelled_jobs import remove_cancelled
 from streamfw.jobs import JobStore, Ledger
-from streamfw.jobs.listing import STATES, list_jobs
+from streamfw.jobs.filters import STATES
+from streamfw.jobs.listing import list_jobs
 from streamfw.jobs.lookup import NO_RECORD, look_up_job_or_task
 from streamfw.jobs.summary import count_jobs, input_starts
 from streamfw.observe.message_search import MessageFilter

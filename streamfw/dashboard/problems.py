@@ -28,7 +28,6 @@ from streamfw.observe.diagnosis import (
     WaitingRetry,
     diagnose_group,
     diagnose_outbox_outage,
-    is_in_transition,
     most_severe,
 )
 from streamfw.observe.findings import WORDS, Finding, as_sentence, finding_of, no_group_finding, why_behind
@@ -66,9 +65,7 @@ def diagnoses_of(brokers: Sequence[BrokerWatcher], processes: ProcessWatcher) ->
     """Return the state of each group whose broker can be read."""
     reported: dict[QueueKey, list[Diagnosis]] = {}
     for subscriber, flow in processes.rates.flows.items():
-        reported.setdefault(subscriber.queue, []).extend(
-            activity.diagnosis for activity in flow.now if activity.diagnosis
-        )
+        reported.setdefault(subscriber.queue, []).extend(activity.diagnosis for activity in flow.now)
     diagnoses = {}
     for queue in _queues_of_readable_brokers(brokers):
         if queue.key.group:
@@ -193,7 +190,7 @@ def _is_in_transition(report: Report) -> bool:
     """Return whether a process is starting or draining (stopping gracefully), and otherwise works."""
     if report.health.error or not report.responds:
         return False
-    return bool(report.activity.phase) or any(map(is_in_transition, report.health.states.values()))
+    return bool(report.activity.phase) or any(state.in_transition for state in report.health.states.values())
 
 
 def _transition_problems(endpoint: str, report: Report, has_ready_process: bool, in_outage: bool) -> Iterator[Problem]:
@@ -236,8 +233,7 @@ def _process_problems(endpoint: str, report: Report, in_outage: bool, shown_at_q
         reason = "It is starting or stopping, or waits for its broker."
         yield Problem(True, f"The app does not run in {process}", reason, "subscribers")
     for name, part_health in health.subscribers.items():
-        # A process of an earlier release reports no states.
-        diagnosis = health.states.get(name, Diagnosis("blocked", part_health.detail))
+        diagnosis = health.states[name]
         # An outage makes most parts unhealthy. Handlers that hang or fail are problems of their own.
         if part_health.ok or diagnosis.reason in shown_at_queues or (in_outage and diagnosis.state in _OUTAGE_STATES):
             continue

@@ -3,6 +3,6 @@
 ``streamfw purge``, ``streamfw discard`` and the dashboard use it. The module `removing` has the steps.
 """
 
-from .removing import Removed, discard, purge, refusal
+from .removing import Removed, discard, purge
 
-__all__ = ["Removed", "discard", "purge", "refusal"]
+__all__ = ["Removed", "discard", "purge"]

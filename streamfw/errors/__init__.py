@@ -82,7 +82,6 @@ __all__ = [
     "Unroutable",
     "Unsupported",
     "WorkerDied",
-    "redact",
 ]
 
 

@@ -8,11 +8,8 @@ converted into such an error.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
 
 from streamfw.errors import BrokerError
-
-_REFUSAL_ATTRIBUTE: Final = "_streamfw_refusal"
 
 
 def as_handler_error(refusal: BrokerError, translate: Callable[[Exception], Exception] | None) -> Exception:
@@ -26,13 +23,4 @@ def as_handler_error(refusal: BrokerError, translate: Callable[[Exception], Exce
     if translate is not None:
         error = translate(error)
     error.add_note("raised by the commit of the handler's transaction")
-    vars(error)[_REFUSAL_ATTRIBUTE] = refusal
     return error.with_traceback(None)
-
-
-def refusal_behind(error: BaseException) -> BrokerError | None:
-    """Return the `BrokerError` from which `as_handler_error` has made `error`, or None.
-
-    Earlier releases raised the `BrokerError` itself, so existing programs may have rules that match it.
-    """
-    return vars(error).get(_REFUSAL_ATTRIBUTE)

@@ -18,7 +18,7 @@ The dead-letter handler runs whenever the inbox cannot tell whether the message 
 - The subscriber has no transactional inbox, or the message has no id.
 - The commit is older than the inbox's ``keep``.
 - An ``Inbox(key=)`` needs more than the message's name, id, key, headers, route and bytes.
-- In a fan-out, the message is a row of a snapshot or an emitted message, or release 0.8.0 has made the dead letter.
+- In a fan-out, the message is a row of a snapshot or an emitted message, or its dead letter has no time.
 """
 
 from __future__ import annotations
@@ -65,8 +65,8 @@ def unless_marked(mode: BaseMode, failing: Subscription) -> Middleware:
         # failed.
         if isinstance(mark, MarkId) and original.timed_id:
             return mark, failure_mark(mark)
-        # A fan-out marks its dead letters too. Up to release 0.8, those had no time, and their marks look like the
-        # marks of commits. So they prove nothing.
+        # A fan-out marks its dead letters too. If those have no time, their marks look like the marks of
+        # commits, and prove nothing.
         return None if mark is None or is_fan_out else (mark, None)
 
     return _unless_committed(lambda: mode.state.marks, mode.consumer, evidence_of)

@@ -16,10 +16,10 @@ An ordinary message has the *plain tag*, made from the app and the broker alone.
   Such a message is known by its id, time and content. A copy of it, such as a requeued dead letter, has the id and the
   content but another time.
 - A position in a database's log recurs after a restore. Such a message (`timed_id`) is known by its id and time. Its
-  mark also has the plain tag, which is all that an earlier release writes and reads.
+  mark also has the plain tag. A mark with only that tag counts for every time.
 - A pattern or a binding brings messages of several names (topics, subjects or routes) to one subscriber. Such a message
-  is known by its id and name. Its mark also has the tag without the name, which is all that release 0.6 writes and
-  reads. A mark with only that tag counts for every name.
+  is known by its id and name. Its mark also has the tag without the name. A mark with only that tag counts for
+  every name.
 
 The tags are stored, so their recipe must never change.
 """

@@ -34,17 +34,7 @@ if TYPE_CHECKING:
     from streamfw.app import App
     from streamfw.observe.health import AppHealth
 
-__all__ = [
-    "STATE",
-    "TESTED",
-    "HealthEndpoint",
-    "Lifespan",
-    "health",
-    "lifespan",
-    "liveness",
-    "readiness",
-    "require_loop_of",
-]
+__all__ = ["health", "lifespan", "liveness", "readiness"]
 
 logger = logging.getLogger("streamfw")
 

@@ -26,7 +26,7 @@ from .keys import job_key, report_key
 from .ledger import Ledger, job_of
 from .records import Report, jobs_and_sets
 
-__all__ = ["MOST", "STATES", "JobPage", "list_jobs"]
+__all__ = ["JobPage", "list_jobs"]
 
 MOST: Final = 1000  # the largest number of jobs on one page
 _MAX_READS_PER_PAGE: Final = 4  # reads of candidates, after which a page is returned short

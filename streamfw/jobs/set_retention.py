@@ -10,8 +10,8 @@ are *held*, which means that they have no expiry, and go through these steps:
   Its records then expire `keep` seconds after that end, so the scan need not hurry.
 - If the final message is a dead letter, the set is released when an operator purges it (`release_purged`).
 
-The set's own record is not held, but has a very long `keep`. That way, a process with an earlier version of streamfw
-regards the set as closed.
+The set's own record is not held, but has a very long `keep`. In the stored format, that means that the set is
+closed.
 """
 
 from __future__ import annotations

@@ -34,7 +34,6 @@ from streamfw.broker import (
 from streamfw.brokerkit.leases.groups import sibling_groups
 from streamfw.contracts.administration import Administration, Discarding, Portion, Removal, Retrying, RetryingMessage
 from streamfw.contracts.broadcasts import ListenerGroups, is_broadcast
-from streamfw.contracts.legacy_brokers import released_flags
 from streamfw.contracts.limits import Rates, RateStore
 from streamfw.contracts.store.jobs import JobStore, Records
 from streamfw.contracts.store.marks import Marks, MarkStore
@@ -74,7 +73,6 @@ _ONE_PROCESS = Exemption(
 )
 
 
-@released_flags
 class MemoryBroker(Broker, SimulatedDatabase):
     """A broker in this process. ``memory://`` has its own messages. Brokers with the URL ``memory://name`` share them
     within the process.

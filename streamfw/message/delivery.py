@@ -5,14 +5,11 @@ from __future__ import annotations
 from collections.abc import Hashable, Mapping
 from typing import Any
 
-from streamfw.deprecated.members import renamed_method
-
 from . import Message
 
 __all__ = ["Delivery"]
 
 
-@renamed_method("origin_place", "origin_headers")
 class Delivery(Message, gc=False, kw_only=True):
     """A message as a source delivers it. A broker derives from it and adds its own handle, such as a row, offset or
     tag.

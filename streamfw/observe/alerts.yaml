@@ -3,7 +3,6 @@
 #
 # Without staleness markers, as with pushed metrics, a series that has ended keeps its last value for 5 minutes. So
 # rules compare values, and those that fire sooner need a recent sample: `and last_over_time(..[119s])`.
-# `streamfw_subscriber_state` stands in for processes of releases without `streamfw_subscriber_in_state`.
 groups:
   - name: streamfw
     rules:
@@ -22,7 +21,7 @@ groups:
         # While it is away, the rules about its subscribers and publishes are silent. A server with two names has one
         # alert.
         expr: |
-          group by (job, broker) ((streamfw_subscriber_in_state{state="away"} or streamfw_subscriber_state{state="away"}) == 1
+          group by (job, broker) (streamfw_subscriber_in_state{state="away"} == 1
             and last_over_time(streamfw_subscriber_state{state="away"}[119s]))
           unless on (job, broker) (streamfw_broker_alias and on (job, alias_of)
             label_replace(streamfw_subscriber_in_state{state="away"} == 1, "alias_of", "$1", "broker", "(.*)"))
@@ -39,7 +38,7 @@ groups:
             unless streamfw_subscriber_draining == 1) == 0
           unless on (job, broker, name, group) streamfw_source_gap == 1
           unless on (job, broker)
-            (streamfw_subscriber_in_state{state="away"} or streamfw_subscriber_state{state="away"}) == 1
+            streamfw_subscriber_in_state{state="away"} == 1
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -61,7 +60,7 @@ groups:
               + increase(streamfw_messages_dead_lettered_total[10m])
               + increase(streamfw_messages_dropped_total[10m]) == 0)
           unless on (job, broker)
-            (streamfw_subscriber_in_state{state="away"} or streamfw_subscriber_state{state="away"}) == 1
+            streamfw_subscriber_in_state{state="away"} == 1
         for: 10m
         labels: {severity: critical}
         annotations:
@@ -72,7 +71,7 @@ groups:
         expr: |
           sum by (job, broker) (increase(streamfw_publish_errors_total[5m])) > 0
           unless on (job, broker)
-            (streamfw_subscriber_in_state{state="away"} or streamfw_subscriber_state{state="away"}) == 1
+            streamfw_subscriber_in_state{state="away"} == 1
         for: 6m
         labels: {severity: critical}
         annotations:
@@ -90,8 +89,7 @@ groups:
       # These look back two minutes, because each attempt changes the state for a moment.
       - alert: StreamfwKeyHeld
         expr: |
-          max by (job, broker, name, group) (max_over_time(streamfw_subscriber_in_state{state="held"}[2m])
-            or max_over_time(streamfw_subscriber_state{state="held"}[2m])) == 1
+          max by (job, broker, name, group) (max_over_time(streamfw_subscriber_in_state{state="held"}[2m])) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -101,8 +99,7 @@ groups:
       - alert: StreamfwRetriesLast
         # Like the previous rule, it also fires for an unbroken series of short retries. Exclude such subscribers.
         expr: |
-          max by (job, broker, name, group) (max_over_time(streamfw_subscriber_in_state{state="retrying"}[2m])
-            or max_over_time(streamfw_subscriber_state{state="retrying"}[2m])) == 1
+          max by (job, broker, name, group) (max_over_time(streamfw_subscriber_in_state{state="retrying"}[2m])) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -111,8 +108,7 @@ groups:
 
       - alert: StreamfwHandlerOverdue
         expr: |
-          max by (job, broker, name, group) (max_over_time(streamfw_subscriber_in_state{state="overdue"}[2m])
-            or max_over_time(streamfw_subscriber_state{state="overdue"}[2m])) == 1
+          max by (job, broker, name, group) (max_over_time(streamfw_subscriber_in_state{state="overdue"}[2m])) == 1
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -253,7 +253,7 @@ def _combine(broker_diagnosis: Diagnosis, process_diagnoses: Sequence[Diagnosis]
     reported = diagnose_replicas(process_diagnoses)
     if broker_diagnosis.state == "stopped":  # a process that reports knows better
         return reported
-    if is_in_transition(reported):  # processes that were not queried may do the work
+    if reported.in_transition:  # processes that were not queried may do the work
         return broker_diagnosis
     if broker_diagnosis.state == "unknown":
         return reported
@@ -281,20 +281,12 @@ def diagnose_outbox_outage(url: str) -> Diagnosis:
     return Diagnosis("away", f"its messages wait for {url}, which cannot be read", False)
 
 
-def is_in_transition(diagnosis: Diagnosis) -> bool:
-    """Return whether the process of a diagnosis starts or drains.
-
-    A process with an earlier release says that only in the reason.
-    """
-    return diagnosis.in_transition or (diagnosis.state == "stopped" and diagnosis.reason in ("starting", "draining"))
-
-
 def diagnose_replicas(diagnoses: Sequence[Diagnosis]) -> Diagnosis:
     """Return the state of a subscriber from the diagnoses of all its processes.
 
     Processes that start, drain, are paused or have stopped count only if no other process takes messages.
     """
-    steady = [diagnosis for diagnosis in diagnoses if not is_in_transition(diagnosis)]
+    steady = [diagnosis for diagnosis in diagnoses if not diagnosis.in_transition]
     active = [diagnosis for diagnosis in steady if diagnosis.state not in ("paused", "stopped")]
     worst = most_severe(active or steady or diagnoses)
     healthy_count = sum(diagnosis.ok for diagnosis in active)

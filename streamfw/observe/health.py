@@ -11,7 +11,6 @@ from collections import Counter
 import msgspec
 
 from streamfw.broker import Health
-from streamfw.deprecated.members import released_health_of
 
 from .diagnosis import Diagnosis
 from .snapshot import AppSnapshot
@@ -58,8 +57,6 @@ class AppHealth(msgspec.Struct, frozen=True):
         return {name: {"state": diagnosis.state, "reason": diagnosis.reason} for name, diagnosis in notable.items()}
 
 
-# The decorator also accepts the earlier signature, `health_of(started, failure, pumps)`.
-@released_health_of(AppHealth)
 def health_of(app: AppSnapshot) -> AppHealth:
     """Return the health of an app."""
     name_counts = Counter(subscriber.where for subscriber in app.subscribers)

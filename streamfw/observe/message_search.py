@@ -73,8 +73,7 @@ class PeeksClaims(Protocol):
 
 def peek_delivers(connection: Connection) -> bool:
     """Return whether a look at the waiting messages may count as their delivery."""
-    # A connection need not derive from `Administration`.
-    return bool(getattr(Administration.of(connection), "peek_delivers", False))
+    return isinstance(connection, Administration) and connection.peek_delivers
 
 
 async def search_waiting(
@@ -84,7 +83,7 @@ async def search_waiting(
 
     The search ends at the end of the queue, at the limit of the broker or of memory, or with `enough` matches.
     """
-    max_limit: int = getattr(Administration.of(connection), "max_peeked", Administration.max_peeked)
+    max_limit = Administration.of(connection).max_peeked
     limit = _FIRST_READ
     if peek_delivers(connection):  # read only once, because each read counts
         max_limit = _MAX_DELIVERED

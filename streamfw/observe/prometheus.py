@@ -25,7 +25,7 @@ except ImportError as error:
 
 from .metrics import Distribution, HasMetrics, Metric
 
-__all__ = ["AppCollector", "collector"]
+__all__ = ["collector"]
 
 
 def collector(app: HasMetrics) -> AppCollector:

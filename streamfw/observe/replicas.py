@@ -54,9 +54,7 @@ class ReplicaComparison:
         earlier_peers = self._working_peers
         self._working_peers = {}
         self._last_reading = reading
-        failing = [
-            replica for replica, activity in reading.items() if activity.diagnosis and activity.diagnosis.fails_all
-        ]
+        failing = [replica for replica, activity in reading.items() if activity.diagnosis.fails_all]
         for replica in failing:
             others = set[_Replica]()
             # It already failed in the previous reading, so new successes came after its failures.
@@ -84,7 +82,7 @@ class ReplicaComparison:
         """Yield one finding for each subscriber and process that fails while others succeed."""
         for replica, others in self._working_peers.items():
             activity = self._last_reading[replica]
-            if others and activity.diagnosis is not None:
+            if others:
                 elsewhere = (
                     f"It succeeds in {len(others)} of {counted(self._count_replicas(replica) - 1, 'other replica')}"
                 )

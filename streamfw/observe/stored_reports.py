@@ -4,7 +4,7 @@ With them, these tools see the processes without querying each over HTTP. `strea
 reports.
 
 A process is *silent* if it has not renewed its report for `SILENT_AFTER_SECONDS` seconds. It may have been killed. A
-missing row proves nothing, because a process may run an earlier release, or lack the right to write.
+missing row proves nothing, because a process may have its report turned off, or lack the right to write.
 """
 
 from __future__ import annotations

@@ -27,11 +27,11 @@ from streamfw.component import ComponentUse
 from streamfw.contracts.store.sql import Loan, Origin, in_thread
 from streamfw.orm.base import Orm
 
-from .django_atomic import AtomicLoan, hooks_keep_context
+from .django_atomic import AtomicLoan
 from .django_escapes import watch_connections
 from .django_in_tests import SavepointLoan
 
-__all__ = ["AtomicLoan", "Database", "hooks_keep_context"]
+__all__ = ["Database"]
 
 
 class Database(Orm):

@@ -2,12 +2,7 @@
 
 from __future__ import annotations
 
-from streamfw.deprecated.imports import keep_names
-
 from .outbox import Outbox
 from .tracked import Tracked
 
 __all__ = ["Outbox", "Tracked"]
-
-# Keeps the names importable that earlier releases exported from this module.
-keep_names(__name__)

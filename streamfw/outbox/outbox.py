@@ -27,8 +27,7 @@ import msgspec
 from streamfw.broker import Broker
 from streamfw.brokerkit.store.store_name import APP_STORE
 from streamfw.contracts.broadcasts import BROADCAST_PREFIX, PREFIX_SLICE
-from streamfw.contracts.store.outbox import OutboxSources
-from streamfw.deprecated.imports import keep_names
+from streamfw.contracts.store.outbox import outbox_sources_of
 from streamfw.errors import PublishError, Rejected
 from streamfw.inbox.publish_marks import new_stamp
 from streamfw.message import (
@@ -133,10 +132,10 @@ def common_source(outbox: Outbox, store: Broker, broker: str) -> object:
     """
     queue = queue_of(broker)
     if not outbox.emit:
-        return OutboxSources.of(store).ordered_source(queue)
+        return outbox_sources_of(store).ordered_source(queue)
     if isinstance(store, OutboxSlots):
         return store.slot_source(queue, outbox.group, slot_options(outbox))
-    return OutboxSources.of(store).emitted_source(queue)
+    return outbox_sources_of(store).emitted_source(queue)
 
 
 class _RowOptions(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -145,8 +144,7 @@ class _RowOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     - `at`: when a delayed message was published. `origin`: the app that stored it.
     - `id`: the message's id, if the row has another.
 
-    Earlier releases ignore fields that they do not know. That is why `stamp` is a field here, and no header of the row.
-    Their relays would pass an unknown header on, even to a service's table that has no column for headers.
+    A relay ignores fields that it does not know, but passes unknown headers on. So additions belong here.
     """
 
     delay: float = 0.0
@@ -173,7 +171,7 @@ def _encode_default_options(origin: Origin | None) -> bytes:
 
 
 def origin_of(row: Message) -> Origin | None:
-    """Return the origin of a row. None for a row of an earlier release, and for a malformed one."""
+    """Return the origin of a row. None for a row that has none, and for a malformed one."""
     try:
         return _decode_options(row.headers.raw(_OPTIONS_HEADER)).origin
     except msgspec.DecodeError:
@@ -302,7 +300,3 @@ def restore_message(row: Message | Outgoing) -> Outgoing:
         is_reply=options.reply,
         allow_unroutable=options.unheard,
     )
-
-
-# Keeps the names importable that earlier releases exported from this module.
-keep_names(__name__)

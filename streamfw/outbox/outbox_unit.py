@@ -47,8 +47,8 @@ class OutboxUnit(UnitOfWork):
         if self._waiting is not None and messages and self._waiting.takes(messages[0]):
             return await self._waiting.publish(self.store, messages, self._stamped)
         rows = [row_of(message, self._broker, self._origin, stamped=self._stamped) for message in messages]
-        if self._outbox.emit:
-            return await Emitting.of(self.store).emit(rows, self._outbox.group)
+        if self._outbox.emit and isinstance(self.store, Emitting | UnitOfWork):
+            return await self.store.emit(rows, self._outbox.group)
         return await self.store.publish(rows)
 
     async def finish(self, outcome: Outcome) -> None:

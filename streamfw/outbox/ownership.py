@@ -107,7 +107,7 @@ def owners_of(origin: Origin, relays: Sequence[KnownRelay]) -> list[KnownRelay]:
 def _guess_owners(origin: Origin, relays: Sequence[KnownRelay]) -> list[KnownRelay]:
     """Guess the relays for messages that no relay matches by address or alias.
 
-    Programs of earlier releases rely on this guess. It must be unambiguous, so a relay counts only if it serves the
+    An app that only stores messages relies on this. It must be unambiguous, so a relay counts only if it serves the
     targets of all candidates.
     """
     candidates = [relay for relay in relays if relay.app == origin.app]

@@ -32,7 +32,7 @@ from streamfw.brokerkit.signal import Signal
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.component import Component, RunningApp, UsingSubscriber
 from streamfw.contracts.optional import Contract
-from streamfw.contracts.store.outbox import OutboxSources
+from streamfw.contracts.store.outbox import outbox_sources_of
 from streamfw.contracts.store.relays import KnownRelay, RelayStore
 from streamfw.errors import ArgumentError, BrokerError, NotRunning, PublishError, Unroutable
 from streamfw.errors.publishes import is_permanent
@@ -107,7 +107,7 @@ class Relay(Component):
     def subscribers(self) -> list[Declaration]:
         """Return the subscriber of the common queue, and that of the target's own queue."""
         outbox = self._outbox
-        store = OutboxSources.of(self._store)
+        store = outbox_sources_of(self._store)
         common_queue_source = common_source(outbox, self._store, self._broker)
         declarations = [self._declare_subscriber(common_queue_source, outbox.group, is_common=True)]
         if self._origin is not None and self._origin.target:

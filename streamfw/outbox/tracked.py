@@ -435,7 +435,7 @@ class Tracked(Sender):
         """Return the names under which messages to this broker are stored, and report those without a sender.
 
         `overdue` has each stored name with overdue messages, and the seconds of the oldest. A name is a JSON array of
-        broker, app and address. Earlier releases store messages under the broker's name alone.
+        broker, app and address. It can also be the broker's name alone.
         """
         own_names = {target.broker, target.stored_as}
         strays: list[Origin] = []

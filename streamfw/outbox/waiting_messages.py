@@ -120,8 +120,7 @@ class WaitingMessages(msgspec.Struct, frozen=True):
             for queue, prefix in (self.place(address, name) for address in addresses):
                 row_id, key = (None if value is None else prefix + value for value in (message_id, unique_key))
                 was_found |= await operation(queue, message_id=row_id, unique_key=key)
-                # An id occurs once. A unique key may be stored under several addresses by earlier releases, so go on
-                # for a key.
+                # An id occurs once. A unique key may be stored under several addresses, so go on for a key.
                 if was_found and key is None:
                     break
             return was_found

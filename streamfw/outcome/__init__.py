@@ -57,7 +57,6 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from streamfw.deprecated.imports import keep_names
 from streamfw.errors import (
     BrokerError,
 )
@@ -65,22 +64,7 @@ from streamfw.errors.tracebacks import summary_of
 from streamfw.util.conversions import seconds_of
 from streamfw.util.remedies import not_seconds_error
 
-__all__ = [
-    "ACK",
-    "RELEASE",
-    "SETTLED",
-    "Ack",
-    "Backoff",
-    "DeadLetter",
-    "Drop",
-    "ErrorRule",
-    "NotBegun",
-    "NotYet",
-    "Outcome",
-    "Reject",
-    "Release",
-    "Retry",
-]
+__all__ = ["ACK", "RELEASE", "Ack", "Backoff", "DeadLetter", "Drop", "Outcome", "Reject", "Release", "Retry"]
 
 
 class Outcome(Exception):
@@ -258,7 +242,3 @@ def _to_header_text(text: str) -> str:
     """Return at most 1 kB that every broker accepts: UTF-8 without NUL and lone surrogates."""
     encoded = text[:1024].replace("\0", "\\0").encode(errors="backslashreplace")
     return encoded[:1024].decode(errors="ignore")
-
-
-# Keeps the names importable that earlier releases exported from this module.
-keep_names(__name__)

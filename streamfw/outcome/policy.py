@@ -22,7 +22,7 @@ from streamfw.outcome import ACK, SETTLED, Alone, Backoff, DeadLetter, ErrorRule
 from streamfw.util.printable import one_line
 
 from .reading import is_value, read
-from .verdicts import Ending, Options, Verdict, decide, rule_for
+from .verdicts import Ending, Options, Verdict, decide
 
 logger = logging.getLogger("streamfw")
 # The most ids that are remembered. A limit is needed, because a message that was to run again may go to another
@@ -59,7 +59,6 @@ class Policy:
         "_outages",
         "_told",
         "_tracebacks",
-        "_warned_of_refusal",
         "attempts",
         "suspects",
         "witness",
@@ -89,7 +88,6 @@ class Policy:
         self._told = told
         self._tracebacks = tracebacks
         self._handler = handler
-        self._warned_of_refusal = False
 
     def outcome(self, message: Message, result: object, chosen: CallOptions | None = None) -> Outcome:
         """Return the final outcome of a single message, whose handler returned or raised `result`.
@@ -158,7 +156,6 @@ class Policy:
             return outcome
         if ending.error is not None:
             outcome = self._with_error_details(outcome, ending.error)
-            self._warn_of_former_rule(ending.error)
         if self._told is not None:
             self._told(ending.message, ending.error, outcome, ending.by_rule)
         return outcome
@@ -194,21 +191,6 @@ class Policy:
         if self._tracebacks:
             details[TRACEBACK] = traceback_of(error)
         return with_details(outcome, details)
-
-    def _warn_of_former_rule(self, error: BaseException) -> None:
-        """Warn once if a rule for `BrokerRefused` has matched the error of a commit.
-
-        Earlier releases raised that class for such errors. The rule still applies, but should name the new class.
-        """
-        rule, matched_error = rule_for(self._options, error)
-        if rule is not None and matched_error is not error and not self._warned_of_refusal:
-            self._warned_of_refusal = True
-            logger.warning(
-                "on_error: the rule for %s was applied to an error of a commit, which is now a %s.%s: name that class",
-                rule[0].__name__,
-                type(error).__module__,
-                type(error).__qualname__,
-            )
 
 
 def _memoize_rule(rule: ErrorRule) -> ErrorRule:

@@ -33,7 +33,6 @@ from streamfw.errors import (
     StreamError,
     Unavailable,
 )
-from streamfw.errors.commit_errors import refusal_behind
 from streamfw.errors.publishes import lacks_right, never_succeeds
 from streamfw.message import Message
 from streamfw.outcome import (
@@ -262,10 +261,10 @@ def _requested_by(options: Options, message: Message, outcome_or_error: BaseExce
         outage = BrokerUnavailable(f"the codec is unavailable: {error_text(cause)}")
         outage.__cause__ = cause
         return Ending(message, NotBegun(outage), error=outcome_or_error)
-    rule, matched_error = rule_for(options, outcome_or_error)
+    rule = rule_for(options, outcome_or_error)
     if rule is not None:
         try:
-            return Ending(message, _apply_rule(rule[1], matched_error), error=outcome_or_error, by_rule=True)
+            return Ending(message, _apply_rule(rule[1], outcome_or_error), error=outcome_or_error, by_rule=True)
         except (Exception, SystemExit) as rule_error:  # an error in the user's rule is a failure of this message
             return Ending(message, Retry(), error=rule_error)
     if is_broker_trouble(outcome_or_error):
@@ -303,8 +302,8 @@ def _has_own_rule(options: Options, group: Answer) -> bool:
         return False
     if any(issubclass(cls, BaseExceptionGroup) and isinstance(group.outcome_or_error, cls) for cls, _ in options.rules):
         return True
-    rule, _ = rule_for(options, group.outcome_or_error)
-    return rule is not None and all(rule_for(options, member)[0] is rule for member in group.members)
+    rule = rule_for(options, group.outcome_or_error)
+    return rule is not None and all(rule_for(options, member) is rule for member in group.members)
 
 
 def _category_of(outcome: Outcome) -> Hashable:
@@ -344,13 +343,12 @@ def _retry_in_outage(options: Options, message: Message, error: BaseException) -
 # -- rules
 
 
-def rule_for(options: Options, error: BaseException) -> tuple[Rule | None, BaseException]:
-    """Return the first rule that applies to `error`, and the error as that rule sees it."""
-    matched_error = _error_for_rules(options, error)
+def rule_for(options: Options, error: BaseException) -> Rule | None:
+    """Return the first rule that applies to `error`."""
     for rule in options.rules:
-        if isinstance(matched_error, rule[0]) and _rule_covers(rule[0], error):
-            return rule, matched_error
-    return None, matched_error
+        if isinstance(error, rule[0]) and _rule_covers(rule[0], error):
+            return rule
+    return None
 
 
 def is_catch_all(cls: type[BaseException]) -> bool:
@@ -386,22 +384,6 @@ def _rule_covers(cls: type[BaseException], error: BaseException) -> bool:
     if is_broker_trouble(error):
         return issubclass(cls, StreamError)
     return not isinstance(error, Outcome)
-
-
-def _error_for_rules(options: Options, error: BaseException) -> BaseException:
-    """Return the error that the rules are matched against.
-
-    In earlier releases, an error of a commit was a `BrokerRefused`. A rule for `BrokerRefused` still applies to it,
-    unless another rule names the error's new class.
-    """
-    if (refusal := refusal_behind(error)) is None:
-        return error
-    rule_classes = [cls for cls, _ in options.rules]
-    matching_refusal = [cls for cls in rule_classes if isinstance(refusal, cls)]
-    has_own_rule = any(isinstance(error, cls) for cls in rule_classes if cls not in matching_refusal)
-    if has_own_rule or not matching_refusal or isinstance(error, matching_refusal[0]):
-        return error
-    return refusal
 
 
 def _apply_rule(rule: ErrorRule, error: BaseException) -> Outcome:

@@ -69,10 +69,9 @@ class CallerPublishes:
     def watch(self, stack: ExitStack) -> None:
         """Patch the app's brokers, so that their ``using=`` publishes are recorded, until `stack` is closed."""
         for name, broker in self._app.build().brokers.items():
-            vars(broker)["caller_transaction"] = partial(
-                self._wrap_transaction, name, CallerTransactions.of(broker).caller_transaction
-            )
-            stack.callback(vars(broker).pop, "caller_transaction", None)
+            if isinstance(broker, CallerTransactions):
+                vars(broker)["caller_transaction"] = partial(self._wrap_transaction, name, broker.caller_transaction)
+                stack.callback(vars(broker).pop, "caller_transaction", None)
 
     def _wrap_transaction(
         self, broker: str, find_unit: Callable[[object], UnitOfWork], connection: object

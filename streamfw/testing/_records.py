@@ -315,9 +315,8 @@ class PublishRecorder:
                     self._record_result(broker, message, result is None or is_broadcast_without_listeners)
 
         vars(connection)["publish"] = partial(publish_recorded, connection.publish)
-        # `emit` writes messages into a database's log. The default `emit` calls `publish`, which is patched already.
-        if type(Emitting.of(connection)).emit is not vars(Connection)["emit"]:
-            vars(connection)["emit"] = partial(publish_recorded, Emitting.of(connection).emit)
+        if isinstance(connection, Emitting):  # it writes messages into a database's log
+            vars(connection)["emit"] = partial(publish_recorded, connection.emit)
         # The transactions of a `FakeConnection` publish with `connection.publish`, which is patched already.
         if not isinstance(connection, FakeConnection):
             self._watch_transactions(broker, connection)
@@ -342,8 +341,9 @@ class PublishRecorder:
         vars(connection)["open"] = open_recorded
         # Second case: the transactions that the connection itself begins, for example as the store of another broker's
         # handler.
-        if not isinstance(connection, MemoryConnection):  # its transactions publish with `connection.publish`
-            transaction = Transactions.of(connection).transaction
+        # Those of a `MemoryConnection` publish with `connection.publish`.
+        if not isinstance(connection, MemoryConnection) and isinstance(connection, Transactions):
+            transaction = connection.transaction
             vars(connection)["transaction"] = lambda: self._recording_transaction(broker, transaction())
 
     def _recording_transaction(

@@ -63,7 +63,7 @@ def index_key(body: bytes) -> bytes | None:
 def index_keys(task: str) -> list[bytes]:
     """Return the keys under which a task may be indexed.
 
-    A name that is not ASCII has two, because earlier releases wrote such characters as JSON escapes.
+    A name that is not ASCII has two, because such characters may be stored as JSON escapes.
     """
     spellings = {json.dumps(task, ensure_ascii=escapes)[1:-1] for escapes in (False, True)}
     return sorted({spelling.encode(errors="backslashreplace")[:_INDEX_KEY_BYTES] for spelling in spellings})

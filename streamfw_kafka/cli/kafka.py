@@ -22,12 +22,9 @@ from streamfw.cli.output import (
     AsJson,
     BrokerUrl,
     CommandError,
-    age,
     cell,
     confirm_on,
     console,
-    counted,
-    number,
     reporting,
     say,
     say_json,
@@ -35,6 +32,7 @@ from streamfw.cli.output import (
 )
 from streamfw.cli.typer_program import Program
 from streamfw.util.printable import one_line
+from streamfw.util.quantities import age, counted, number
 from streamfw_kafka.admin.group_status import GroupPartition, GroupStatus
 from streamfw_kafka.broker import KafkaBroker
 from streamfw_kafka.connection import KafkaConnection

@@ -12,17 +12,16 @@ from streamfw.cli.output import (
     AppOption,
     AsJson,
     BrokerUrl,
-    age,
     cell,
     console,
     needs_table,
-    number,
     reporting,
     say,
     say_json,
     table,
 )
 from streamfw.inbox import Inbox
+from streamfw.util.quantities import age, number
 from streamfw_postgres.broker import PostgresBroker
 
 from . import POSTGRES

@@ -21,11 +21,9 @@ from streamfw.cli.output import (
     AsJson,
     BrokerUrl,
     CommandError,
-    age,
     cell,
     console,
     needs_table,
-    number,
     reporting,
     say,
     say_json,
@@ -37,6 +35,7 @@ from streamfw.cli.peek import resolve_subscription
 from streamfw.cli.typer_program import Program
 from streamfw.errors import BrokerRefused
 from streamfw.util.printable import one_line
+from streamfw.util.quantities import age, number
 from streamfw_postgres.admin.explain import Explained
 from streamfw_postgres.broker import PostgresBroker
 from streamfw_postgres.broker import migrate as migrate_schema

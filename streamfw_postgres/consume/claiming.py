@@ -24,7 +24,6 @@ from streamfw.brokerkit.leases.claims import ClaimContext, Claims
 from streamfw.brokerkit.leases.lock_waiters import QueueEntry, QueuePosition
 from streamfw.brokerkit.leases.rows import Claim
 from streamfw.brokerkit.leases.table import BACK
-from streamfw.deprecated.imports import keep_names
 from streamfw_postgres.schema.fair import FIRST_TURN
 from streamfw_postgres.schema.headers import REPLY_TO_MARKER
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
@@ -296,6 +295,3 @@ class Claimer(Claims[PostgresDelivery]):
         if keyed_claims.member_token != member:  # the shards were lost, so the reply was dropped
             self.in_doubt.record(claim)  # it may have leased rows, which must be released
         return result
-
-
-keep_names(__name__)

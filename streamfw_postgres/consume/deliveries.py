@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from streamfw.brokerkit.header_column import interrupted_at
 from streamfw.brokerkit.leases.rows import LeasedDelivery
-from streamfw.deprecated.imports import keep_names
 from streamfw_postgres.schema import headers
 
 
@@ -18,6 +17,3 @@ class PostgresDelivery(LeasedDelivery, gc=False, kw_only=True):
     def due_again(self) -> float:
         """See `Delivery.due_again`. The value comes from the stored headers."""
         return interrupted_at(self.stored_headers)
-
-
-keep_names(__name__)

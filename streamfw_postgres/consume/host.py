@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from streamfw.brokerkit.leases.source import SourceOwner
-from streamfw.deprecated.imports import keep_names
 from streamfw.errors import PublishError
 from streamfw.message import Outgoing
 from streamfw_postgres.sessions.pool import HandlerPool
@@ -71,6 +70,3 @@ class SourceHost(SourceOwner, Protocol):
 
     def transaction_publisher(self) -> PublishesInTransaction:
         """Return a publisher for one handler's transaction."""
-
-
-keep_names(__name__)

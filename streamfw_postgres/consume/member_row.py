@@ -36,7 +36,7 @@ class NoGrant(enum.Enum):
     """Why a renewal has granted nothing."""
 
     GROUP_REMOVED = enum.auto()
-    EXCLUDED = enum.auto()  # other members have removed our expired row, or a process of an older release has all keys
+    EXCLUDED = enum.auto()  # other members have removed our expired row, or a process without a member row has all keys
 
 
 class MemberRow:

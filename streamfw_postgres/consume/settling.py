@@ -17,7 +17,6 @@ from typing import Protocol
 from streamfw.brokerkit.ages import due_since
 from streamfw.brokerkit.leases.rows import RowId, Version
 from streamfw.brokerkit.leases.table import BACK, DEAD, FailureType, RowUpdate, dead_letter_headers_of, retry_headers
-from streamfw.deprecated.imports import keep_names
 from streamfw.errors import BrokerError
 from streamfw.outcome import ACK, RELEASE
 from streamfw_postgres.errors import is_lock_timeout
@@ -25,10 +24,8 @@ from streamfw_postgres.schema import headers
 from streamfw_postgres.sessions.dedicated import Cut, DedicatedConnection
 
 from .deliveries import PostgresDelivery
-from .group import LOCK_TIMEOUT, QueueGroup
+from .group import QueueGroup
 from .member_row import MemberKey
-
-__all__ = ["LOCK_TIMEOUT", "MessageTable"]  # earlier releases had the timeout here
 
 
 class BatchedAcks(Protocol):
@@ -229,6 +226,3 @@ def _encode_due_time(update: RowUpdate[PostgresDelivery]) -> float:
 
 def _ids_and_tokens(rows: Sequence[PostgresDelivery]) -> tuple[list[int], list[int]]:
     return [delivery.id for delivery in rows], list({delivery.claim.token for delivery in rows})
-
-
-keep_names(__name__)

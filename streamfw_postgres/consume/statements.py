@@ -26,7 +26,6 @@ from __future__ import annotations
 
 from streamfw.brokerkit.leases.table import BACK, DEAD, DEFER, DONE, RETRY
 from streamfw.brokerkit.suspects import ALONE
-from streamfw.deprecated.imports import keep_names
 from streamfw_postgres.history.tables import DONE as DONE_OUTCOME
 from streamfw_postgres.history.tables import History, delete_with_history, history_cte
 from streamfw_postgres.schema.content import content_select_list, insert_sql
@@ -427,6 +426,3 @@ class Statements:
         self.shards_of = build(
             f"select m.id, {SHARD_SQL.format(q='m')} from {{schema}}.message m where m.id = any($1::bigint[])"
         )
-
-
-keep_names(__name__)

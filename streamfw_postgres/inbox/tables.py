@@ -31,7 +31,7 @@ with wanted as materialized (
 _WANTED_GENERIC_PLAN = re.sub(r"\$\d+::\w+\[]", r"(select \g<0>)", _WANTED)
 # Whether the mark x says that the message w is handled, by the rule of `MarkId`. A mark with tags must have the
 # message's `tag`, its `copy_of` (with `content`, as the only tag), or its `former` without ``~former``. A mark without
-# tags or an owner is from an earlier release, and counts unless the message was published after it. The publisher's
+# tags or an owner counts unless the message was published after it. The publisher's
 # clock may be a second ahead.
 _IS_HANDLED = """coalesce(x.tags && array[w.tag, case when w.content is null or x.tags <@ array[w.copy_of]
   then w.copy_of end, case when (~w.former) <> all(x.tags) then w.former end], x.owner is null

@@ -8,7 +8,7 @@ a reader never passes an offset that is committed later.
 
 A caller's transaction must not hold that lock, because it would block all other appends. So each log has an *intake*:
 an ordinary consumer group in the queue tables, on the queue with the log's name. Every way to publish reaches the
-intake, also SQL and older releases, and delayed messages wait there. Each append and each scan first moves the
+intake, also SQL, and delayed messages wait there. Each append and each scan first moves the
 committed rows of the intake into the log. So a late commit is never skipped.
 
 The procedures commit before they reply, so a suspended client holds no lock.

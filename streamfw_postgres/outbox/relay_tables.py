@@ -20,7 +20,7 @@ from streamfw_postgres.schema.receivers import receivers_sql
 RELAYS: Final = MigrationSeries.read("relays")
 
 # $1 queue, $2 app, $3 target, $4 group, $5 aliases. Adds the relay's row before its group is registered. So if the
-# group already exists and has no relay, an earlier release has created it. Then `since` is the group's creation time.
+# group already exists and has no relay, it is older than this table. Then `since` is the group's creation time.
 REGISTER_RELAY_SQL: Final = """
 insert into {schema}.relay (queue, app, target, grp, aliases, consumer, since, alive_until)
 select $1, $2, $3, $4, $5, coalesce(c.id, 0), coalesce(c.created_at, now()), now()
@@ -79,8 +79,7 @@ from gone g, destination d order by g.id"""
 
 # Held rows must be found by their key. The only index by key is `message_turn`, a partial index of the rows with a
 # priority from `FIRST_TURN` on, so ordinary messages do not pay for it. A held row is stored with the priority 0, and
-# `HELD_KEYS_SQL` later gives it this priority, which puts it into that index. Earlier releases read held rows whatever
-# their priority.
+# `HELD_KEYS_SQL` later gives it this priority, which puts it into that index.
 _INDEXED: Final = FIRST_TURN + 1
 # A fragment of a `from` clause: the held rows m of each queue c, once for each of their two priorities p. The subquery
 # is left open. Each statement adds its own conditions and the closing parenthesis.

@@ -2,8 +2,7 @@
 restarts.
 
 A group whose queue is in streamfw's own queue table is also paused by `paused_at` in its row of ``consumer``, which all
-claims read. Earlier releases know only that row. So the group's row in ``pause`` refers to it, and counts only while
-`paused_at` is set. That way, any release can resume the group.
+claims read. The group's row in ``pause`` refers to it, and counts only while `paused_at` is set.
 """
 
 from __future__ import annotations

@@ -13,7 +13,6 @@ A payload is one letter for its kind, and then a queue, as in ``n=orders``. The 
 - ``c``: delayed or old messages were committed. They may lie before the position at which a source's claims start.
 - ``d``: a delayed or returned message is available.
 - ``p=``, without a queue: commits to any queue may send no notification for now.
-- ``t=``: only older releases send it.
 """
 
 from __future__ import annotations

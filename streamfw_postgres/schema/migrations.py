@@ -63,7 +63,7 @@ class MigrationSeries(msgspec.Struct, frozen=True):
     def version_table(self) -> str:
         """The table that records which migrations were applied.
 
-        Each series has one, because an older release must not see the versions of series that it does not know.
+        Each series has one, because a process must not see the versions of series that it does not know.
         """
         return "migration" if self.name == "queues" else f"{self.name}_migration"
 

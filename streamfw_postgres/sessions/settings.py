@@ -22,7 +22,6 @@ from asyncpg.transaction import Transaction
 from streamfw.brokerkit.connection_locks import refuse_connection_lock
 from streamfw.brokerkit.failover import ConnectionState
 from streamfw.contracts.store.watch import StatementWatch
-from streamfw.deprecated.imports import keep_names
 from streamfw.errors import BrokerUnavailable
 from streamfw.orm.databases import keys_of_driver
 from streamfw.orm.escapes import is_database_of, is_handler_running, is_test_transaction, must_join, refuse_statement
@@ -304,6 +303,3 @@ def _ms(seconds: float) -> str:
 
 def _escaped(value: str) -> str:
     return value.replace("'", "''")
-
-
-keep_names(__name__)  # keeps former names of this module importable

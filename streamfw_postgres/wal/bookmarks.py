@@ -9,9 +9,8 @@ subscriber's copy of a row may have an older value again, and the row's later ch
 reader removes the bookmark before it reads. A bookmark is also valid only for the same subscribers and publication,
 which its *scope* identifies.
 
-Release 0.7.0 knows no bookmarks, so it would not remove one. But before it reads, it replaces an outdated *lineage*,
-the stored identity of the slot's server. So the bookmark is stored inside the lineage, whose version is set to
-`BOOKMARKED` to make it look outdated. A crash or failover replaces the lineage too.
+The bookmark is stored inside the *lineage*, the stored identity of the slot's server, whose version is then
+`BOOKMARKED`. A crash or failover replaces the lineage, and so removes the bookmark.
 """
 
 from __future__ import annotations

@@ -106,7 +106,7 @@ class _PublicationState(msgspec.Struct):
     - `operations`: whether it publishes inserts, updates, deletes and truncations.
     - `generated`: whether it publishes generated columns.
 
-    Records of earlier releases lack `owner` and `generated`.
+    A stored record may lack `owner` and `generated`.
     """
 
     publication: str

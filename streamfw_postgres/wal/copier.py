@@ -87,7 +87,7 @@ class _CopyProgress(msgspec.Struct):
         """Return whether the rows that were copied so far are still right, and in the same order."""
         if self.after is None:
             return True
-        if self.shape is None:  # an older release began it, which skipped rows unless the operators were built in
+        if self.shape is None:  # a copy without a shape has skipped rows unless the operators were built in
             key = table.primary_key
             return len(self.after) >= len(key) and all("(pg_catalog." in column.greater for column in key)
         stored_shape = msgspec.json.decode(self.shape, type=dict[str, str])

@@ -4,8 +4,8 @@ A publication says which tables and operations logical replication sends. `revie
 the missing SQL and any problems. `create_or_extend_publication` runs that SQL. Publishing a table can make its updates
 and deletes fail, so `replica_identity` checks that first.
 
-Only *our* publications, which streamfw has made, are ever altered. They have a comment. Those without one, from an
-older release or from the printed SQL, are recognized by their name and their options. The comment also says whether a
+Only *our* publications, which streamfw has made, are ever altered. They have a comment. Those without one, as from
+the printed SQL, are recognized by their name and their options. The comment also says whether a
 publication is *fresh*, which means that it has never had a slot. A new slot for any other publication has missed
 changes.
 

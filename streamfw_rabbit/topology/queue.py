@@ -15,7 +15,6 @@ import msgspec
 
 from streamfw.broker import Route
 from streamfw.brokerkit.option_errors import near
-from streamfw.deprecated.members import renamed_method
 from streamfw_rabbit.amqp.channel import FieldValue
 from streamfw_rabbit.settings import MIN_DELIVERY_LIMIT, Declare
 
@@ -36,8 +35,6 @@ EXCHANGE_TYPES: Final = ("direct", "fanout", "topic", "headers")
 _LEGAL_NAME: Final = re.compile(r"[a-zA-Z0-9-_.:@#,/+ ]*")
 
 
-# Keeps `place`, the deprecated name of `queue_of`, working.
-@renamed_method("place", "queue_of")
 class RabbitQueue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     """An existing or new queue: ``@subscriber(RabbitQueue("emails", bind="mail.*", exchange=Exchange("events")))``.
 

@@ -47,7 +47,7 @@ GIB = 1024**3
 
 
 def in_state(state, values, presence):
-    """Both metrics of a state in one process. The other cases have only the older one, like an earlier release."""
+    """Both metrics of a state in one process."""
     return {f"subscriber_in_state {state}": [values], f"subscriber_state {state}": [presence]}
 
 
@@ -56,8 +56,8 @@ def in_state(state, values, presence):
 CASES = [
     ("SubscriberGone", True, {"subscriber_paused": ["0x55 stale", "0x55 stale"]}),
     ("SubscriberGone", False, {"subscriber_paused": ["0x55 stale", "_x57 0x13"]}),  # a deployment
-    ("BrokerAway", True, {"subscriber_state away": ["1x70"] * 2, **OUTAGE}),
-    ("BrokerAway", False, {"subscriber_state away": ["_x69 1"]}),
+    ("BrokerAway", True, {"subscriber_state away": ["1x70"] * 2, "subscriber_in_state away": ["1x70"] * 2, **OUTAGE}),
+    ("BrokerAway", False, in_state("away", "0x68 1", "_x69 1")),
     ("BrokerAway", True, {**in_state("away", "0x66 1x3", "_x66 1x3"), **OUTAGE}),
     # Without staleness markers: short outages, and processes that have ended.
     ("BrokerAway", False, in_state("away", "0x65 1 0x3", "_x66 1")),
@@ -72,12 +72,12 @@ CASES = [
     ("HandlerOverdue", True, in_state("overdue", "0x60 1x9", "_x61 1x9")),
     ("RetriesLast", True, in_state("retrying", "1x70", "1x70")),
     ("KeyHeld", True, in_state("held", "1x62 0 1x6", "1x62 stale 1x6")),
-    ("KeyHeld", True, {"subscriber_state held": ["1x62 stale 1x6", "1x9 stale"]}),  # an attempt in between
-    ("KeyHeld", False, {"subscriber_state held": ["1x60 stale"], "subscriber_state busy": ["1x70"]}),
-    ("RetriesLast", True, {"subscriber_state retrying": ["1x70"]}),
-    ("RetriesLast", False, {"subscriber_state retrying": ["_x60 1x10"]}),
-    ("HandlerOverdue", True, {"subscriber_state overdue": ["_x60 1x10"]}),
-    ("HandlerOverdue", False, {"subscriber_state overdue": ["_x68 1x2"]}),
+    ("KeyHeld", True, {"subscriber_in_state held": ["1x62 stale 1x6", "1x9 stale"]}),  # an attempt in between
+    ("KeyHeld", False, {"subscriber_in_state held": ["1x60 stale"], "subscriber_in_state busy": ["1x70"]}),
+    ("RetriesLast", True, {"subscriber_in_state retrying": ["1x70"]}),
+    ("RetriesLast", False, {"subscriber_in_state retrying": ["_x60 1x10"]}),
+    ("HandlerOverdue", True, {"subscriber_in_state overdue": ["_x60 1x10"]}),
+    ("HandlerOverdue", False, {"subscriber_in_state overdue": ["_x68 1x2"]}),
     ("BacklogGrows", True, {"source_waiting": ["1000+5x70"] * 2}),
     ("BacklogGrows", False, {"source_waiting": ["600x70"] * 2}),
     ("BacklogGrows", False, {"source_waiting": ["90000-1000x70"]}),

@@ -95,7 +95,7 @@ def test_a_healthy_queue_is_no_problem():
     assert problems_after(*({"waiting": count, "consumers": 1} for count in (1, 9, 3))) == []
 
 
-def report(pid, acked, dead=0, durations=(), health=None, diagnosis=None):
+def report(pid, acked, dead=0, durations=(), health=None, diagnosis=Diagnosis("working", "")):
     counters = {"fetched": acked + dead, "acked": acked, "dead": dead}
     place = {"handler": "ship", "broker": "default", "name": "orders", "group": "shop"}
     one = SubscriberActivity(

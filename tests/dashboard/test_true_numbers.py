@@ -15,6 +15,7 @@ from streamfw.jobs import Jobs
 from streamfw.jobs.records import ROUND_HEADER
 from streamfw.jobs.requeues import with_job_reopening
 from streamfw.message import Message
+from streamfw.observe.diagnosis import Diagnosis
 from streamfw.observe.http.activity import Activity, SubscriberActivity
 from streamfw.observe.http.reports import Report
 from tests.helpers import eventually
@@ -93,6 +94,7 @@ def report(uptime, acked, is_stored):
         counters=counters,
         gauges={},
         longest=0.0,
+        diagnosis=Diagnosis("working", ""),
         durations=(),
         handled_rate=rate,
         failed_rate=rate,

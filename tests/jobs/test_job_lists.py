@@ -13,7 +13,8 @@ from streamfw import App, Backoff, DeadLetter, subscriber
 from streamfw.brokerkit.sql.job_lists import list_query, next_task_query, task_query
 from streamfw.contracts.store.jobs import Record
 from streamfw.jobs import Finished, Jobs, JobStore, Ledger, Progress, ledger
-from streamfw.jobs.listing import STATES, list_jobs
+from streamfw.jobs.filters import STATES
+from streamfw.jobs.listing import list_jobs
 from streamfw.jobs.lookup import look_up_job
 from streamfw_mysql.dialect import MySqlDialect, fill_placeholders
 from streamfw_postgres.jobs.tables import STATEMENTS

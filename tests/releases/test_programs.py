@@ -46,7 +46,7 @@ def test_names_and_signatures(release):
     old = release.then(HERE / "surface.py", "members", stdin=json.dumps(offered_by(RELEASES[release.name])))
     new = release.now(HERE / "surface.py", "-", stdin=old, python=OLD_PYTHON)  # libraries give some signatures
     assert len(json.loads(old)) > 1000
-    assert list(breaks(json.loads(old), json.loads(new))) == CHANGED_SIGNATURES.get(release.name, [])
+    assert set(breaks(json.loads(old), json.loads(new))) == set(CHANGED_SIGNATURES.get(release.name, []))
 
 
 def test_a_break_is_found():

@@ -31,6 +31,13 @@ UPGRADE_STEPS = {
     },
 }
 
+_OLD_BROKER_METHODS = "caller_transaction emitted_source ordered_source place"
+
+
+def _gone(owner, names):
+    return [f"{owner}{name} is gone" for name in names.split()]
+
+
 # As `surface.breaks` words them.
 CHANGED_SIGNATURES = {
     "372bb896": [
@@ -43,5 +50,21 @@ CHANGED_SIGNATURES = {
         "streamfw.dashboard:Dashboard: remote is gone",
         # There is one AMQP transport. The step is to delete the argument.
         "streamfw_rabbit:RabbitBroker: transport is gone",
+        # Members that only served programs and brokers of releases before 0.10.0. No page of 0.10.0 shows them.
+        *_gone("streamfw:App.", "built inboxes inject pumps"),
+        *_gone("streamfw.broker:Capabilities.", "schedules store unique"),
+        *_gone("streamfw.broker:Capabilities: ", "schedules store unique"),
+        *_gone("streamfw.broker:Connection.", "cancel dead_letters define_schedule emit fire fired has_unfinished"),
+        *_gone("streamfw.broker:Connection.", "marks peek queues reschedule tracked transaction withdraw"),
+        *_gone("streamfw.broker:", "Delivery.origin_place PumpControl.leaves_to_others PumpControl.vouch"),
+        *_gone("streamfw.broker:Broker.", _OLD_BROKER_METHODS),
+        *_gone("streamfw_kafka:KafkaBroker.", _OLD_BROKER_METHODS),
+        *_gone("streamfw_nats:NatsBroker.", _OLD_BROKER_METHODS),
+        *_gone("streamfw_rabbit:RabbitBroker.", _OLD_BROKER_METHODS),
+        *_gone("streamfw_redis:RedisBroker.", _OLD_BROKER_METHODS),
+        "streamfw_mysql:MySqlBroker.place is gone",
+        "streamfw_postgres:PostgresBroker.place is gone",
+        "streamfw_rabbit:RabbitQueue.place is gone",
+        "streamfw_sqlite:SqliteBroker.place is gone",
     ],
 }

@@ -252,11 +252,8 @@ async def test_the_claim_of_a_large_body_does_not_write_it_again(file, headers):
         assert await connection.database.rows("pragma fullfsync") == [(1,)]
 
 
-async def test_an_old_library_is_named(file, monkeypatch, caplog):
+async def test_an_old_library_is_refused(file, monkeypatch):
     monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 29, 0))
-    async with file.broker().connect():
-        assert "upgrade it to 3.30" in caplog.text
-    monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 22, 0))
     with pytest.raises(BrokerRefused, match=r"upgrade it to 3\.30"):
         async with file.broker().connect():
             pass

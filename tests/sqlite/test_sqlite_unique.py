@@ -10,7 +10,6 @@ from streamfw import App
 from streamfw.brokerkit.sql import unique
 from streamfw.brokerkit.sql.database import SECOND, chunks
 from streamfw.brokerkit.sql.unique_windows import UniqueWindows
-from streamfw.errors import BrokerRefused
 from tests.local_brokers import add_groups
 
 HOUR = 3600
@@ -112,13 +111,3 @@ async def test_the_window_of_a_later_message_stays_open(app):
     await app.publish_unique("r", 2, "u", window=HOUR, message_id="later", if_waiting="replace")
     await database.write(partial(windows.end_windows, message_ids=["removed"]))
     assert list(await windows.read(database)) == ["later"]
-
-
-async def test_only_a_missing_table_counts_as_one_without_windows(app, file):
-    file.script("drop table streamfw_unique")
-    assert not await app.connection().open_windows("q")
-    for reason in ("of_rights", "transient"):
-        refusal = BrokerRefused(reason)
-        setattr(refusal, reason, True)
-        with pytest.raises(BrokerRefused, match=reason):
-            await UniqueWindows(Mock(), "q").read(Mock(read=AsyncMock(side_effect=refusal)))

@@ -141,21 +141,6 @@ async def test_a_name_that_is_read_in_the_store_stays_there(store, default):
         await eventually(lambda: got == [7])
 
 
-@pytest.mark.parametrize("options", [{}, {"broker": "db"}])
-@pytest.mark.parametrize("own_reader", [False, True])
-def test_a_handler_that_used_to_publish_in_the_store_is_warned(store, default, options, own_reader):
-    """Another app may read there."""
-
-    @subscriber(TABLE, publishes="sent", **options)
-    async def send(mail: Mail, audit: Annotated[Publisher[int], "audit"]) -> int: ...
-
-    readers = [collector(name)[0] for name in ("sent", "audit")] if own_reader else []
-    warnings = [text for text in shop(store, default, send, *readers).build().warnings if "reads it in" in text]
-    assert len(warnings) == (2 if options and not own_reader else 0)
-    for name, text in zip(("audit", "sent"), warnings, strict=False):
-        assert f"write Publisher({name!r}, broker='db')" in text
-
-
 @pytest.mark.parametrize("transactional", [False, True])
 @pytest.mark.parametrize("broker", ["db", "default"])
 async def test_a_publisher_names_the_broker_on_which_another_app_reads(store, default, broker, transactional):

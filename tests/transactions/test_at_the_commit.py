@@ -1,6 +1,5 @@
 """Errors that come only with the commit, the hooks that follow it, and the rollback of a shared commit."""
 
-import logging
 import sqlite3
 from contextvars import ContextVar
 from uuid import uuid4
@@ -85,19 +84,6 @@ async def test_a_deferred_constraint_fails_a_batch(site):
 
     await site.handled(App(sell, name="default", broker=site.url, components=[Database(alias)]), [1, 2])
     assert len(errors) == 3, "of the batch, and then of each message alone"
-
-
-@pytest.mark.parametrize("site", ["sqlite"], indirect=True)
-async def test_a_rule_for_the_error_of_earlier_releases_still_applies(site, caplog):
-    with_orphans(site)
-    errors = []
-    rules = {BrokerRefused: noting(errors), Exception: DeadLetter}
-    async with site.subscriber("django", sell_with_line, on_error=rules) as (handler, components):
-        await site.handled(App(handler, name="default", broker=site.url, components=components), [2, 2])
-    assert [type(error) for error in errors] == [BrokerRefused] * 2
-    (warning,) = (one for one in caplog.records if "on_error" in one.getMessage())
-    assert warning.levelno == logging.WARNING
-    assert "django.db.utils.IntegrityError" in warning.getMessage()
 
 
 @pytest.mark.parametrize(

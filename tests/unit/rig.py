@@ -25,7 +25,8 @@ from streamfw.engine.runtime.pump_plan import PumpPlan
 from streamfw.engine.runtime.worker_context import yield_to_loop
 from streamfw.errors import BrokerUnavailable, LeaseLost, PublishError, SettleError
 from streamfw.message import Headers, Outgoing
-from streamfw.outcome import ACK, RELEASE, SETTLED, Ack, Backoff, DeadLetter, Drop, Outcome, Policy, Retry
+from streamfw.outcome import ACK, RELEASE, SETTLED, Ack, Backoff, DeadLetter, Drop, Outcome, Retry
+from streamfw.outcome.policy import Policy
 from streamfw.vocabulary.declaration import Batch
 from streamfw.vocabulary.middleware import Middleware, compose
 from tests.helpers import eventually

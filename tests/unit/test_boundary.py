@@ -88,7 +88,6 @@ def test_the_public_namespace() -> None:
     assert names == sorted(names, key=lambda name: (not name.isupper(), name))
     missing = [name for name in names if not hasattr(streamfw, name)]
     assert missing == []
-    import_module("streamfw.ending")  # Python binds each imported submodule, also one of an earlier release
     public = {name for name in vars(streamfw) if name.isidentifier() and not name.startswith("_")}
     modules = {name for name in public if getattr(streamfw, name) is sys.modules.get(f"streamfw.{name}")}
     assert public - modules <= set(names)

@@ -14,7 +14,6 @@ from streamfw.errors import (
     Unavailable,
     Unsupported,
 )
-from streamfw.errors.commit_errors import as_handler_error
 from streamfw.errors.publishes import with_cause
 from streamfw.message import ERROR_PLACE, TRACEBACK, MessageBatch
 from streamfw.outcome import Ack, Alone, Backoff, DeadLetter, Drop, NotYet, Reject, Retry, call_result, reading
@@ -169,23 +168,6 @@ def test_an_outcome_names_the_place_of_its_error_if_there_is_one():
         outcome = Policy(on_error={KeyError: letter}, tracebacks=tracebacks).outcome(message("1"), error)
         assert (outcome.reason, set(outcome.details)) == ("mine", details)
         assert ("test_endings.py" in Policy().outcome(message("1"), error).error) == (ERROR_PLACE in details)
-
-
-@pytest.mark.parametrize(
-    ("rules", "kind", "warnings"),
-    [
-        ({}, Retry, 0),
-        ({BrokerRefused: Drop}, Drop, 1),
-        ({OSError: Ack, BrokerRefused: Drop, Exception: Ack}, Drop, 1),
-        ({BrokerRefused: Drop, KeyError: Ack}, Ack, 0),
-        ({Exception: Ack, BrokerRefused: Drop}, Ack, 0),
-    ],
-)
-def test_a_former_rule_for_the_error_of_a_commit_applies_with_one_warning(rules, kind, warnings, caplog):
-    policy = Policy(on_error=rules)
-    error = as_handler_error(with_cause(BrokerRefused("no"), KeyError()), None)
-    assert [type(policy.outcome(one, error)) for one in messages("1 2")] == [kind] * 2
-    assert caplog.text.count("name that class") == warnings
 
 
 @pytest.mark.parametrize(

@@ -152,7 +152,7 @@ def test_each_import_leads_to_a_lower_row_of_the_page():
 
 
 def test_the_top_has_the_public_modules_and_at_most_eight_others():
-    pages = [page for page in (ROOT / "docs").rglob("*.md") if not page.name.startswith(("architecture", "upgrading"))]
+    pages = [page for page in (ROOT / "docs").rglob("*.md") if not page.name.startswith("architecture")]
     named = set(re.findall(r"\bstreamfw\.(\w+)", "".join(page.read_text() for page in pages)))
     others = {name for name, (_, is_bold) in layers().items() if is_bold}
     assert len(others) <= 8

@@ -11,7 +11,8 @@ import pytest
 
 from streamfw import Message, subscriber
 from streamfw.errors import Blocked, DecodeError, OutcomeUnknown, Unavailable
-from streamfw.outcome import ACK, Ack, Backoff, DeadLetter, Drop, Outcome, Policy, Retry
+from streamfw.outcome import ACK, Ack, Backoff, DeadLetter, Drop, Outcome, Retry
+from streamfw.outcome.policy import Policy
 
 
 def message(attempt: int = 1) -> Message:

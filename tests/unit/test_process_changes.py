@@ -24,7 +24,6 @@ OWNS_THE_PROCESS = re.compile(
 
 # The changes of each file, and the words with which the page describes them.
 KNOWN = {
-    "streamfw/deprecated/imports.py": ("sys.meta_path sys.modules sys.modules.__all__", "`sys.meta_path`"),
     "streamfw/observe/handler_logs.py": ("logging.Logger.makeRecord", "`logging.Logger.makeRecord`"),
     "streamfw/orm/joining/hooks.py": ("sqlalchemy.Engine", "`Engine.connect` and `raw_connection`"),
     "streamfw/brokerkit/private/sqlalchemy.py": ("sqlalchemy.orm.Session", "methods of `Session`"),

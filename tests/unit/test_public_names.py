@@ -4,34 +4,17 @@ from __future__ import annotations
 
 import re
 import sys
-import warnings
 from types import ModuleType
-
-import pytest
 
 import streamfw
 import streamfw.errors
 from tests.public_names import LIST, lines, offered_by
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning:tests.unit.test_public_names")
-
 DOCS = LIST.parents[1]
 ROOT = DOCS.parent
 LISTED = {line.path for line in lines()}
-CURRENT = {line.path for line in lines() if line.last is None}
-# The number of each release's public names. Never change one: a release cannot gain or lose a name.
-RELEASED = {
-    "0.1": 293,
-    "0.2": 348,
-    "0.3": 369,
-    "0.4": 401,
-    "0.5": 449,
-    "0.6": 398,
-    "0.7": 410,
-    "0.8": 416,
-    "0.9": 416,
-    "0.10": 418,
-}
+# The number of each supported release's public names. Change one only with a row in the changelog.
+RELEASED = {"0.10": 418}
 
 MISSING = object()
 
@@ -45,42 +28,31 @@ def value_of(path: str) -> object:
         return MISSING
 
 
-def warns(path: str) -> bool:
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        value_of(path)
-    return any(f"{path} is deprecated" in str(one.message) for one in caught)
-
-
 def test_no_released_name_has_left_the_list() -> None:
     assert len(LISTED) == len(lines()), "a name has two lines"
     assert {version: len(offered_by(version)) for version in RELEASED} == RELEASED
-    today = ".".join(streamfw.__version__.split(".")[:2])
-    versions = {version for line in lines() for version in (line.first, line.last) if version}
-    assert versions <= {*RELEASED, today}
     assert set(re.findall(r"^## (\d+\.\d+)\.\d+ \(\w+, ", (ROOT / "CHANGELOG.md").read_text(), re.M)) == set(RELEASED)
 
 
 def test_each_listed_name_can_be_imported() -> None:
     assert [path for path in sorted(LISTED) if value_of(path) is MISSING] == []
-    assert [path for path in sorted(CURRENT) if warns(path)] == [], "mark these as old"
 
 
-def test_a_module_with_a_current_name_exports_its_listed_names_and_no_others() -> None:
+def test_a_module_with_a_public_name_exports_its_listed_names_and_no_others() -> None:
     values = {path: value_of(path) for path in sorted(LISTED)}
-    modules = {path.rpartition(".")[0] for path in CURRENT}
+    modules = {path.rpartition(".")[0] for path in LISTED}
     exports = {module: sys.modules[module].__all__ for module in modules if hasattr(sys.modules[module], "__all__")}
     exported = {f"{module}.{name}" for module, names in exports.items() for name in names}
     assert exported - LISTED == set(), f"take these out of `__all__`, or make them public in {LIST.name}"
     others = [path for path in LISTED - exported if path.rpartition(".")[0] in exports]
-    assert [path for path in others if not warns(path) and not isinstance(values[path], ModuleType)] == []
+    assert [path for path in others if not isinstance(values[path], ModuleType)] == []
 
 
-def test_the_api_pages_have_the_current_names_and_no_others() -> None:
+def test_the_api_pages_have_the_public_names_and_no_others() -> None:
     pages = "".join(page.read_text() for page in DOCS.glob("reference/api*.md"))
     entries = set(re.findall(r"^- \*\*([\w.]+)\*\*", pages, re.M))
     entries |= {f"streamfw.errors.{name}" for name in streamfw.errors.__all__ if name[0].isupper()}  # in errors.md
-    assert entries - CURRENT == set(), f"these are not in {LIST.name}, or are marked as old"
+    assert entries - LISTED == set(), f"these are not in {LIST.name}"
 
     def identity(path: str) -> tuple[str, int]:
         """Several modules may export one object. It needs only one entry."""
@@ -88,13 +60,13 @@ def test_the_api_pages_have_the_current_names_and_no_others() -> None:
 
     described = {identity(path) for path in entries}
     described.add(identity("streamfw.integrations.dishka.FromDishka"))  # Dishka's own name, in Dishka's manual
-    objects = [path for path in sorted(CURRENT) if not isinstance(value_of(path), ModuleType)]
+    objects = [path for path in sorted(LISTED) if not isinstance(value_of(path), ModuleType)]
     assert [path for path in objects if identity(path) not in described] == [], "add these to an API page"
 
 
-def test_the_manual_and_the_examples_teach_only_current_names() -> None:
+def test_the_manual_and_the_examples_teach_only_public_names() -> None:
     files = [ROOT / "README.md", *DOCS.rglob("*.md"), *ROOT.glob("examples/**/*.py"), *ROOT.glob("examples/**/*.md")]
-    text = "\n".join(file.read_text() for file in files if not file.name.startswith("upgrading"))
+    text = "\n".join(file.read_text() for file in files)
     taught = set()
     for module, names in re.findall(r"^ *from (streamfw\S*) import (\([^)]*\)|[\w, ]+)", text, re.M):
         taught |= {f"{module}.{name.split()[0]}" for name in names.strip("()").split(",") if name.strip()}
@@ -105,7 +77,7 @@ def test_the_manual_and_the_examples_teach_only_current_names() -> None:
         if value is not MISSING and not isinstance(value, ModuleType):
             taught.add(path)
     assert {"streamfw.App", "streamfw.contracts.logs.Logs", "streamfw.observe.JsonFormatter"} <= taught
-    assert taught - CURRENT == set()
+    assert taught - LISTED == set()
 
 
 def _table_of_contracts() -> str:

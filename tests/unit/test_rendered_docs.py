@@ -55,8 +55,8 @@ def test_the_site_builds_and_loads_nothing_from_elsewhere(tmp_path: Path) -> Non
     found = {entry["location"].removeprefix("reference/") for entry in entries}
     assert {"api/#streamfw.App.publish", "errors/#streamfw.errors.OutcomeUnknown", "cli/#dlq-requeue"} <= found
     assert {"api-testing/#streamfw.testing.TestApp.assert_acked", "api-kafka/#streamfw_kafka.Topic"} <= found
-    assert [place for place in found if place.startswith(("api-extensions/", "migrating/upgrading-older"))] == []
-    assert "migrating/upgrading/" in found
+    assert [place for place in found if place.startswith("api-extensions/")] == []
+    assert "migrating/from-celery/" in found
 
     assert [name for name, html in pages.items() if "<p>[!WARNING]" in html] == []
     assert 'class="admonition warning"' in pages["brokers/redis/index.html"]

@@ -95,7 +95,7 @@ class Candidate:
     def name(self) -> int:
         """The id of this election: 62 bits that are the same in all processes with these subscriptions.
 
-        The formula must not change, because processes of earlier releases take part in the same election.
+        The formula must not change, because the old and new processes of a deploy take part in one election.
         """
         return int.from_bytes(hashlib.sha256(f"turns {sorted(self.sources.values())}".encode()).digest()[:8]) >> 2
 

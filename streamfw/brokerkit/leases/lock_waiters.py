@@ -9,7 +9,7 @@ So a claim has three steps:
 2. It chooses the rows without a key, and the first row of each key that has no leased row and whose permit it gets.
 3. It leases these rows by their ids.
 
-Only the permits keep two handlers apart, so locks also hold beside processes of release 0.6.0, which claim every row.
+Only the permits keep two handlers apart.
 
 The table has no index by key. So the server searches for the end of a long *run* of consecutive waiters, and later
 claims jump there. A row can appear within a run, by a late commit or at the end of its delay. So a run is read again

@@ -29,7 +29,7 @@ from streamfw.message import ON_DEAD_LETTER, Outgoing
 
 from .options import QueueTable
 
-__all__ = ["Answers", "FindsTables", "Reader", "RoutesTables", "TableRoutes"]
+__all__ = ["FindsTables"]
 
 Answers: TypeAlias = Sequence[PublishError | None]  # one result per published message
 _INTERNAL_PREFIXES: Final = (REPLY_PREFIX, BROADCAST_PREFIX, ON_DEAD_LETTER, "outbox.", "schedule.")

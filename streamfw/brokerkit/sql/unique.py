@@ -262,7 +262,7 @@ class UniqueKeys:
         due = now + int(delay * SECOND) + 1
         for row in rows:
             # The new values of ``leased_until`` and ``due``. A negated due time must not stay in ``leased_until``
-            # beside ``due``, because an earlier release would reschedule that instead.
+            # beside ``due``, so that a row has one due time.
             times: tuple[int | None, int | None] = None if row.token is None else row.leased_until, due
             if not delay:
                 times = -now, None  # ready, and due since now; see `standard_rows`

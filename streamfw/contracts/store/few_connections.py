@@ -16,7 +16,7 @@ from streamfw.contracts.optional import Contract
 
 from .transactions import Terms, Transactions, UnitOfWork
 
-__all__ = ["FewConnections", "Purpose", "own_transaction"]
+__all__ = ["FewConnections", "Purpose"]
 
 Purpose = Literal["publishing", "relaying", "twin"]
 """The use of a connection, in an app with `FewConnections`.

@@ -24,7 +24,7 @@ from streamfw.errors import Unsupported
 if TYPE_CHECKING:
     from .transactions import UnitOfWork
 
-__all__ = ["OPEN", "SET", "JobState", "JobStore", "Position", "Record", "Records"]
+__all__ = ["JobState", "JobStore", "Position", "Record", "Records"]
 
 JobState: TypeAlias = Literal["waiting", "running", "retrying", "done", "dead", "dropped", "cancelled", "expired"]
 OPEN: Final = ("waiting", "running", "retrying")  # the states of a job that has not ended

@@ -23,7 +23,7 @@ from streamfw.contracts.optional import Contract
 if TYPE_CHECKING:
     from .transactions import UnitOfWork
 
-__all__ = ["MarkId", "MarkStore", "Marks", "owner_name"]
+__all__ = ["MarkId", "MarkStore", "Marks"]
 
 
 class MarkId(str):
@@ -37,10 +37,9 @@ class MarkId(str):
       recognised.
     - `copy_of`: the tag of a message of which this one may be a copy. The message is also handled if the mark has this
       tag. For a message with `content`, it has to be the mark's only tag.
-    - `former`: the tag that an earlier release gives to this message, and perhaps to others. Marking adds it, and also
-      ``~former``. So a mark with only the first of the two is from that release, and says that the message is handled.
-    - `published`: the time of the publish. A mark without tags is from an earlier release, and counts for every message
-      that was not published later.
+    - `former`: a coarser tag, which this message may share with others. Marking adds it, and also ``~former``. A mark
+      with only the first of the two has no finer tag, and says that the message is handled.
+    - `published`: the time of the publish. A mark without tags counts for every message that was not published later.
     - `keep`: seconds until the mark may be removed.
     """
 
@@ -59,7 +58,7 @@ class MarkId(str):
 
     def is_covered(self, tags: Collection[int]) -> bool:
         """Return whether a mark with these distinct tags says that the message is handled."""
-        # An earlier release has marked it.
+        # The mark has only the coarser tag.
         if self.former is not None and self.former in tags and ~self.former not in tags:
             return True
         return self.tag in tags or (self.copy_of in tags and (self.content is None or len(tags) == 1))

@@ -34,6 +34,11 @@ class OutboxSources(Contract):
         return self.ordered_source(name)
 
 
+def outbox_sources_of(store: object) -> OutboxSources:
+    """Return the broker `store` as `OutboxSources`, or the plain names if it lacks that contract."""
+    return store if isinstance(store, OutboxSources) else OutboxSources()
+
+
 class Emitting(Contract):
     """For a connection whose log can hold messages without a queue.
 

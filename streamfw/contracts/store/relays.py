@@ -58,42 +58,25 @@ class HeldRows(ABC):
     async def listed(self, targets: Sequence[str]) -> Sequence[tuple[int, str, str | None]]:
         """Return the id, queue and key of all rows in the queues ``<target>.*``, in one snapshot, the oldest first."""
 
+    @abstractmethod
     async def oldest(
         self, targets: Sequence[str], limit: int, without: Sequence[str]
     ) -> Sequence[tuple[int, str, str | None]]:
         """Like `listed`, with at least the oldest `limit` rows of each queue that is not in `without`.
 
-        The defaults of this method and the next two list all rows. A store overrides them so that their cost does not
-        depend on the length of the queues.
+        The cost of this method and the next two must not depend on the length of the queues.
         """
-        return [row for row in await self.listed(targets) if row[1] not in without]  # a row is (id, queue, key)
 
+    @abstractmethod
     async def counted(self, queues: Sequence[str], after: int) -> Sequence[tuple[str, int, int]]:
         """Return each queue that has rows with ids above `after`, as (queue, number of those rows, highest id)."""
-        ids: dict[str, list[int]] = {}
-        for row_id, queue, _ in await self._rows_in(queues):
-            if row_id > after:
-                ids.setdefault(queue, []).append(row_id)
-        return [(queue, len(row_ids), max(row_ids)) for queue, row_ids in ids.items()]
 
+    @abstractmethod
     async def held_keys(self, queues: Sequence[str], keys: Sequence[str]) -> Sequence[str]:
         """Return the subset of `keys` that have rows in these queues.
 
         A store may add new rows to an index meanwhile.
         """
-        held = {key for _, _, key in await self._rows_in(queues)}
-        return [key for key in keys if key in held]
-
-    async def _rows_in(self, queues: Sequence[str]) -> list[tuple[int, str, str | None]]:
-        """Return the id, queue and key of each row in these queues, by listing all rows of their targets."""
-        if not queues:
-            return []
-        targets: set[str] = set()
-        # A queue is named ``<common queue>.to-<target>.<more>``. `listed` takes the part before ``.<more>``.
-        for queue in queues:
-            common_queue, infix, suffix = queue.rpartition(".to-")
-            targets.add(common_queue + infix + suffix.partition(".")[0])
-        return [row for row in await self.listed(sorted(targets)) if row[1] in queues]
 
     @abstractmethod
     async def read(self, ids: Sequence[int]) -> Mapping[int, Message]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from streamfw.contracts.optional import Contract
 
-__all__ = ["SimulatedDatabase", "has_test_transaction"]
+__all__ = ["SimulatedDatabase"]
 
 
 class SimulatedDatabase(Contract):

@@ -15,7 +15,7 @@ from typing import Final, Protocol
 from streamfw.contracts.optional import Contract
 from streamfw.message import Message, Outgoing
 
-__all__ = ["TRACKED", "TrackedMessages", "TrackedStore"]
+__all__ = ["TrackedMessages", "TrackedStore"]
 
 TRACKED: Final = "streamfw-tracked"
 """The header of a tracked message. Its value, the receipt, tells apart messages with one id."""

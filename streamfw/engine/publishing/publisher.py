@@ -13,7 +13,6 @@ from uuid import UUID
 
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.contracts.routing import DeclaredTarget
-from streamfw.deprecated.members import renamed_argument
 from streamfw.errors import NotRunning
 from streamfw.errors.publishes import WHILE_RUNNING
 from streamfw.message import IfWaiting, Placed
@@ -88,8 +87,6 @@ class Publisher(Generic[T]):
         self.allow_unroutable = allow_unroutable
         self._publish_path: PublishPath | None = None
 
-    # The decorator keeps the argument's name of earlier releases working.
-    @renamed_argument("outlet", "path")
     def bind(self, path: PublishPath) -> None:
         """Set the path on which this publisher publishes. The app does that at build."""
         self._publish_path = path

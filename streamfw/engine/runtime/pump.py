@@ -24,7 +24,6 @@ from streamfw.broker import Connection, Health, Source
 from streamfw.contracts.solo import Solo
 from streamfw.contracts.store.crashes import CrashStore
 from streamfw.contracts.supervisor import supervisor_of
-from streamfw.deprecated.members import released_pump
 from streamfw.observe.diagnosis import Diagnosis
 from streamfw.observe.logs import SubscriberLog
 from streamfw.util.quantities import counted
@@ -48,7 +47,6 @@ GRACE_SECONDS = 5.0
 _RELEASE_INTERVAL = 1.0  # seconds between two releases in a pause; a fetch that was under way may bring more messages
 
 
-@released_pump  # keeps the attributes that earlier releases had on `Pump`
 class Pump:
     """Runs one subscriber. `on_failure` is called once, with the error that ends the subscriber.
 

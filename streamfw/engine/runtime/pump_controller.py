@@ -18,7 +18,6 @@ from functools import partial
 from streamfw.broker import Delivery
 from streamfw.contracts.solo import Solo
 from streamfw.contracts.worker_state import CURRENT_WORKER
-from streamfw.deprecated.members import renamed_method
 from streamfw.errors import BrokerError
 from streamfw.outcome import DeadLetter, Drop, Outcome
 
@@ -33,9 +32,6 @@ from .worker_pauses import WorkerPauses
 COMMIT_TIMEOUT_SECONDS = 5.0  # how long `commit_finished` waits for the source
 
 
-# These decorators keep the old names of two methods, and of one parameter, working.
-@renamed_method("vouch", "claims_valid_for", look="check")
-@renamed_method("leaves_to_others", "defer_if_busy")
 class PumpController:
     """Implements `PumpControl` and `SoloMember`. These two protocols describe the methods.
 

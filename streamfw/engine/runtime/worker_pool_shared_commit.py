@@ -19,7 +19,7 @@ from contextvars import copy_context
 from typing import Final, cast
 
 from streamfw.broker import Delivery, UnitOfWork
-from streamfw.contracts.store.transactions import LOCK_WAIT
+from streamfw.contracts.store.watch import LOCK_WAIT
 from streamfw.contracts.worker_state import CURRENT_WORKER, WorkerState
 from streamfw.message import MessageBatch
 from streamfw.outcome import ACK, RELEASE, SETTLED, Outcome

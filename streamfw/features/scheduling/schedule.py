@@ -44,7 +44,7 @@ NO_ZONE: Final[str] = _DefaultText("UTC")
 def identity_of(name: str | None) -> str | None:
     """Return the identity for ``name=``. An enum's member means its value, unless it prints as a valid name.
 
-    Up to 0.9.0, such a schedule was stored under the printed name.
+    Such a schedule is stored under the printed name.
     """
     # Not `is not None`: a false value, such as 0, means the function's name.
     if name and _IDENTITY.fullmatch(f"{name}"):

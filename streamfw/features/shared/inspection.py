@@ -110,10 +110,6 @@ async def group_status(log: ReadableLog, replica: Replica, group: str) -> QueueS
     oldest = max(age_before_log, _age_of_tried(replica), await _age_of_untried(log, replica, unindexed))
     suspect = await _worst_suspect(log, replica)
     consumers, unread_seconds = await replica.journal.attendance()
-    if unread_seconds:
-        # Processes of earlier releases report no presence. But a row in the journal shows that one was there.
-        since_last_row = asyncio.get_running_loop().time() - replica.to_loop_time(replica.machine.now)
-        unread_seconds = min(unread_seconds, since_last_row)
     return QueueStatus(
         name=log.name,
         group=group,

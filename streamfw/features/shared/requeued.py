@@ -1,8 +1,8 @@
 """Claims messages that were requeued while later ones of their key are still leased. SQS hands these out at once.
 
 For example, a client receives messages 1 and 2 of a FIFO group, and makes 1 visible again. The key stays locked,
-because 2 is still leased, so a `Claim` request does not get 1. A new rule for claims is no option, because it would
-stop the processes of older releases that apply the same journal.
+because 2 is still leased, so a `Claim` request does not get 1. A new rule for claims is no option, because the old
+and new processes of a deploy apply the same journal.
 
 So these messages are taken by their *address* (partition and offset), with two existing requests in one row of the
 journal:

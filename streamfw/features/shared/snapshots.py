@@ -40,7 +40,7 @@ class _Snapshot(msgspec.Struct, array_like=True):
     # For each lease: its id, its packed addresses, their packed key hashes, its expiry, its start, and its kind.
     leases: list[tuple[int, bytes, bytes, int, int, LeaseKind]]
     tried: dict[int, DeliveryHistory]  # by address: the messages that were delivered before
-    terms: dict[int, tuple[int, int]] = {}  # stored only if there are any; earlier releases skip it
+    terms: dict[int, tuple[int, int]] = {}  # stored only if there are any
 
 
 def dump(machine: StateMachine) -> bytes:

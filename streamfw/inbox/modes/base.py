@@ -24,7 +24,7 @@ from typing import Final
 from streamfw.broker import UnitOfWork
 from streamfw.component import Component, UsingSubscriber
 from streamfw.contracts.store.marks import MarkId
-from streamfw.contracts.store.transactions import LOCK_WAIT
+from streamfw.contracts.store.watch import LOCK_WAIT
 from streamfw.contracts.worker_state import untimed
 from streamfw.errors import BrokerError
 from streamfw.inbox.after_verdict import HasSucceeded, after_verdict, call_and_record_successes

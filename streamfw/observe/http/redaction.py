@@ -88,5 +88,5 @@ def _redacted_subscriber(subscriber: SubscriberActivity) -> SubscriberActivity:
         gauges=subscriber.gauges,
         longest=subscriber.longest,
         durations=subscriber.durations,
-        diagnosis=None if subscriber.diagnosis is None else _redacted_diagnosis(subscriber.diagnosis),
+        diagnosis=_redacted_diagnosis(subscriber.diagnosis),
     )

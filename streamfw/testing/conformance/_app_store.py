@@ -14,7 +14,7 @@ import pytest
 from streamfw.app import App
 from streamfw.broker import Broker, Subscription
 from streamfw.contracts.store.marks import MarkStore
-from streamfw.contracts.store.outbox import OutboxSources
+from streamfw.contracts.store.outbox import outbox_sources_of
 from streamfw.contracts.store.transactions import Transactions
 from streamfw.errors import PartialFailure
 from streamfw.inbox.inbox import Inbox, InboxMode
@@ -101,7 +101,7 @@ class AppStoreConformance(AppKit):
             pytest.skip("the broker has no Transactions")
         # The outbox is read in order by key. If `ordered_source` returns the plain name, the broker has no special
         # source for that, and its ordinary queue must keep this order.
-        needs_key_order = OutboxSources.of(broker).ordered_source(name) == name
+        needs_key_order = outbox_sources_of(broker).ordered_source(name) == name
         if needs_key_order and "key" not in broker.capabilities_of(Subscription(name, ordered_by="key")).ordered_by:
             with pytest.raises(ExceptionGroup, match="ordered_by='key'"):
                 app.build()

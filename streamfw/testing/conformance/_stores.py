@@ -27,7 +27,7 @@ from streamfw.contracts.administration import Administration
 from streamfw.contracts.limits import RateClaim, RateStore
 from streamfw.contracts.optional import Contract
 from streamfw.contracts.store.marks import MarkStore
-from streamfw.contracts.store.outbox import OutboxSources
+from streamfw.contracts.store.outbox import outbox_sources_of
 from streamfw.contracts.store.relays import KnownRelay, RelayStore
 from streamfw.contracts.store.schedules import ScheduleStore
 from streamfw.contracts.store.tracked import TrackedMessages, TrackedStore
@@ -216,7 +216,7 @@ class ContractsConformance(StoreKit):
         own_queue = f"{name}.to-shop"
         await registry.announce(name, KnownRelay("shop", "memory://shop"), 3600)
         # Subscribe as a relay does. A plain name needs no source object.
-        source = OutboxSources.of(broker).ordered_source(orphaned_queue)
+        source = outbox_sources_of(broker).ordered_source(orphaned_queue)
         source = None if isinstance(source, str) else source
         async with self.member(broker, orphaned_queue, "relay", source=source, ordered_by="key") as member:
             await member.send(orphaned_queue, b"1", key="k")

@@ -91,5 +91,5 @@ main(["postgres", "migrate"])"""
 
 def test_only_the_old_import_paths_of_the_core_name_a_broker_package():
     packages = "|".join(path.parent.name for path in ROOT.glob("streamfw_*/__init__.py"))
-    files = [path for path in (ROOT / "streamfw").rglob("*.py") if path.parent.name != "deprecated"]
+    files = list((ROOT / "streamfw").rglob("*.py"))
     assert [path for path in files if re.search(rf"\b({packages})\b", path.read_text())] == []

@@ -11,7 +11,7 @@ import pytest
 
 from streamfw import App, subscriber
 from streamfw.app.suggested_commands import suggesting_options
-from streamfw.config import make_broker
+from streamfw.config.brokers import make_broker
 from streamfw.config.command_urls import broker_named_by, command_url, naming_broker_in_errors, with_broker
 from streamfw.errors import BrokerRefused
 from streamfw.errors.passwords import without_passwords

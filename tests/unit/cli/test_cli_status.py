@@ -117,7 +117,6 @@ def test_a_group_is_paused_only_if_all_its_processes_are() -> None:
 @pytest.mark.parametrize(
     ("replica", "state", "ok"),
     [
-        (Diagnosis("stopped", "draining", False), "busy", True),  # an earlier release
         (Diagnosis("stopped", "not running", False, in_transition=True), "busy", True),
         (Diagnosis("away", "not reached since the start", False, in_transition=True), "busy", True),
         (Diagnosis("away", "no answer", False), "away", False),

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from streamfw import App, subscriber
-from streamfw.config import load, make_broker
+from streamfw.config import load
+from streamfw.config.brokers import make_broker
 from streamfw.errors import ConfigError, redact
 from streamfw.inbox import Inbox
 from streamfw.outbox import Tracked

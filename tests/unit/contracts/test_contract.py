@@ -1,14 +1,13 @@
-"""A back end offers a contract by implementing it. Those of earlier releases do so by a flag."""
+"""A back end offers a contract by implementing it."""
 
 import re
 from importlib import import_module
 from pathlib import Path
 
-import msgspec
 import pytest
 
-from streamfw import App, every
-from streamfw.broker import Broker, Capabilities, Connection, Subscription
+from streamfw.administration import Administration
+from streamfw.broker import Broker, Connection, Subscription
 from streamfw.cli import status
 from streamfw.cli.brokers import Place
 from streamfw.cli.output import CommandError
@@ -16,7 +15,6 @@ from streamfw.contracts.limits import RateStore
 from streamfw.contracts.store.marks import MarkStore
 from streamfw.contracts.store.schedules import ScheduleStore
 from streamfw.errors import Unsupported
-from streamfw.memory import MemoryBroker
 
 
 class Plain(Connection):
@@ -52,21 +50,8 @@ def test_a_missing_method_is_named(bases):
 def test_a_missing_contract_is_refused():
     with pytest.raises(Unsupported, match=r"Plain does not implement streamfw\.contracts\.limits\.RateStore"):
         RateStore.of(Plain())
-    with pytest.raises(Unsupported, match="Plain stores no marks"):
-        Plain().marks()
-
-
-def test_the_released_flags_can_be_set_read_and_cleared():
-    @every(seconds=60)
-    async def clean() -> None: ...
-
-    old, memory = PlainBroker("plain://"), MemoryBroker()
-    old.capabilities = Capabilities(schedules=True)
-    App(clean, name="default", brokers={"default": old}).build()
-    assert (old.capabilities.store, memory.capabilities.store) == (False, True)
-    memory.capabilities = msgspec.structs.replace(memory.capabilities, schedules=False)
-    with pytest.raises(ExceptionGroup, match="stores no schedules"):
-        App(clean, brokers={"default": memory}).build()
+    with pytest.raises(Unsupported, match="Plain cannot tell what waits"):
+        Administration.of(Plain())
 
 
 def test_the_manual_names_every_contract():

@@ -255,7 +255,7 @@ SPELLERS = (
     # The list of our own packages.
     "engine/assembly/own_classes.py",
     # What earlier releases have offered or stored.
-    *("deprecated/", "engine/assembly/enum_names.py", "engine/assembly/checks/stored_enum_names.py"),
+    *("engine/assembly/enum_names.py", "engine/assembly/checks/stored_enum_names.py"),
 )
 
 
@@ -302,7 +302,7 @@ def test_the_api_page_has_the_whole_contract():
         assert set(re.findall(r"- \*\*(\w+)", entry[1])) == {name for name in methods if not name.startswith("_")}
         attributes = [one.target.id for one in body if isinstance(one, ast.AnnAssign)]
         assert [name for name in attributes if f"| `{kind.__name__}.{name}` |" not in page] == []
-    fields = set(Capabilities.__struct_fields__) - {"store", "schedules", "unique"}  # flags of earlier releases
+    fields = set(Capabilities.__struct_fields__)
     rows = [f"| `{name}` |" for name in fields] + [
         f"| `{subject}` | {words} |" for subject, words in USUAL_BEHAVIOUR.items()
     ]

@@ -14,7 +14,7 @@ from streamfw.contracts.administration import Administration
 from streamfw.errors.tracebacks import MAX_TRACEBACK_BYTES, error_location, traceback_of
 from streamfw.message import ERROR, ERROR_PLACE, LEFT_OUT, TRACEBACK, Headers, Outgoing, lightened
 from streamfw.observe import logs
-from streamfw.outcome import Policy
+from streamfw.outcome.policy import Policy
 from tests.helpers import eventually
 
 MESSAGE = Delivery(name="orders", body=b"", message_id="m")

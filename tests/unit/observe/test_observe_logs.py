@@ -26,7 +26,8 @@ from streamfw.engine.runtime.offload.child import Setup
 from streamfw.errors import LeaseLost, Rejected
 from streamfw.observe import JsonFormatter, TextFormatter, configure_logging
 from streamfw.observe.logs import SubscriberLog, without_passwords
-from streamfw.outcome import Ack, Policy
+from streamfw.outcome import Ack
+from streamfw.outcome.policy import Policy
 from tests.helpers import eventually, pumps_of
 
 QUICK = Backoff(first=0.001, jitter=False)

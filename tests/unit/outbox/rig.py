@@ -122,6 +122,18 @@ class Store(RelayStore, RelayRegistry, HeldRows):
         prefixes = tuple(f"{target}." for target in targets)
         return [(row_id, row.name, row.key) for row_id, row in self.rows.items() if row.name.startswith(prefixes)]
 
+    async def oldest(self, targets, limit, without):
+        return [row for row in await self.listed(targets) if row[1] not in without]
+
+    async def counted(self, queues, after):
+        new = [(row.name, row_id) for row_id, row in self.rows.items() if row_id > after]
+        ids = {queue: [row_id for name, row_id in new if name == queue] for queue in queues}
+        return [(queue, len(row_ids), max(row_ids)) for queue, row_ids in ids.items() if row_ids]
+
+    async def held_keys(self, queues, keys):
+        held = {row.key for row in self.rows.values() if row.name in queues}
+        return [key for key in keys if key in held]
+
     async def read(self, ids):
         return {one: self.rows[one] for one in ids if one in self.rows}
 

@@ -65,8 +65,8 @@ def test_a_wrong_alias_is_named(aliases):
 
 @pytest.mark.parametrize(("target", "alias"), [("kafka://a", "kafka://a"), ("", "web"), ("memory:///web", "web")])
 def test_the_advice_names_an_alias_that_works(target, alias):
-    assert Origin("web", target).describe_stranded("Tracked").endswith(f"aliases=['{alias}'])")
-    assert Origin("web", target).describe_stranded("Outbox").endswith("outbox_aliases")
+    advice = Origin("web", target).describe_stranded("Tracked")
+    assert advice.endswith(f"Tracked(.., aliases=['{alias}']) or the setting outbox_aliases")
 
 
 @in_virtual_time

@@ -79,8 +79,8 @@ class OutboxSetup:
                 outbox = msgspec.structs.replace(outbox, aliases=(*outbox.aliases, *app.settings.outbox_aliases))
         self._outbox = outbox
         # The default broker may be the store itself, and then needs no outbox. It still gets a relay if rows may wait
-        # for a broker that it replaces: there are `outbox_aliases`, or earlier releases took the twin for another
-        # database, because its URL has another list of servers (`was_apart`).
+        # for a broker that it replaces: there are `outbox_aliases`, or rows may be stored for the twin as for
+        # another database, because its URL has another list of servers (`was_apart`).
         was_apart = store.twin is not None and brokers[store.twin].address() != brokers["default"].address()
         self._relays_former_default = store.name == "default" and (bool(app.settings.outbox_aliases) or was_apart)
         self._with_url = list(app.origins)  # the names of the brokers that have a URL
@@ -241,7 +241,7 @@ class OutboxSetup:
                 raise MissingUrl(self._with_url)
             unit = self._simulated_handler_unit(store_name, connection) if is_simulated else None
             try:
-                unit = unit or (caller_store or CallerTransactions.of(store)).caller_transaction(connection)
+                unit = unit or _caller_transaction(caller_store or store, connection)
             except Unsupported as error:
                 if caller_store is not None or self._store.name is not None:
                     raise
@@ -300,3 +300,10 @@ class OutboxSetup:
             if name not in self._with_url:
                 self.handlers_without_url += [declaration.handler for declaration in subscribers]
         return declarations
+
+
+def _caller_transaction(store: Broker | CallerTransactions, connection: object) -> UnitOfWork:
+    """Return the caller's transaction for ``using=``. Raises what `CallerTransactions.caller_transaction` does."""
+    if not isinstance(store, CallerTransactions):
+        raise Unsupported(f"using=: {store.describe()} cannot publish in a transaction of {type(connection).__name__}")
+    return store.caller_transaction(connection)

@@ -124,11 +124,7 @@ def unread_message_warnings(
     publishers: Sequence[Publisher[Any]],
     tables: TableLocations,
 ) -> Iterator[str]:
-    """Yield warnings about messages that are published on one broker, while their reader may wait on another.
-
-    There are two cases. The app itself subscribes to the name, but only on another broker. Or a handler that reads a
-    table in the store publishes on the default broker. Earlier releases published those messages in the store, where
-    another app may still expect them.
+    """Yield warnings about messages that are published on one broker, while the app reads them only on another.
 
     A handler that publishes to its own name on another broker gets no warning, because it is a bridge between the two.
     """
@@ -145,14 +141,6 @@ def unread_message_warnings(
             for destination in map(subscriber.destination_of, targets)
             if destination[1] != declaration.name  # (broker, name)
         ]
-        for name in dict.fromkeys(target for target in targets if tables.has_left_store(declaration, target)):
-            if not any(other.name == name for other in declared):
-                yield (
-                    f"{declaration.where} publishes to {name!r} on the default broker, and no longer on "
-                    f"{declaration.broker!r}. If another "
-                    f"app reads it in that database, write Publisher({name!r}, broker={declaration.broker!r}); "
-                    f"otherwise Publisher({name!r}) ends this warning"
-                )
     for where, broker, name in dict.fromkeys(destinations):
         if (
             subscribed_on := [declaration.broker for declaration in declared if declaration.name == name]

@@ -127,7 +127,7 @@ def _uncounted_retries(rules: Mapping[type[BaseException], ErrorRule]) -> dict[t
 
     def if_first_match(error: BaseException) -> Retry:
         """Return the inherited rule only if it is also the first of the main subscriber's rules that matches."""
-        first_match, _ = rule_for(options, error)  # (error type, rule), or None
+        first_match = rule_for(options, error)  # (error type, rule), or None
         if first_match is not None and first_match[0] in inherited:
             return inherited[first_match[0]]
         return Retry(counted=not is_broker_trouble(error))  # as without a rule

@@ -120,20 +120,6 @@ class TableLocations:
             broker = declaration.publishes_on or declaration.broker
         return self.broker_of(broker, name), name
 
-    def has_left_store(self, declaration: Declaration, target: str | QueueTable | PublishTarget) -> bool:
-        """Return whether the messages for a target go to the default broker, although the subscriber's broker is the
-        store.
-
-        This holds only if the code names the store as that broker. Earlier releases published such messages in the
-        store.
-        """
-        names_store = (
-            isinstance(declaration.source, QueueTable)
-            and declaration.broker == self._store
-            and declaration.name not in self.moved
-        )
-        return names_store and isinstance(target, str) and self.destination_of(declaration, target)[0] == "default"
-
     def _stays_in_store(self, target: str | QueueTable) -> bool:
         """Return whether the target is a table, or a name that is read in the store."""
         if isinstance(target, QueueTable) or target in self._read_in_store:

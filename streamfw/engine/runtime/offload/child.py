@@ -257,11 +257,8 @@ def _import_handler(target: Target) -> Callable[..., Any]:
 def _run_job(functions: list[Callable[..., Any]], job: bytes) -> bytes:
     """Run one job. Return its pickled result or error."""
     try:
-        number, args, kwargs, *work = pickle.loads(job)
-        # A parent of release 0.4.0 sends no fourth element, which names the message. Such a parent starts newer
-        # children if the package is upgraded while it runs.
-        if work:
-            handler_process.CURRENT_CALL.set(work[0])
+        number, args, kwargs, work = pickle.loads(job)
+        handler_process.CURRENT_CALL.set(work)
         handler_process.CURRENT_ARGUMENTS.set((*args, *kwargs.values()))
         with around_call():
             result: object = functions[number](*args, **kwargs)

@@ -5,9 +5,6 @@ sends Django's signals and waits for the child. So signals, counts and outcomes 
 when the child is killed.
 
 `ChildProcesses` runs in the worker process. `_prepare` and `_call` run in the child.
-
-A running parent of an earlier release names this module, `_prepare` and `_call` in what it sends to a new child. So
-these names must stay.
 """
 
 from __future__ import annotations

@@ -17,7 +17,8 @@ import pytest
 from streamfw import Attempt, Header, Message, State
 from streamfw.broker import Delivery
 from streamfw.errors import BrokerRefused, Rejected, Unavailable
-from streamfw.outcome import Ack, Backoff, DeadLetter, Drop, Policy, Retry
+from streamfw.outcome import Ack, Backoff, DeadLetter, Drop, Retry
+from streamfw.outcome.policy import Policy
 from streamfw.vocabulary.middleware import Next
 from tests.helpers import BEFORE_TIMERS, PATIENCE, eventually
 from tests.unit.rig import BARE, NATIVE, FakeSource, Order, away, prepared, pumping, quick, run_all, turns

@@ -14,7 +14,8 @@ from streamfw import App, Message, MessageBatch, PartialFailure, subscriber
 from streamfw.engine.runtime.worker_pool_batches import BatchWorkerPool
 from streamfw.errors import BrokerRefused, DecodeError, LeaseLost, SettleError
 from streamfw.inbox import Inbox
-from streamfw.outcome import Ack, Backoff, DeadLetter, Drop, Outcome, Policy, Retry
+from streamfw.outcome import Ack, Backoff, DeadLetter, Drop, Outcome, Retry
+from streamfw.outcome.policy import Policy
 from streamfw.testing import TestApp
 from streamfw.vocabulary.declaration import Batch
 from streamfw.vocabulary.middleware import Next

@@ -17,7 +17,8 @@ from streamfw.engine.runtime import fetcher
 from streamfw.engine.runtime import fetcher as reopener
 from streamfw.engine.runtime import pump as pump_module
 from streamfw.errors import BrokerClosed, BrokerRefused, CodecUnavailable
-from streamfw.outcome import Ack, DeadLetter, Outcome, Policy, Retry
+from streamfw.outcome import Ack, DeadLetter, Outcome, Retry
+from streamfw.outcome.policy import Policy
 from tests.helpers import eventually
 from tests.unit.rig import BARE, NATIVE, FakeSource, Order, away, prepared, pumping, quick, run_all, turns
 
