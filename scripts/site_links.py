@@ -43,7 +43,6 @@ TYPES_IN_SIGNATURES = {
 }
 # The site has all public members of these classes. Of other classes it has those that the page lists.
 WITH_ALL_MEMBERS = (
-    "App",
     "MessageBatch",
     "Publisher",
     "SyncPublisher",
@@ -78,10 +77,10 @@ def directive(entry: re.Match[str]) -> str:
     name = entry["name"].rpartition(".")[2]
     members = re.findall(r"^    - \*\*(\w+)", entry["members"], re.M)
     options = f"members: {members}" if members else ""
-    if name in WITH_ALL_MEMBERS:
-        options = "members: null"
-    elif name == "TestApp":
+    if name in ("App", "Router", "TestApp"):
         options = "members: null, inherited_members: true"
+    elif name in WITH_ALL_MEMBERS:
+        options = "members: null"
     elif name == "RunningApp":
         options = "members: null, show_if_no_docstring: true"
     return f"::: {entry['name']}\n    options: {{{options}}}\n\n"

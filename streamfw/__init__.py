@@ -36,7 +36,6 @@ if _typing.TYPE_CHECKING:
     from .engine.publishing.publisher import Publisher
     from .engine.publishing.sync_publisher import SyncPublisher
     from .errors import PartialFailure, PublishError, StreamError
-    from .features.scheduling.decorators import cron, every
     from .features.shared.options import Shared
     from .message import TOMBSTONE, Headers, Message, MessageBatch, Outgoing
     from .orm.current import current_connection, current_transaction
@@ -45,6 +44,7 @@ if _typing.TYPE_CHECKING:
     from .vocabulary.middleware import Middleware, Next, NextPublish, PublishMiddleware
     from .vocabulary.parameters import Attempt, Borrowed, DeliveryField, Header, LastAttempt, State, UnitConnection
     from .vocabulary.router import Router
+    from .vocabulary.schedule_decorators import cron, every
     from .vocabulary.switch import Switch
     from .vocabulary.template import Template
 
@@ -120,7 +120,7 @@ _NAMES_BY_MODULE = {
     "contracts.limits": "Limit",
     "features.shared.options": "Shared",
     "brokerkit.own_tables.options": "QueueTable",
-    "features.scheduling.decorators": "cron every",
+    "vocabulary.schedule_decorators": "cron every",
 }
 _MODULE_BY_NAME = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names.split()}
 

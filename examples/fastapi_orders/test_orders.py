@@ -1,6 +1,7 @@
 from collections.abc import AsyncIterator
 
 import fake_carrier
+import notices
 import pytest
 import service
 from db import Base, engine, new_session
@@ -51,3 +52,9 @@ async def test_a_rollback_publishes_nothing(tb: TestApp) -> None:
         await session.rollback()
     await tb.settle()
     assert not tb.received(ship)
+
+
+async def test_the_report_runs(tb: TestApp) -> None:
+    await app.fire(notices.report)
+    await tb.settle()
+    tb.assert_acked(notices.report, times=1)

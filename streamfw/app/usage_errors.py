@@ -36,14 +36,14 @@ NOT_A_WEB_APP: Final = (
 # Methods that the apps of FastStream, Celery or Taskiq have, and that `App` lacks. A key may list several names,
 # separated by spaces.
 _REMEDIES_BY_METHOD: Final = {
-    "include_router": "give routers to the app, as in App(ship, billing)",
+    "include_router": "write app.include(billing), or give routers to the app, as in App(ship, billing)",
     "on_startup after_startup on_shutdown after_shutdown on_event": (
         "write an `async def` with one `yield` between the start and the end, and give it as App(.., lifespan=..)"
     ),
     "task": 'mark the function with @app.subscriber("a queue"), and start it with app.publish("a queue", payload)',
     "publisher": 'write @subscriber(.., publishes="a queue"), or make a Publisher for App(.., publishers=[..])',
     "consumer handler": 'mark the function with @app.subscriber("a queue")',
-    "every cron periodic": "mark the function with @every(..) or @cron(..) from streamfw, and give it to App(..)",
+    "periodic add_periodic_task": "mark the function with @app.every(..) or @app.cron(..)",
     "middleware add_middleware": "give middleware to the app, as in App(.., middleware=[timed])",
     "send send_task enqueue": 'await app.publish("a queue", payload), or use SyncApp(app, subscribe=False).publish(..)',
     "publish_batch": 'write await app.publish_many("a queue", payloads)',

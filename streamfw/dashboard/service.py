@@ -21,12 +21,12 @@ from streamfw.app.templates import subscription_finder_at
 from streamfw.broker import Broker
 from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
 from streamfw.engine.assembly.resources.jobs import is_finished_type
-from streamfw.features.scheduling.schedule import Schedule
 from streamfw.jobs import Jobs, JobStore
 from streamfw.jobs.lookup import job_store_name
 from streamfw.jobs.recorder import job_name
 from streamfw.observe.depths import Place, mark_repeated
 from streamfw.outbox.outbox import queue_of
+from streamfw.vocabulary.schedule import Schedule
 
 
 class QueueKey(NamedTuple):

@@ -56,6 +56,7 @@ def lifespan(
     app: App,
     inner: Callable[[Any], AbstractAsyncContextManager[Mapping[str, Any] | None]] | None = None,
     *,
+    subscribe: bool = True,
     exit_on_failure: bool = False,
 ) -> Lifespan:
     """Return a lifespan that runs `app`.
@@ -63,6 +64,8 @@ def lifespan(
     - `inner`: the web application's own lifespan (``@asynccontextmanager async def own(web): ..``). It is entered first
       and left last, so handlers can use what it opens. The state that `inner` yields is kept, and the app is added
       to that state under the key `STATE`.
+    - `subscribe`: with False, the process only publishes. It starts neither the app's subscribers and schedules, nor
+      the app's own lifespan.
     - `exit_on_failure`: if a subscriber ends with an error, send SIGTERM to this process. Every ASGI server then shuts
       down, and a supervisor can restart it.
 
@@ -85,7 +88,8 @@ def lifespan(
                 require_loop_of(app)
             else:
                 on_failure = _shut_down_server if exit_on_failure else _keep_serving
-                await stack.enter_async_context(app.running(on_failure=on_failure, serves_requests=True))
+                running = app.running(subscribe=subscribe, on_failure=on_failure, serves_requests=True)
+                await stack.enter_async_context(running)
             yield {**(state or {}), STATE: app}
 
     return run

@@ -33,6 +33,7 @@ from .declaration import (
     refuse_bare_decorator,
     refuse_extra_sources,
 )
+from .schedule_decorators import ScheduleDecorators
 
 __all__ = ["Router", "joined_options", "prefixed"]
 
@@ -42,11 +43,12 @@ F = TypeVar("F", bound=Callable[..., Any])
 Listener: TypeAlias = Callable[[Callable[..., Any]], None]
 
 
-class Router:
+class Router(ScheduleDecorators):
     """A set of subscribers. `prefix` is added to every name that they subscribe to. The options are those of
     `subscriber`, and are the defaults for the router's subscribers.
 
     Names to publish to (``publishes=``, `Publisher`) get no prefix, because they belong to other subscribers.
+    Neither do schedules, so one that moves into a router keeps its times.
     """
 
     def __init__(self, prefix: str = "", **options: Unpack[SubscriberOptions]) -> None:

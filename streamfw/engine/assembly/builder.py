@@ -20,10 +20,10 @@ from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.component import Component
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.errors import StreamError
-from streamfw.features.scheduling.schedule import Schedule
 from streamfw.features.scheduling.scheduler import Scheduler
 from streamfw.inbox.inbox import inbox_warnings
 from streamfw.vocabulary.declaration import Declaration
+from streamfw.vocabulary.schedule import Schedule
 
 from .built_app import AppDeclaration, Built, BuiltSubscriber, subscriptions_at
 from .checks.app_name import missing_name_refusals

@@ -18,10 +18,10 @@ import msgspec
 from streamfw.broker import NamesQueue
 from streamfw.config.settings import Settings, SubscriberSettings
 from streamfw.contracts.broadcasts import is_broadcast
-from streamfw.features.scheduling.schedule import Schedule
 from streamfw.util.functions import name_of
 from streamfw.util.suggestions import near
 from streamfw.vocabulary.declaration import COMMAND_HANDLERS, Declaration
+from streamfw.vocabulary.schedule import Schedule
 from streamfw.vocabulary.template import shape_of
 
 from .checks.declaration_checks import option_mistakes
@@ -160,6 +160,12 @@ class SubscriberSelection:
             if key in seen and is_broadcast(name):  # each handler gets a copy, but logs and metrics need its name
                 self._findings.add_for_subscriber(
                     declaration, "it is in the app twice: remove one, or give one another name"
+                )
+            elif key in seen and isinstance(declaration.source, Schedule):
+                self._findings.add_for_subscriber(
+                    declaration,
+                    f"its schedule has the same name as that of {seen[key].where}: give one a name= of its own. Choose "
+                    "the one that you have added, because the other one keeps the time of the last run",
                 )
             elif declaration.name and key in seen:
                 option = "queue" if isinstance(declaration.source, NamesQueue) else "group="

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from .decorators import cron, every
-from .schedule import Cron, Every, Missed, Overlap, Schedule
+from streamfw.vocabulary.schedule import Cron, Every, Missed, Overlap, Schedule
+from streamfw.vocabulary.schedule_decorators import cron, every
 
 __all__ = ["Cron", "Every", "Missed", "Overlap", "Schedule", "cron", "every"]

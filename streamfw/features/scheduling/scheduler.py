@@ -32,9 +32,9 @@ from streamfw.contracts.store.schedules import ScheduleStore
 from streamfw.errors import BrokerError, BrokerRefused
 from streamfw.message import CONTENT_TYPE, DUE, JOB_HEADER, Headers, Outgoing
 from streamfw.util.clock import wall_time
+from streamfw.vocabulary.schedule import Schedule
 
 from .last_run import record_run
-from .schedule import Schedule
 
 logger = logging.getLogger("streamfw")
 _CLOCK_CHECK_SECONDS: Final = 60.0  # seconds until the wall clock is read again

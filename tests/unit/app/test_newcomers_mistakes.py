@@ -83,7 +83,7 @@ def test_something_else_in_the_place_of_the_app(taker):
     [
         ("send", "app.publish"),
         ("consumer", "@app.subscriber"),
-        ("every", "@every"),
+        ("periodic", "@app.every"),
         ("add_middleware", "middleware="),
         ("stop", "the end of `async with"),
     ],

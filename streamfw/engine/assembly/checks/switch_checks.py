@@ -11,13 +11,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from streamfw.engine.assembly.findings import Findings
-from streamfw.features.scheduling.schedule import Schedule
 from streamfw.util.functions import is_async, location_of, name_of
 from streamfw.util.signatures import signature_of
 from streamfw.util.wildcards import has_wildcard_word, looks_like_pattern
 from streamfw.vocabulary.cases import OTHERWISE, Case, Cases, is_outcome
 from streamfw.vocabulary.declaration import CaseOptions, Declaration, SubscriberOptions
 from streamfw.vocabulary.parameters import Header
+from streamfw.vocabulary.schedule import Schedule
 
 from .declaration_checks import option_mistakes
 

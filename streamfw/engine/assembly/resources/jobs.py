@@ -25,12 +25,12 @@ from streamfw.engine.assembly.selection import short_name
 from streamfw.engine.assembly.transaction_plan import TransactionPlan
 from streamfw.engine.publishing.forwarding import EndDiscarded
 from streamfw.engine.publishing.path import PublishPath
-from streamfw.features.scheduling.schedule import Schedule
 from streamfw.jobs import Finished, Jobs
 from streamfw.jobs.keeper import JobMonitor
 from streamfw.jobs.recorder import job_name
 from streamfw.jobs.sender import JobSender, cancel_discarded
 from streamfw.vocabulary.declaration import Declaration
+from streamfw.vocabulary.schedule import Schedule
 
 from .outbox import OutboxSetup
 from .store import StoreSetup

@@ -16,9 +16,9 @@ from streamfw.brokerkit.store.store_name import SET_STORE_HINT
 from streamfw.codec import JsonCodec
 from streamfw.contracts.store.schedules import ScheduleStore
 from streamfw.engine.assembly.selection import short_name
-from streamfw.features.scheduling.schedule import Schedule
 from streamfw.features.scheduling.scheduler import ScheduleEntry
 from streamfw.vocabulary.declaration import Declaration
+from streamfw.vocabulary.schedule import Schedule
 
 
 def with_queue_name(declaration: Declaration, schedule: Schedule, group: str) -> ScheduleEntry:

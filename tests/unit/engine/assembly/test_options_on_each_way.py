@@ -127,6 +127,11 @@ def included(options, inner):
     return router
 
 
+def scheduled(router):
+    router.every(hours=1)(new_handler())
+    return router
+
+
 WAYS = {
     "subscriber": lambda options: subscriber("orders", **options)(new_handler()),
     "subscriber of a router": lambda options: routed({}, options),
@@ -138,6 +143,7 @@ WAYS = {
     "switch of a template": lambda options: switch(options, Template("orders.{tenant}")),
     "every": lambda options: every(hours=1, **options)(new_handler()),
     "cron": lambda options: cron("0 3 * * *", **options)(new_handler()),
+    "router of a schedule": lambda options: scheduled(Router("billing.", **options)),
 }
 each_way = pytest.mark.parametrize("declare", WAYS.values(), ids=WAYS)
 

@@ -1,17 +1,21 @@
-"""The decorators `@every` and `@cron`, which make a function the subscriber of a schedule."""
+"""The decorators `@every` and `@cron`, which make a function the subscriber of a schedule.
+
+They exist as functions, and as methods of `App` and `Router`.
+"""
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Never, TypeVar, Unpack
 
 from streamfw.util.conversions import enum_value
-from streamfw.vocabulary.declaration import SubscriberOptions, subscriber
 
+from .declaration import SubscriberOptions, subscriber
 from .schedule import NO_ZONE, Cron, Every, Missed, Overlap, identity_of
 
-__all__ = ["cron", "every"]
+__all__ = ["ScheduleDecorators", "cron", "every"]
 
 HandlerT = TypeVar("HandlerT", bound=Callable[..., Any])
 
@@ -43,10 +47,7 @@ def every(
     - `name`: identifies the schedule in its app instead of the function's name, so that the function can be renamed.
     - `broker`: the database that keeps the schedule (default: the app's `store`, or ``default``).
     """
-    if without_unit or any(isinstance(number, str | timedelta) for number in (days, hours, minutes, seconds)):
-        raise TypeError("@every takes a number with its unit: @every(seconds=60), or minutes=, hours=, days=")
-    interval = days * 86400 + hours * 3600 + minutes * 60 + seconds
-    return subscriber(Every(interval, missed, overlap, identity_of(name)), **options)
+    return subscriber(_interval(without_unit, days, hours, minutes, seconds, missed, overlap, name), **options)
 
 
 def cron(
@@ -66,8 +67,65 @@ def cron(
     `tz`: the time zone of the expression and of `at`. See `Cron` for the days on which clocks change. The rest is as
     for `every`.
     """
+    return subscriber(_cron(expression, tz, missed, overlap, name), **options)
+
+
+class ScheduleDecorators:
+    """Gives `every` and `cron` to a class that collects subscribers."""
+
+    @abstractmethod
+    def subscriber(
+        self, source: str | object, /, *more: Never, **options: Unpack[SubscriberOptions]
+    ) -> Callable[[HandlerT], HandlerT]:
+        """Add a function as the handler of `source`."""
+
+    def every(
+        self,
+        *without_unit: Never,
+        days: float = 0,
+        hours: float = 0,
+        minutes: float = 0,
+        seconds: float = 0,
+        missed: Missed = "once",
+        overlap: Overlap = "allow",
+        name: str | None = None,
+        **options: Unpack[SubscriberOptions],
+    ) -> Callable[[HandlerT], HandlerT]:
+        """Like `streamfw.every`, and add the function here."""
+        return self.subscriber(_interval(without_unit, days, hours, minutes, seconds, missed, overlap, name), **options)
+
+    def cron(
+        self,
+        expression: str,
+        *,
+        tz: str = NO_ZONE,
+        missed: Missed = "once",
+        overlap: Overlap = "allow",
+        name: str | None = None,
+        **options: Unpack[SubscriberOptions],
+    ) -> Callable[[HandlerT], HandlerT]:
+        """Like `streamfw.cron`, and add the function here."""
+        return self.subscriber(_cron(expression, tz, missed, overlap, name), **options)
+
+
+def _interval(
+    without_unit: tuple[object, ...],
+    days: float,
+    hours: float,
+    minutes: float,
+    seconds: float,
+    missed: Missed,
+    overlap: Overlap,
+    name: str | None,
+) -> Every:
+    if without_unit or any(isinstance(number, str | timedelta) for number in (days, hours, minutes, seconds)):
+        raise TypeError("@every takes a number with its unit: @every(seconds=60), or minutes=, hours=, days=")
+    return Every(days * 86400 + hours * 3600 + minutes * 60 + seconds, missed, overlap, identity_of(name))
+
+
+def _cron(expression: str, tz: str, missed: Missed, overlap: Overlap, name: str | None) -> Cron:
     expression = enum_value(expression)
     unchecked: object = expression  # typed as `object`, so that the type checker accepts the test below
     if not isinstance(unchecked, str):
         raise TypeError('@cron takes a cron expression: @cron("0 3 * * *"). For an interval, use @every(minutes=5)')
-    return subscriber(Cron(expression, enum_value(tz), missed, overlap, identity_of(name)), **options)
+    return Cron(expression, enum_value(tz), missed, overlap, identity_of(name))
