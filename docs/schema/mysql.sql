@@ -9,8 +9,20 @@ create table streamfw_consumer (
   grp varchar(380) not null,
   founder int,
   seen bigint,
+  own_table longtext,
   unique (queue, grp),
   unique (queue, founder)
+) engine=InnoDB row_format=dynamic charset=utf8mb4 collate=utf8mb4_0900_bin;
+
+-- Working processes under locks or `Wal`, and after a crash the messages that they handle.
+create table streamfw_crash_record (
+  scope varchar(40) not null,
+  name varchar(40) not null,
+  recovered int not null,
+  attempt int not null,
+  session_id bigint unsigned not null,
+  written bigint not null,
+  primary key (scope, name)
 ) engine=InnoDB row_format=dynamic charset=utf8mb4 collate=utf8mb4_0900_bin;
 
 -- The format of these tables, and the oldest format whose programs can use them.

@@ -27,9 +27,12 @@ create table streamfw.consumer (
   paused_at timestamp with time zone,
   usual_priority integer not null default 0,
   fair_time integer not null default 1073741824,
+  own_table text,
+  founder boolean not null default false,
   PRIMARY KEY (id),
   UNIQUE (queue, grp)
 ) with (fillfactor=50);
+CREATE UNIQUE INDEX consumer_founder ON streamfw.consumer USING btree (queue) WHERE founder;
 comment on column streamfw.consumer.seen_at is
   'When a process last read this group, to the minute.';
 comment on column streamfw.consumer.paused_at is
@@ -38,8 +41,23 @@ comment on column streamfw.consumer.usual_priority is
   'Priority of messages that were published without one. 1073741824: the queue is fair, and they get a turn.';
 comment on column streamfw.consumer.fair_time is
   'The turn of the messages that were claimed last, to the second.';
+comment on column streamfw.consumer.own_table is
+  'The table that a subscriber reads under this name. While the queue has no group, a publish to it is refused.';
+comment on column streamfw.consumer.founder is
+  'True in one row of each queue, so that a transaction with an old snapshot cannot create the queue again.';
 comment on table streamfw.consumer is
   'One row a queue and group. The group '''' holds what was published before any group; the first one takes it over.';
+
+-- Working processes under locks or `Wal`, and after a crash the messages that they handle.
+create unlogged table streamfw.crash_record (
+  scope text not null,
+  name text not null,
+  recovered integer not null,
+  attempt integer not null,
+  backend_pid integer not null default pg_backend_pid(),
+  written_at timestamp with time zone not null default now(),
+  PRIMARY KEY (scope, name)
+) with (fillfactor=30, autovacuum_vacuum_scale_factor=0, autovacuum_vacuum_threshold=1000);
 
 -- Keys of ordered subscribers whose first message waits for a retry. Their later messages wait too.
 create table streamfw.held_key (
@@ -698,7 +716,7 @@ AS $function$
 begin
   perform pg_advisory_xact_lock(hashtextextended(queue_, 7377));
   if not exists (select from "streamfw".consumer c where c.queue = queue_) then
-    insert into "streamfw".consumer (queue, grp) values (queue_, '') on conflict do nothing;
+    insert into "streamfw".consumer (queue, grp, founder) values (queue_, '', true) on conflict do nothing;
   end if;
 end $function$;
 comment on routine streamfw.ensure_queue is
@@ -722,6 +740,34 @@ begin
   return new;
 end $function$;
 revoke execute on routine streamfw.find_turn() from public;
+
+CREATE OR REPLACE FUNCTION streamfw.first_groups(queue_ text)
+ RETURNS TABLE(id integer, usual_priority integer)
+ LANGUAGE plpgsql
+ STRICT ROWS 1
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS $function$
+begin
+  if not exists (select from "streamfw".consumer c where c.queue = queue_) then
+    return;
+  end if;
+  perform pg_advisory_xact_lock_shared(hashtextextended(queue_, 7380));
+  return query select c.id, c.usual_priority from "streamfw".consumer c where c.queue = queue_ and c.grp <> '';
+  if found then
+    return;
+  end if;
+  -- Without a condition on the name, because a single group may have taken over the row since the last statement.
+  return query select c.id, c.usual_priority from "streamfw".consumer c where c.queue = queue_;
+  if current_setting('transaction_isolation') in ('repeatable read', 'serializable') then
+    insert into "streamfw".consumer (id, queue, grp) overriding system value
+    select c.id, c.queue, c.grp from "streamfw".consumer c where c.queue = queue_ on conflict do nothing;
+    if found then
+      raise serialization_failure using message = format('could not serialize access: queue %L was removed', queue_);
+    end if;
+  end if;
+end $function$;
+comment on routine streamfw.first_groups is
+  'The groups that get a message, for a statement that has found no named one. Several groups start after the commit.';
 
 CREATE OR REPLACE FUNCTION streamfw.header_seconds(headers bytea, name text)
  RETURNS numeric
@@ -912,6 +958,42 @@ begin
 end $function$;
 comment on routine streamfw.keep_history is
   'Runs rotate_history for any role that may delete from the history.';
+
+CREATE OR REPLACE FUNCTION streamfw.late_sequences()
+ RETURNS TABLE(name text, next_id bigint, highest_id bigint)
+ LANGUAGE plpgsql
+ SECURITY DEFINER
+ SET search_path TO 'pg_catalog', 'pg_temp'
+ SET lock_timeout TO '200ms'
+AS $function$
+declare
+  table_name text;
+  is_used boolean;
+begin
+  foreach table_name in array array[
+    '"streamfw".consumer', '"streamfw".journal', '"streamfw".log', '"streamfw".message'
+  ] loop
+    continue when to_regclass(table_name) is null;
+    begin
+      name := pg_get_serial_sequence(table_name, 'id');
+      -- The sequence is read after the snapshot was taken, so a concurrent publish cannot make it look behind.
+      execute format('select (select max(id) from %s), last_value + is_called::int, is_called from %s',
+        table_name, name)
+      into highest_id, next_id, is_used;
+      -- A unique key still lists the ids of finished messages, and would take a new message for its own.
+      if not is_used and table_name = '"streamfw".message' and to_regclass('"streamfw".unique_key') is not null then
+        highest_id := greatest(highest_id, (select max(i) from "streamfw".unique_key u, unnest(u.ids) i));
+      end if;
+      if next_id <= highest_id then
+        return next;
+      end if;
+    exception when lock_not_available or insufficient_privilege then
+      continue;
+    end;
+  end loop;
+end $function$;
+comment on routine streamfw.late_sequences is
+  'The sequences whose next id is not above the ids that are in use.';
 
 CREATE OR REPLACE FUNCTION streamfw.log_admit(log_ integer)
  RETURNS void
@@ -1173,7 +1255,6 @@ begin
       select *, at + n * interval '1 us' as published_at
       from unnest(ids, keys, headers_, bodies, delays) with ordinality u (message_id, key, headers, body, delay, n)
       where coalesce(delay, 0) = 0 and n <> all(repeats))
-    
   insert into "streamfw".log_record (address, key_hash, published_at, stored_at, log, message_id, key, headers, body)
   select ends[a.part + 1] + row_number() over (partition by a.part order by a.n) - 1,
     coalesce(hashtextextended(a.key, 0) & -32768, 0) | a.part, a.published_at, clock_timestamp(), l.id, a.message_id,
@@ -1187,7 +1268,7 @@ begin
     select c.id, at + u.n * interval '1 us', at + u.n * interval '1 us' + nullif(u.delay, 0) * interval '1 s',
       c.usual_priority, u.message_id, u.key, u.headers, u.body
     from unnest(ids, keys, headers_, bodies, delays) with ordinality u (message_id, key, headers, body, delay, n)
-    join "streamfw".consumer c on c.queue = l.name and (behind or u.delay > 0 or c.id <> l.intake)
+    join "streamfw".consumer c on c.queue = l.name and c.grp <> '' and (behind or u.delay > 0 or c.id <> l.intake)
     where u.n <> all(repeats) order by u.n;
   end if;
 end $function$;
@@ -1364,6 +1445,7 @@ declare
   replaces boolean := if_waiting = 'replace';
   waiting bigint[] := '{}';
   expired bigint[];
+  keeps boolean := false;
   served int[];
   added bigint[];
   doubles bigint[];
@@ -1378,8 +1460,12 @@ begin
   if alone then
     perform set_config('lock_timeout', '5ms', true);
   end if;
-  if not exists (select from "streamfw".consumer c where c.queue = queue_) then
-    perform "streamfw".ensure_queue(queue_);
+  if not exists (select from "streamfw".consumer c where c.queue = queue_ and c.grp <> '') then
+    if not exists (select from "streamfw".consumer c where c.queue = queue_) then
+      perform "streamfw".ensure_queue(queue_);
+    end if;
+    perform from "streamfw".first_groups(queue_);
+    keeps := true;
   end if;
   loop
     select * into known from "streamfw".unique_key u where u.queue = queue_ and u.key = key_ for update;
@@ -1404,7 +1490,8 @@ begin
     if expired <> '{}' then
       waiting := array(select unnest(waiting) except select unnest(expired));
       known.ids := array(select unnest(known.ids) except select unnest(expired));
-      if cardinality(expired) >= (select count(*) from "streamfw".consumer c where c.queue = queue_) then
+      if cardinality(expired)
+        >= (select count(*) from "streamfw".consumer c where c.queue = queue_ and (c.grp <> '' or keeps)) then
         known.until := '-infinity';
       end if;
     end if;
@@ -1416,7 +1503,9 @@ begin
       select m.message_id from "streamfw".message m where m.id = any(waiting));
   elsif known.until > clock_timestamp() then
     return array['kept', known.message_id];
-  elsif exists (select from "streamfw".consumer c where c.queue = queue_ and c.id <> all(served)) then
+  elsif exists (
+    select from "streamfw".consumer c where c.queue = queue_ and (c.grp <> '' or keeps) and c.id <> all(served)
+  ) then
     how := 'new';
   else
     how := 'kept';
@@ -1429,7 +1518,7 @@ begin
     insert into "streamfw".message (consumer, run_at, priority, message_id, key, headers, body, wakes)
     select c.id, case when delay > 0 then clock_timestamp() + delay * interval '1 s' end,
       coalesce(nullif(priority_, 0), c.usual_priority), id_, message_key, headers_, body_, not alone
-    from "streamfw".consumer c where c.queue = queue_ returning id, consumer)
+    from "streamfw".consumer c where c.queue = queue_ and (c.grp <> '' or keeps) returning id, consumer)
   select array_agg(s.id) filter (where s.consumer <> all(served)),
     array_agg(s.id) filter (where s.consumer = any(served))
   into added, doubles from stored s;
@@ -1456,6 +1545,7 @@ AS $function$
 declare
   called_at timestamptz := clock_timestamp();
   new_id text := coalesce(publish.message_id, gen_random_uuid()::text);
+  own_table text;
 begin
   if publish.headers is not null then
     if exists (select from jsonb_each(publish.headers) h where jsonb_typeof(h.value) <> 'string') then
@@ -1465,16 +1555,29 @@ begin
   if publish.priority >= 1073741824 then
     raise exception 'priority: less than 1073741824 is needed, not %', publish.priority using errcode = '22023';
   end if;
-  for attempt in 1..2 loop
-    insert into "streamfw".message (consumer, created_at,
-      run_at, priority, message_id, key, headers, body, wakes, wakes_owner)
-    select c.id, called_at, case when publish.delay > interval '0' then called_at + publish.delay end,
-      coalesce(nullif(publish.priority, 0), c.usual_priority), new_id, publish.key,
-      convert_to(publish.headers::text, 'UTF8'), publish.body, "streamfw".must_wake(c.id), true
-    from "streamfw".consumer c where c.queue = publish.queue;
-    exit when found;
+  insert into "streamfw".message (consumer, created_at,
+    run_at, priority, message_id, key, headers, body, wakes, wakes_owner)
+  select c.id, called_at, case when publish.delay > interval '0' then called_at + publish.delay end,
+    coalesce(nullif(publish.priority, 0), c.usual_priority), new_id, publish.key,
+    convert_to(publish.headers::text, 'UTF8'), publish.body, "streamfw".must_wake(c.id), true
+  from "streamfw".consumer c where c.queue = publish.queue and c.grp <> '';
+  if found then
+    return new_id;
+  end if;
+  select c.own_table into own_table from "streamfw".consumer c where c.queue = publish.queue and c.grp = '';
+  if own_table is not null then
+    raise exception 'the subscriber of % reads the table %: insert a row there. If no subscriber reads that table any '
+      'more, run `streamfw forget %`', quote_literal(publish.queue), own_table, publish.queue using errcode = '22023';
+  end if;
+  if not exists (select from "streamfw".consumer c where c.queue = publish.queue) then
     perform "streamfw".ensure_queue(publish.queue);
-  end loop;
+  end if;
+  insert into "streamfw".message (consumer, created_at,
+    run_at, priority, message_id, key, headers, body, wakes, wakes_owner)
+  select c.id, called_at, case when publish.delay > interval '0' then called_at + publish.delay end,
+    coalesce(nullif(publish.priority, 0), c.usual_priority), new_id, publish.key,
+    convert_to(publish.headers::text, 'UTF8'), publish.body, "streamfw".must_wake(c.id), true
+  from "streamfw".first_groups(publish.queue) c;
   return new_id;
 end $function$;
 comment on routine streamfw.publish is
@@ -1492,7 +1595,7 @@ begin
     select c.id, case when delay_ > 0 then clock_timestamp() + delay_ * interval '1 s' end,
       coalesce(nullif(priority_, 0), c.usual_priority), message_id_, key_, headers_, body_,
       "streamfw".must_wake(c.id), true
-    from "streamfw".consumer c where c.queue = queue_ and (kept_ or c.grp <> '');
+    from "streamfw".consumer c where c.queue = queue_ and (turn = 2 or c.grp <> '');
     if found then
       insert into "streamfw".job (id, name, state, round, owner, attempt, error, created, changed, expires,
         history, input)
@@ -1501,8 +1604,11 @@ begin
       on conflict do nothing;
       return true;
     end if;
-    exit when not kept_;
-    perform "streamfw".ensure_queue(queue_);
+    exit when not kept_ or exists (select from "streamfw".consumer c where c.queue = queue_ and c.own_table <> '');
+    if not exists (select from "streamfw".consumer c where c.queue = queue_) then
+      perform "streamfw".ensure_queue(queue_);
+    end if;
+    perform from "streamfw".first_groups(queue_);
   end loop;
   return null;
 end $function$;
@@ -1562,14 +1668,15 @@ begin
   if grp_ = '' then
     raise exception 'a group needs a name' using errcode = '22023';
   end if;
-  perform pg_advisory_xact_lock(hashtextextended(queue_, 7377));
+  perform "streamfw".ensure_queue(queue_);
   update "streamfw".consumer c set seen_at = now() where c.queue = queue_ and c.grp = grp_ returning c.id into found_id;
-  if found_id is null then
-    update "streamfw".consumer c set grp = grp_, seen_at = now() where c.queue = queue_ and c.grp = ''
-    returning c.id into found_id;
+  if found_id is not null then
+    return found_id;
   end if;
-  if found_id is null then
+  if exists (select from "streamfw".consumer c where c.queue = queue_ and c.grp <> '') then
     insert into "streamfw".consumer (queue, grp, seen_at) values (queue_, grp_, now()) returning id into found_id;
+  else
+    update "streamfw".consumer c set grp = grp_, seen_at = now() where c.queue = queue_ returning c.id into found_id;
   end if;
   return found_id;
 end $function$;
@@ -1586,21 +1693,29 @@ AS $function$
 declare
   ready bigint := 0;
   waiting bigint := 0;
-  old_id int;
+  old record;
+  heir record;
 begin
   perform pg_advisory_xact_lock(hashtextextended(queue_, 7377));
-  select c.id into old_id from "streamfw".consumer c where c.queue = queue_ and c.grp = grp_;
-  if old_id is null then
+  select c.id, c.founder into old from "streamfw".consumer c where c.queue = queue_ and c.grp = grp_;
+  if not found then
     return null;
   end if;
-  if (select count(*) from "streamfw".consumer c where c.queue = queue_) = 1 then
-    update "streamfw".consumer c set grp = '', owner_token = 0, owner_until = '-infinity' where c.id = old_id;
+  select c.id, c.grp into heir from "streamfw".consumer c where c.queue = queue_ and c.id <> old.id
+  order by c.grp desc limit 1;
+  if not found then
+    update "streamfw".consumer c set grp = '', owner_token = 0, owner_until = '-infinity' where c.id = old.id;
+  elsif heir.grp = '' then
+    raise exception 'the next group of % would get the messages of its entry (none yet), which may have been handled. '
+      'Remove that entry first, with `streamfw forget % --group ''''`', quote_literal(queue_), quote_literal(queue_)
+      using errcode = '22023';
   else
-    delete from "streamfw".consumer c where c.id = old_id;
+    delete from "streamfw".consumer c where c.id = old.id;
+    update "streamfw".consumer c set founder = true where c.id = heir.id and old.founder;
   end if;
-  delete from "streamfw".message m where m.consumer = old_id and m.run_at is null;
+  delete from "streamfw".message m where m.consumer = old.id and m.run_at is null;
   get diagnostics ready = row_count;
-  delete from "streamfw".message m where m.consumer = old_id and m.run_at is not null;
+  delete from "streamfw".message m where m.consumer = old.id and m.run_at is not null;
   get diagnostics waiting = row_count;
   return ready + waiting;
 end $function$;

@@ -8,6 +8,7 @@ create table streamfw_consumer (
   grp text not null,
   founder int,
   seen bigint,
+  own_table text,
   unique (queue, grp),
   unique (queue, founder)
 );
