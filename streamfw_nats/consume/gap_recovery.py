@@ -96,8 +96,18 @@ class GapRecovery:
         await self._take_redeliveries(wire, info)
         redelivered = [delivery for delivery in self._claims.ready if delivery.sequence <= info.delivered.stream_seq]
         if len(redelivered) < info.num_ack_pending:
-            await self._sweep(wire, info, info.ack_floor.stream_seq)
+            await self._sweep(wire, info, await self._floor(info))
             await self._take_redeliveries(wire, info)
+
+    async def _floor(self, info: ConsumerInfo) -> int:
+        """Return a sequence below all unfinished messages.
+
+        NATS 2.10 reports the ack floor 0 until the first acknowledgement, however high the stream's sequences are.
+        """
+        if info.ack_floor.stream_seq:
+            return info.ack_floor.stream_seq
+        stream = await self._group.jetstream.stream(self._group.stream)
+        return max(0, stream.state.first_seq - 1) if stream else 0
 
     async def _sweep_without_lock(self, wire: Wire, info: ConsumerInfo) -> None:
         """Announce the sweep in this member's key, and sweep if this process is still alone.
