@@ -48,8 +48,6 @@ CHANGED_SIGNATURES = {
         "streamfw.contracts.store.sql:Loan.keep_call is gone",
         # Every page needs the token now, from any machine. The step is to delete the argument.
         "streamfw.dashboard:Dashboard: remote is gone",
-        # There is one AMQP transport. The step is to delete the argument.
-        "streamfw_rabbit:RabbitBroker: transport is gone",
         # Members that only served programs and brokers of releases before 0.10.0. No page of 0.10.0 shows them.
         *_gone("streamfw:App.", "built inboxes inject pumps"),
         *_gone("streamfw.broker:Capabilities.", "schedules store unique"),
