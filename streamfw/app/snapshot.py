@@ -150,6 +150,17 @@ def _diagnose(pump: Pump) -> Diagnosis:
         return Diagnosis("blocked", f"health() raised {type(error).__name__}: {error}", False)
 
 
+def _without_child_process(subscriber: BuiltSubscriber, built: Built) -> Diagnosis | None:
+    """Describe a subscriber that needs child processes, if one cannot start."""
+    processes = built.offload.processes
+    if processes is None or (problem := processes.start_problem()) is None:
+        return None
+    runs_in_children = any(handler.declaration.run_in == "process" for handler in subscriber.handlers)
+    # Each of Django's tasks chooses for itself, so only a call shows that its queue needs a child.
+    waits_for_child = not processes.waiting_workers.isdisjoint(list(subscriber.pump.worker_pool.workers))
+    return Diagnosis("blocked", problem, False) if runs_in_children or waits_for_child else None
+
+
 def _read_gauges(read: Callable[[], Mapping[str, float]]) -> dict[str, float]:
     try:
         return dict(read())
@@ -159,7 +170,7 @@ def _read_gauges(read: Callable[[], Mapping[str, float]]) -> dict[str, float]:
 
 
 def _component_snapshots(built: Built, run: AppRun | None) -> Iterator[ComponentSnapshot]:
-    """Yield a snapshot of each component. The run's failing background tasks and its templates count as components.
+    """Yield a snapshot of each component. Templates, and failing background tasks or child processes, count as such.
 
     Components with the same name are numbered, or the health of the last would hide that of the others.
     """
@@ -173,6 +184,8 @@ def _component_snapshots(built: Built, run: AppRun | None) -> Iterator[Component
         )
     if run is not None and (problem := run.status.tasks.problem()):
         yield ComponentSnapshot(name="background tasks", running=True, health=Health(False, problem, "blocked"))
+    if built.offload.processes is not None and (problem := built.offload.processes.start_problem()):
+        yield ComponentSnapshot(name="child processes", running=True, health=Health(False, problem, "blocked"))
     if run is not None and built.templates:
         failures = list(run.subscriptions.failures.values())
         health = Health(False, "; ".join(failures[:3]), "blocked") if failures else Health(True)
@@ -230,7 +243,7 @@ def _subscriber_snapshot(subscriber: BuiltSubscriber, built: Built, run: AppRun 
             return msgspec.structs.replace(static, diagnosis=unreachable)
         return static
     assert pump is not None
-    diagnosis = _diagnose(pump)
+    diagnosis = _without_child_process(subscriber, built) or _diagnose(pump)
     health = owner_health(pump.source, pump.source.health)  # also covers the source's background tasks
     # The source knows no `Broker`, so it cannot name one in the commands that it suggests.
     health = replace(health, detail=with_program_name(with_broker(health.detail, broker)))

@@ -31,10 +31,7 @@ _INSTALL_DIR: Final = os.path.abspath(os.path.join(__file__, "..", "..", "..")) 
 # Matches the files of `streamfw` and of its back ends, whose names have a suffix.
 _STREAMFW_FILE: Final = re.compile(re.escape(os.path.join(_INSTALL_DIR, "streamfw")) + r"(_[a-z]+)?[/\\]")
 _STDLIB_DIR: Final = sysconfig.get_path("stdlib")
-_CHILD_NOTE_PREFIX: Final = "in its process:"  # begins the note in which a child process sends its traceback
 _LOCATION_ATTRIBUTE: Final = "_streamfw_place"
-# Matches a frame in a printed traceback: the file, the line and the function. Exception groups indent with "|".
-_FRAME_LINE: Final = re.compile(r'^[ |]+File "(.+)", line (\d+), in (.+)$', re.MULTILINE)
 
 
 def _cut(text: str, length: int) -> str:
@@ -94,21 +91,13 @@ def _frames(error: BaseException) -> list[_Frame]:
     """Return the frames of an error without the frames of streamfw.
 
     If only streamfw's frames exist, return them, because they may show a bug. But return nothing if streamfw raised the
-    error on purpose, or if a child process has sent the real frames.
+    error on purpose.
     """
     frames = [
         _Frame(frame.f_code.co_filename, line, frame.f_code.co_name) for frame, line in walk_tb(error.__traceback__)
     ]
     foreign = [frame for frame in frames if _origin_of(frame.file) != "streamfw"]
-    return foreign if foreign or isinstance(error, StreamError) or _child_frames(error) else frames
-
-
-def _child_frames(error: BaseException) -> list[_Frame]:
-    """Return the frames that a child process has sent in a note of the error, without those of streamfw."""
-    matches = [
-        match for note in _notes(error) if note.startswith(_CHILD_NOTE_PREFIX) for match in _FRAME_LINE.findall(note)
-    ]
-    return [_Frame(file, int(line), function) for file, line, function in matches if _origin_of(file) != "streamfw"]
+    return foreign if foreign or isinstance(error, StreamError) else frames
 
 
 def _app_frames(frames: Sequence[_Frame]) -> list[_Frame]:
@@ -161,7 +150,7 @@ def error_location(error: BaseException) -> str:
     # Look at exception groups last, so that a member's location wins.
     for _, related in sorted(_related_errors(error), key=lambda pair: isinstance(pair[1], BaseExceptionGroup)):
         explicit = [_Frame(*vars(related)[_LOCATION_ATTRIBUTE])] if _LOCATION_ATTRIBUTE in vars(related) else []
-        if frames := explicit or _child_frames(related) or _frames(related):
+        if frames := explicit or _frames(related):
             file, line, function = (_app_frames(frames) or frames)[-1]
             return printable(f"{_relative_path(file)}:{line} in {function}", keep="")[-_MAX_LINE_LENGTH:]
     return ""
@@ -184,7 +173,7 @@ def _traceback_lines(heading: str, error: BaseException) -> Iterator[str]:
     yield from summary_of(error, _MAX_LINE_LENGTH, for_dead_letter=True).splitlines()[:5]
     for note in _notes(error)[-3:]:
         lines = note.splitlines()
-        # Of a long note, such as a child's traceback, keep the first line and the end.
+        # Of a long note, keep the first line and the end.
         yield from lines if len(lines) <= 30 else (lines[0], "  ..", *lines[-28:])
 
 

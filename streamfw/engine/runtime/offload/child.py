@@ -40,16 +40,17 @@ from streamfw.brokerkit.private.django import under_django_tests
 from streamfw.codec import decoded, undecoded
 from streamfw.errors import NotRunning
 from streamfw.errors.task_method_hints import explain_task_method
+from streamfw.errors.tracebacks import summary_of
 from streamfw.errors.unawaited import refuse_coroutines
 from streamfw.observe.handler_logs import label_records
 from streamfw.observe.logs import configure_logging, logs_json
-from streamfw.outcome import Outcome
 from streamfw.util import handler_process
 from streamfw.util.django_setup import set_up_django
 from streamfw.util.forks import reset_in_forks
 from streamfw.util.signatures import hints_of
 
 from .call_wrapper import around_call
+from .error_pickling import pickle_with_errors
 from .target import Target
 
 __all__ = ["HEADER_BYTES", "Setup", "main", "make_frame", "pickle_error", "pickle_result"]
@@ -218,7 +219,7 @@ def _set_up(setup: Setup, functions: list[Callable[..., Any]]) -> tuple[str, str
             functions.append(_import_handler(target))
     except BaseException as error:  # also SystemExit, from a main module that runs its app on import
         traceback.print_exc()
-        text = f"{type(error).__name__}: {error}"
+        text = summary_of(error)
         return where, f"a process that runs it cannot be set up (its error output says where): {text}"
     configure_logging(setup.log_json, setup.log_level, process=True)
     label_records()  # Log records get fields that name the handler's message.
@@ -272,7 +273,11 @@ def _run_job(functions: list[Callable[..., Any]], job: bytes) -> bytes:
 
 def pickle_result(result: object) -> bytes:
     """Return the pickled response for a result, or for the error that the result cannot be pickled."""
+    # A handler may return an outcome or an error, and a batch handler one for each element.
+    elements = typing.cast("Sequence[object]", result) if isinstance(result, list | tuple) else (result,)
     try:
+        if any(issubclass(cls, BaseException) for cls in set(map(type, elements))):
+            return pickle_with_errors((True, result))
         return pickle.dumps((True, result), pickle.HIGHEST_PROTOCOL)
     except Exception as error:  # pickling may raise anything
         try:
@@ -283,20 +288,7 @@ def pickle_result(result: object) -> bytes:
 
 
 def pickle_error(error: BaseException) -> bytes:
-    """Return the pickled response for an error, with its traceback as a note.
-
-    An error that cannot be pickled and restored is replaced by a `RuntimeError` with its text.
-    """
+    """Return the pickled response for an error."""
     # Add the hint about calls like `handler.delay()` now, because pickling drops the object that the hint depends on.
     explain_task_method(error)
-    if not isinstance(error, Outcome):
-        error.add_note("in its process:\n" + "".join(traceback.format_exception(error)))
-    try:
-        pickled = pickle.dumps((False, error), pickle.HIGHEST_PROTOCOL)
-        pickle.loads(pickled)  # many exceptions cannot be restored from their arguments
-    except Exception:
-        substitute = RuntimeError(f"{type(error).__qualname__}: {error} (it cannot be pickled, so this stands for it)")
-        for note in getattr(error, "__notes__", ()):
-            substitute.add_note(note)
-        return pickle.dumps((False, substitute), pickle.HIGHEST_PROTOCOL)
-    return pickled
+    return pickle_with_errors((False, error))

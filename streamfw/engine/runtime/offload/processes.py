@@ -13,6 +13,9 @@ Theory of operation
     when another process gets it. Each child leads its own process group, which also protects it from Ctrl-C in a
     terminal.
 
+    A new child imports the code that is on the disk then, which a failed deploy may have broken. Its start is repeated
+    until it works. Meanwhile calls wait, and `ProcessPool.start_problem` makes health fail.
+
     No child outlives its parent. On Linux the kernel kills it (``PR_SET_PDEATHSIG``). Elsewhere a thread in the child
     sees the socket hang up.
 
@@ -32,6 +35,7 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from types import TracebackType
@@ -39,9 +43,10 @@ from typing import Any, cast
 
 from streamfw.brokerkit.backoff import backoff
 from streamfw.contracts.supervisor import Supervisor
-from streamfw.contracts.worker_state import CURRENT_WORKER
+from streamfw.contracts.worker_state import CURRENT_WORKER, WorkerState
 from streamfw.engine.runtime.lease_check import check_lease
 from streamfw.errors import BuildError, WorkerDied
+from streamfw.errors.passwords import without_passwords
 from streamfw.outcome import NotYet
 from streamfw.util.cancellation import wait_despite_cancellation
 
@@ -51,6 +56,7 @@ from .target import Target
 logger = logging.getLogger("streamfw")
 EXIT_TIMEOUT = 2.0  # seconds that a child may take to end by itself
 _CHECK_INTERVAL = 1.0  # seconds between two checks of the children, in addition to their sockets
+_START_GRACE_SECONDS = 60.0  # by how much a child's start may be slower than that of the first children
 # Runs in the child before our modules can be imported. Its argument is the socket's file descriptor. It reads the
 # parent's `sys.path` from the socket: 12 ASCII characters with the length, and then the JSON. With that path, it
 # imports and calls `child.main`.
@@ -87,6 +93,21 @@ class ProcessPool:
         self._tasks = owner.child()
         self._is_closing = False  # children that end are no longer replaced
         self.deaths = 0  # the number of children that have ended unexpectedly
+        self.waiting_workers: set[WorkerState | None] = set()  # the workers whose calls wait for a free child
+        self._first_start_seconds = 0.0  # how long the children took that started with the app
+        # For each task that tries to start a child: its latest error.
+        self._start_errors: dict[object, str] = {}
+
+    def start_problem(self) -> str | None:
+        """Return why a child that is needed does not start, or None. Thread-safe."""
+        advice = "New children import the code that is installed now, so mend or roll back a failed deploy"
+        for error in list(self._start_errors.values()):
+            return f"a child process for handlers cannot be started: {error}. {advice}"
+        for child in list(self._children):
+            seconds = time.monotonic() - child.created_at
+            if not child.is_ready and seconds > self._first_start_seconds + _START_GRACE_SECONDS:
+                return f"a child process has been importing the handlers for {seconds:.0f} s. {advice}"
+        return None
 
     @property
     def pids(self) -> list[int]:
@@ -96,6 +117,7 @@ class ProcessPool:
     async def __aenter__(self) -> ProcessPool:
         """Start the children. Raises an `ExceptionGroup` of a `BuildError` if a child cannot import a handler."""
         self._setup = make_frame(pickle.dumps(Setup.for_this_process(self._targets)))
+        began_at = time.monotonic()
         starts = [self._tasks.call("starting a child process", self._start_child()) for _ in range(self._size)]
         try:
             await asyncio.gather(*starts)
@@ -104,6 +126,7 @@ class ProcessPool:
             if isinstance(error, BuildError):
                 raise ExceptionGroup("the processes of handlers cannot be started", [error]) from None
             raise
+        self._first_start_seconds = time.monotonic() - began_at
         self._tasks.repeat("checking child processes", self._check_children, _CHECK_INTERVAL, first=_CHECK_INTERVAL)
         return self
 
@@ -151,7 +174,7 @@ class ProcessPool:
             ) from error
         if worker is not None:  # The wait for a free child does not count towards the timeout.
             worker.stop_clock()
-        child = await self._take_free_child()
+        child = await self._take_free_child(worker)
         # During that wait, the message may have expired, or its lease may have ended. Then give the child back unused.
         if worker is not None:
             try:
@@ -198,13 +221,17 @@ class ProcessPool:
         except Exception as error:
             return pickle_error(error)
 
-    async def _take_free_child(self) -> _ChildProcess:
+    async def _take_free_child(self, worker: WorkerState | None) -> _ChildProcess:
         """Wait for a free child. If there is none, start a spare one meanwhile."""
         if self._spare_left and self._free.empty():
             self._spare_left -= 1
             self._tasks.spawn("starting a child process", self._start_with_retries())
-        while (child := await self._free.get()).is_gone:
-            pass  # it ended while it was idle
+        self.waiting_workers.add(worker)
+        try:
+            while (child := await self._free.get()).is_gone:
+                pass  # it ended while it was idle
+        finally:
+            self.waiting_workers.discard(worker)
         return child
 
     # -- children
@@ -235,14 +262,18 @@ class ProcessPool:
         self._tasks.spawn("replacing a child process", self._start_with_retries())
 
     async def _start_with_retries(self) -> None:
+        task = asyncio.current_task()
         attempt = 0
         while True:
             try:
-                return await self._start_child()
+                await self._start_child()
+                break
             except Exception as error:  # no memory, or changed modules: a later attempt may work
-                logger.error("a process for handlers cannot be started, trying again: %s", error)
+                self._start_errors[task] = without_passwords(str(error))
+                logger.error("a process for handlers cannot be started, trying again: %s", self._start_errors[task])
             await asyncio.sleep(backoff(attempt))
             attempt += 1
+        self._start_errors.pop(task, None)
 
     async def _check_children(self) -> None:
         """Find children that ended while another process keeps their socket open."""
@@ -261,6 +292,7 @@ class _ChildProcess(asyncio.Protocol):
 
     def __init__(self, on_exit: Any) -> None:
         self._on_exit = on_exit
+        self.created_at = time.monotonic()
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None  # None until the socket is connected
         self._buffer = bytearray()  # received bytes that are no whole frame yet

@@ -15,10 +15,6 @@ from .calls import Call, encode_json
 class BadResult(Wrapped):
     """A task has done its work, and its result cannot be stored. Another attempt would not help."""
 
-    def __reduce__(self) -> tuple[object, ...]:
-        """Keep the cause on the way from a child process."""
-        return type(self), self.args, {"__cause__": self.__cause__}
-
 
 def positional_arguments(result: TaskResult) -> list[object]:
     """Return the positional arguments of a task's function. Its `TaskContext` comes first, if it takes one."""

@@ -128,7 +128,7 @@ async def test_outcomes_and_errors_come_back_as_what_they_are() -> None:
         "DecodeError: the body cannot be decoded: Object missing required field `id`",
         "for a reason",
         "Custom: mine",
-        "RuntimeError: Fussy: 1 and 2 (it cannot be pickled, so this stands for it)",
+        "Fussy: 1 and 2",
         "TypeError: the result, a TextIOWrapper, cannot be pickled: cannot pickle",
     ]
     missing = [text for text in expected if not any(reason.startswith(text) for reason in reasons)]
