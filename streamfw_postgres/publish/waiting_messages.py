@@ -27,9 +27,10 @@ __all__ = ["CANCEL_SQL", "RESCHEDULE_SQL", "WaitingMessages"]
 # $1 queue, $2 message id or null, $3 unique key or null. Locks the rows of a waiting message, and returns their ids.
 # Claimed rows are left out, whether they have a lease, an advisory lock or a row lock. Without a unique key, the
 # queue's part of both partial indexes (ready and delayed rows) is read.
+# `pending` has the rows that this transaction has published with the key, and that only its commit merges with `ids`.
 _WAITING_IDS = """
 array(select m.id from {schema}.message m where m.lease_until < now() and m.id = any(array(
-    select unnest(u.ids) from {schema}.unique_key u where u.queue = $1::text and u.key = $3::text
+    select unnest(u.ids || u.pending) from {schema}.unique_key u where u.queue = $1::text and u.key = $3::text
     union all
     select r.id from {schema}.consumer c join {schema}.message r on r.consumer = c.id and r.run_at is null
       where $3::text is null and c.queue = $1 and r.message_id = $2::text
