@@ -95,6 +95,12 @@ def refuses_writes(error: BaseException | None) -> bool:
     return getattr(error, "sqlstate", None) == "25006" or refuses_writes(error.__cause__)
 
 
+def sqlstate_of(error: Exception) -> str:
+    """Return the SQLSTATE of an error from a caller's connection, whichever driver it has, or an empty string."""
+    driver_error = getattr(error, "orig", error)  # SQLAlchemy wraps it
+    return getattr(driver_error, "sqlstate", None) or getattr(driver_error, "pgcode", None) or ""  # psycopg2: `pgcode`
+
+
 def _translate_by_sqlstate(error: asyncpg.PostgresError, action: str) -> BrokerError:
     state = error.sqlstate or ""
     text = f"Postgres: {action}: {describe_error(error)} (SQLSTATE {state or 'unknown'})"

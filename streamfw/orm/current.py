@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from streamfw.broker import Broker
 from streamfw.brokerkit.private.django import CALLERS
+from streamfw.brokerkit.store.callers import connection_of_cursor
 from streamfw.contracts.store.sql import SqlStore
 from streamfw.contracts.store.transactions import UnitOfWork
 from streamfw.contracts.store.watch import outlived_handler_error
@@ -65,6 +66,7 @@ def current_transaction(connection: object = None) -> object:
     """
     if hasattr(connection, "session_factory") and callable(connection):  # a scoped session
         connection = connection()
+    connection = connection_of_cursor(connection)
     unit = current_unit()
     handler_connection = None if unit is None else unit.connection if unit.loan is None else unit.loan.handle()
     # If `connection` is the handler's own, the next case returns it as a `HandlerTransaction`.
@@ -105,6 +107,7 @@ def current_connection() -> Any:
 
 def is_part_of(unit: UnitOfWork, using: object) -> bool:
     """Return whether a session or connection works in the transaction `unit`."""
+    using = connection_of_cursor(using)
     return using is getattr(unit, "connection", None) or (unit.loan is not None and unit.loan._covers(using))
 
 
@@ -113,6 +116,6 @@ def _is_open(connection: Any) -> bool:
     for name in ("in_atomic_block", "in_transaction", "is_in_transaction"):  # Django, SQLAlchemy and sqlite3, asyncpg
         if (state := getattr(connection, name, None)) is not None:
             return bool(state() if callable(state) else state)
-    if hasattr(connection, "pgconn"):  # psycopg
-        return bool(connection.info.transaction_status.name != "IDLE")
+    if hasattr(connection, "pgconn") or hasattr(connection, "pgconn_ptr"):  # psycopg, psycopg2
+        return bool(connection.info.transaction_status != 0)  # libpq's PQTRANS_IDLE
     return bool(getattr(connection, "server_status", 1) & 1)  # MySQL's SERVER_STATUS_IN_TRANS

@@ -41,6 +41,8 @@ class Database(Orm):
     default. If the app has transactions on several brokers, `store` names the broker that is in this database.
     """
 
+    _way_to_psycopg3 = "pip install 'psycopg[binary]'. Django then uses that driver by itself"
+
     def __init__(self, alias: str = "default", store: str | None = None) -> None:
         super().__init__(store)
         self.name = f"Django database {alias}"

@@ -33,7 +33,7 @@ _INTERMEDIARIES: Final = {
     "wrapt",
     "uvloop",
 }
-_DRIVERS: Final = {"aiosqlite", "asyncpg", "psycopg", "asyncmy", "aiomysql"}
+_DRIVERS: Final = {"aiosqlite", "asyncpg", "psycopg", "psycopg2", "asyncmy", "aiomysql"}
 # The empty name is that of a frame without a module.
 _LIBRARIES: Final = frozenset({*_ORMS, *_DRIVERS, *_INTERMEDIARIES, *sys.stdlib_module_names, "streamfw", ""})
 

@@ -1,7 +1,7 @@
 """Publishes in the caller's own transaction: ``publish(.., using=connection)``.
 
-The connection may be one of asyncpg, SQLAlchemy, Django or psycopg 3, sync or async. The commit wakes the subscribers:
-see ``migrations/queues/07_wakes.sql``.
+The connection may be one of asyncpg, SQLAlchemy, Django, psycopg 3 or psycopg2, sync or async. The commit wakes the
+subscribers: see ``migrations/queues/07_wakes.sql``.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from streamfw.brokerkit.store.caller_unit import CallerUnit, CommitProbe
 from streamfw.contracts.store.transactions import Transactions
 from streamfw.errors import BrokerRefused, PublishError
 from streamfw.message import Outgoing
+from streamfw_postgres.errors import sqlstate_of
 from streamfw_postgres.schema.identifiers import with_schema
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
@@ -135,8 +136,7 @@ class CallerTransaction(CallerUnit):
             )
             return await store.store(messages)
         except Exception as error:  # from the caller's driver; the schema's version was not checked beforehand
-            # SQLAlchemy wraps the driver's error in `orig`.
-            if getattr(getattr(error, "orig", error), "sqlstate", None) in _OLD_SCHEMA_STATES:
+            if sqlstate_of(error) in _OLD_SCHEMA_STATES:
                 reason = (
                     f"Postgres: this message needs a newer schema {settings.schema!r}: run `streamfw postgres migrate`"
                 )

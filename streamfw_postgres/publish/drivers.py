@@ -1,7 +1,7 @@
 """Executes statements on a caller's own connection, for ``publish(.., using=connection)``.
 
-The connection may be of asyncpg, psycopg 3, Django or SQLAlchemy, sync or async. `connections_of` wraps it in a
-`DriverConnection`, which has the same functions for all of them. streamfw writes its SQL with ``$1`` placeholders,
+The connection may be of asyncpg, psycopg 3, psycopg2, Django or SQLAlchemy, sync or async. `connections_of` wraps it in
+a `DriverConnection`, which has the same functions for all of them. streamfw writes its SQL with ``$1`` placeholders,
 which are converted where a driver needs ``%s``.
 
 The libraries are recognised by their methods. A library is imported only when the caller has passed an object of it.
@@ -18,6 +18,7 @@ from streamfw.brokerkit.store.callers import (
     CallerConnection,
     Drivers,
     caller_connections,
+    connection_of_cursor,
     maybe_await,
     needs_transaction,
     no_transaction_error,
@@ -32,10 +33,11 @@ DatabaseLocation: TypeAlias = tuple[str, int, str]
 # them is left alone.
 _PLACEHOLDER = re.compile(r""""[^"]*"|'[^']*'|\$(\d+)""")
 _DRIVERS: Final = Drivers(
-    dialects=("asyncpg", "psycopg"),
-    accepts=lambda driver: hasattr(driver, "pgconn"),  # psycopg 3; `connections_of` has recognised asyncpg before
+    dialects=("asyncpg", "psycopg", "psycopg2"),
+    # psycopg 3 and psycopg2. `connections_of` has recognised asyncpg before.
+    accepts=lambda driver: hasattr(driver, "pgconn") or hasattr(driver, "pgconn_ptr"),
     name_format="{driver.__name__} of {driver.__module__}",
-    libraries="asyncpg, psycopg 3 or Django with psycopg 3",
+    libraries="asyncpg, psycopg 3, psycopg2 or Django",
 )
 
 
@@ -63,17 +65,22 @@ def connections_of(using: Any) -> list[DriverConnection]:
         if not using.is_in_transaction() and needs_transaction():
             raise no_transaction_error()
         return [_wrap_asyncpg(using)]
-    callers = caller_connections(using, _DRIVERS)
-    return [
-        _wrap_psycopg(caller.driver_connection) if caller.bind is None else _wrap_sqlalchemy(caller)
-        for caller in callers
-    ]
+    return [_wrap(caller) for caller in caller_connections(connection_of_cursor(using), _DRIVERS)]
+
+
+def _wrap(caller: CallerConnection) -> DriverConnection:
+    if caller.bind is not None:
+        return _wrap_sqlalchemy(caller)
+    if hasattr(caller.driver_connection, "pgconn"):
+        return _wrap_psycopg(caller.driver_connection)
+    return _wrap_psycopg2(caller.driver_connection)
 
 
 @lru_cache(maxsize=64)
 def _to_format_style(sql: str) -> tuple[str, list[int]]:
     """Return a statement with ``%s`` for each ``$n``, and the index of the value for each ``%s``."""
-    text = _PLACEHOLDER.sub(lambda match: "%s" if match[1] else match[0], sql.replace("%", "%%"))
+    # The driver may paste a value into the text. Without parentheses, ``-2147483648::int`` casts before it negates.
+    text = _PLACEHOLDER.sub(lambda match: "(%s)" if match[1] else match[0], sql.replace("%", "%%"))
     return text, [int(number) - 1 for number in _PLACEHOLDER.findall(sql) if number]
 
 
@@ -122,13 +129,47 @@ def _wrap_psycopg(connection: Any) -> DriverConnection:
     return DriverConnection(fetch, _psycopg_location(connection))
 
 
+def _wrap_psycopg2(connection: Any) -> DriverConnection:
+    """Wrap a psycopg2 connection. Raises `ValueError` if a transaction is needed and none is open."""
+    from psycopg2.extensions import TRANSACTION_STATUS_IDLE, cursor
+
+    if connection.async_:
+        raise Unsupported("using=: this connection of psycopg2 is asynchronous: open it without async_=")
+
+    def execute(sql: str, values: Sequence[object]) -> object:
+        # The plain class returns tuples, whichever `cursor_factory` the connection has.
+        with connection.cursor(cursor_factory=cursor) as plain_cursor:
+            plain_cursor.execute(*_for_psycopg(sql, values))
+            row = plain_cursor.fetchone()
+        return None if row is None else _with_bytes(row[0])
+
+    async def fetch(sql: str, values: Sequence[object]) -> object:
+        return execute(sql, values)
+
+    if connection.autocommit and connection.info.transaction_status == TRANSACTION_STATUS_IDLE and needs_transaction():
+        # ``with connection:`` overrides autocommit, but begins its transaction only with the first statement.
+        execute("select 1", ())
+        if connection.info.transaction_status == TRANSACTION_STATUS_IDLE:
+            raise no_transaction_error()
+    # A closed connection has no address. Its first statement raises the driver's own error.
+    return DriverConnection(fetch, None if connection.closed else _psycopg_location(connection))
+
+
+def _with_bytes(value: object) -> object:
+    """Return a result with `bytes` in place of each `memoryview`, as which psycopg2 returns a ``bytea``."""
+    if isinstance(value, list):
+        return [_with_bytes(element) for element in value]
+    return bytes(value) if isinstance(value, memoryview) else value
+
+
 def _wrap_sqlalchemy(caller: CallerConnection) -> DriverConnection:
-    """Wrap a connection or session of SQLAlchemy, whose driver is asyncpg or psycopg."""
+    """Wrap a connection or session of SQLAlchemy, whose driver is asyncpg, psycopg 3 or psycopg2."""
     driver = caller.bind.dialect.driver
     url = caller.bind.engine.url
 
     async def fetch(sql: str, values: Sequence[object]) -> object:
-        return (await caller.run(partial(execute_on, sql, values))).scalar()
+        value = (await caller.run(partial(execute_on, sql, values))).scalar()
+        return _with_bytes(value) if driver == "psycopg2" else value
 
     async def insert(sql: str, *values: object) -> str:
         """Execute an insert, and return its status as asyncpg would."""
@@ -139,7 +180,7 @@ def _wrap_sqlalchemy(caller: CallerConnection) -> DriverConnection:
         is_autocommit = getattr(connection, "sync_connection", connection).connection.dbapi_connection.autocommit
         if is_autocommit and needs_transaction():
             raise no_transaction_error("use an isolation_level other than AUTOCOMMIT")
-        statement = _for_psycopg(sql, values) if driver == "psycopg" else (sql, tuple(values))
+        statement = (sql, tuple(values)) if driver == "asyncpg" else _for_psycopg(sql, values)
         return await maybe_await(connection.exec_driver_sql(*statement))
 
     async def location_of(connection: object) -> DatabaseLocation | None:

@@ -85,11 +85,11 @@ def test_system_checks_name_what_is_unsupported(project):
         from django.db.backends.postgresql import base
 
         class DatabaseWrapper(base.DatabaseWrapper):
-            Database = types.ModuleType("psycopg2")
+            Database = types.ModuleType("pg8000")
     """
     project.write({"engine/__init__.py": "", "engine/base.py": engine})
     output = project.manage("check", code=1)
-    for text in ("has no 'missing'", "backends.dummy'; a broker needs", "'requirepeer'", "driver psycopg2", "no login"):
+    for text in ("has no 'missing'", "backends.dummy'; a broker needs", "'requirepeer'", "driver pg8000", "no login"):
         assert text in output
     assert "'transaction_mode': 'IMMEDIATE'" in output
     assert "p@ss" not in output

@@ -136,6 +136,13 @@ class CallerConnection(NamedTuple):
         )
 
 
+def connection_of_cursor(using: Any) -> Any:
+    """Return the connection of `using` if that is a cursor of psycopg 3 or psycopg2, and otherwise `using` itself."""
+    if not hasattr(using, "statusmessage"):
+        return using
+    return getattr(using, "db", using.connection)  # Django's wrapper of a cursor has Django's connection in `db`
+
+
 def caller_connections(using: Any, drivers: Drivers) -> list[CallerConnection]:
     """Return the connections in `using`. There is one, except that a session has one for each of its usable engines.
 

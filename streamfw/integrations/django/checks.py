@@ -20,7 +20,7 @@ from .configured_brokers import ConfiguredBroker, configured_brokers
 from .table_migration import RUNNING_MIGRATE, table_states
 from .urls import alias_of, is_in_memory
 
-_SUPPORTED_DRIVERS = {"postgresql": ("psycopg",), "mysql": ("MySQLdb", "pymysql")}
+_SUPPORTED_DRIVERS = {"postgresql": ("psycopg", "psycopg2"), "mysql": ("MySQLdb", "pymysql")}
 
 
 def check_brokers(**_: object) -> list[checks.CheckMessage]:

@@ -38,7 +38,7 @@ AXES = {  # the first value is the default
     "change": ["none", "name", "group", "url", "move"],  # of the configuration
     "target": ["none", "kafka", "rabbit", "redis", "postgres", "mysql", "sqlite", "nats"],  # of a move
     "publisher": ["plain", "many", "unique", "replace", "delayed", "handler", "foreign", "sqs"],
-    "using": ["none", "asyncpg", "psycopg", "sqlalchemy", "scoped", "django"],
+    "using": ["none", "asyncpg", "psycopg", "psycopg2", "sqlalchemy", "scoped", "django"],
     "outbox": ["none", "table", "wal", "always", "tracked"],
     "transaction": ["none", "own", "store"],
     "commit": ["each", "shared"],

@@ -14,6 +14,7 @@ import django.db.transaction
 import msgspec
 import nats
 import psycopg
+import psycopg2
 import redis.asyncio
 import sqlalchemy
 from aiokafka import AIOKafkaProducer
@@ -117,10 +118,30 @@ class _Django(_Direct):
         return await self._run(partial(SyncApp(app).call, method, *arguments, **options))
 
 
+class _Psycopg2(_Django):
+    """It blocks, so it works in a thread as Django does."""
+
+    async def open(self, database, stack):
+        thread = stack.enter_context(ThreadPoolExecutor(1))
+        self._run = partial(asyncio.get_running_loop().run_in_executor, thread, copy_context().run)
+        self._connection = await self._run(psycopg2.connect, database.dsn)
+        stack.push_async_callback(self._run, self._connection.close)
+
+    @asynccontextmanager
+    async def transaction(self):
+        try:
+            yield self._connection
+        except BaseException:
+            await self._run(self._connection.rollback)
+            raise
+        await self._run(self._connection.commit)
+
+
 _DRIVERS = {
     "none": _Direct,
     "asyncpg": _Asyncpg,
     "psycopg": _Psycopg,
+    "psycopg2": _Psycopg2,
     "sqlalchemy": partial(_Sqlalchemy, "psycopg", scoped=False),
     "scoped": partial(_Sqlalchemy, "asyncpg", scoped=True),
     "django": _Django,

@@ -3,6 +3,7 @@
 import asyncio
 
 import psycopg
+import psycopg2
 import pytest
 from psycopg.rows import dict_row, scalar_row
 from sqlalchemy import create_engine, table
@@ -92,13 +93,15 @@ async def test_rows_and_cursors_of_psycopg(url, database, emit):
     kinds += [{"cursor_factory": one} for one in (psycopg.RawCursor, psycopg.ClientCursor)]
     async with app_of(url, target := Target("a"), emit=emit, group=database.database).running() as app:
         opened = [psycopg.connect(url, **options) for options in kinds]
-        for one in (*opened, Session(engine_of(url, "psycopg", create_engine))):
+        opened += [Session(engine_of(url, driver, create_engine)) for driver in ("psycopg", "psycopg2")]
+        for one in (*opened, bare := psycopg2.connect(url)):
             with one:
                 await app.publish("sold", 1, key="k", using=one)
                 await app.publish_many("sold", [2, 3], key="k", using=one)
                 await app.publish_unique("job", 1, "key", broker="db", using=one)
                 one.commit()
-        await eventually(lambda: target.numbers == [1, 2, 3] * 5)
+        bare.close()
+        await eventually(lambda: target.numbers == [1, 2, 3] * 7)
 
 
 async def test_a_slot_of_another_database_is_refused(url, database, other):

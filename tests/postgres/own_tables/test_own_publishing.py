@@ -2,11 +2,12 @@
 
 import asyncio
 import datetime as dt
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from decimal import Decimal
 
 import msgspec
 import psycopg
+import psycopg2
 import pydantic
 import pytest
 from sqlalchemy.ext.asyncio import create_async_engine
@@ -110,6 +111,9 @@ async def transaction_of(driver, database):
     elif driver == "psycopg":
         with psycopg.connect(database.dsn) as connection:
             yield connection
+    elif driver == "psycopg2":
+        with closing(psycopg2.connect(database.dsn)) as connection, connection:
+            yield connection
     else:
         engine = create_async_engine(f"postgresql+{driver.partition(' ')[2]}:{database.dsn.partition(':')[2]}")
         try:
@@ -119,7 +123,7 @@ async def transaction_of(driver, database):
             await engine.dispose()
 
 
-@pytest.mark.parametrize("driver", ["asyncpg", "psycopg", "sqlalchemy asyncpg", "sqlalchemy psycopg"])
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg", "psycopg2", "sqlalchemy asyncpg", "sqlalchemy psycopg"])
 async def test_using_needs_no_running_app_and_its_commit_wakes(database, db, driver):
     await db.execute(ODD_SQL)
     seen = []

@@ -133,7 +133,7 @@ async def test_a_connection_without_a_transaction_is_refused(url: str) -> None:
     async with await psycopg.AsyncConnection.connect(url, autocommit=True) as other:
         with pytest.raises(ValueError, match="no transaction is open"):
             await writer.publish("orders", 1, using=other)
-    with pytest.raises(Unsupported, match="a connection of asyncpg, psycopg 3 or Django"):
+    with pytest.raises(Unsupported, match="a connection of asyncpg, psycopg 3, psycopg2 or Django"):
         await writer.publish("orders", 1, using=object())
     with pytest.raises(Unsupported, match=r"memory:// cannot publish in a transaction"):
         await App(broker="memory://").publish("orders", 1, using=object())
