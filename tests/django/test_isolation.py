@@ -118,7 +118,7 @@ from shop.handlers import app, events, jobs
 from shop.models import Order
 from shop.urls import web
 from streamfw import App, Publisher, current_transaction
-from streamfw.config import make_broker
+from streamfw.config.brokers import make_broker
 from streamfw.errors import ConfigError
 from streamfw.integrations.sync import SyncApp
 from streamfw.memory import MemoryBroker
