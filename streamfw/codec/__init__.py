@@ -215,9 +215,8 @@ def _refuse_unsupported_types(annotation: Any, format_name: str, handled_by_hook
 
     The types in `handled_by_hook` are allowed, because the decoder's hook creates them.
     """
-    if unsupported := [
-        cls for cls in _custom_types(annotation) if cls not in handled_by_hook and not is_date_class(cls)
-    ]:
+    allowed = [object, *handled_by_hook]  # any value is an `object`
+    if unsupported := [cls for cls in _custom_types(annotation) if cls not in allowed and not is_date_class(cls)]:
         names = ", ".join(getattr(cls, "__qualname__", repr(cls)) for cls in unsupported)
         raise TypeError(f"{format_name} has nothing that becomes {names}")
 

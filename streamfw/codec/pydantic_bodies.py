@@ -292,6 +292,8 @@ def pydantic_dec_hook(parts: AnnotationParts) -> Callable[[type, Any], Any]:
     validators = {cls: lenient_validator(cls) for cls in parts.pydantic_types}
 
     def validate(cls: type, value: Any) -> Any:
+        if cls is object:
+            return value
         if cls not in validators:
             if is_date_class(cls):
                 return decode_date(cls, value)
