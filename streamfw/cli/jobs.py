@@ -1,4 +1,4 @@
-"""``streamfw jobs``: lists jobs, and shows and cancels one by its id.
+"""``streamfw jobs``: lists jobs, and shows, cancels or retries one by its id.
 
 A job is a message whose state, progress and result are recorded in a database, the job store. A set is a batch of jobs,
 its members. The set's final message (``then``) is published after the members. Django's tasks are jobs too, and are
@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Sequence
+from contextlib import AsyncExitStack
 from datetime import UTC, datetime
 from typing import Annotated
 
@@ -18,13 +19,17 @@ import msgspec
 import typer
 
 from streamfw.broker import Broker, Connection
-from streamfw.discarding.cancelled_jobs import remove_cancelled
+from streamfw.contracts.administration import Administration
+from streamfw.discarding.cancelled_jobs import find_job_queue, remove_cancelled
+from streamfw.engine.assembly.built_app import Built
 from streamfw.errors import StreamError
 from streamfw.jobs import Job, JobStore, Ledger
+from streamfw.jobs.actions import can_retry, read_jobs, requeue_jobs, retry_jobs_now
 from streamfw.jobs.filters import STATES
 from streamfw.jobs.keys import FINAL_SUFFIX
 from streamfw.jobs.listing import MOST, JobPage, list_jobs
 from streamfw.jobs.lookup import NO_RECORD, JobView, job_store_name, look_up_job, progress_or_error
+from streamfw.jobs.records import JobRecord
 from streamfw.jobs.set_retention import release_purged
 from streamfw.message import Message
 from streamfw.util.printable import one_line, printable, quoted_lines
@@ -35,7 +40,7 @@ from .message_output import format_body
 from .output import AppOption, AsJson, BrokerUrl, CommandError, console, meant, reporting, say, say_json, table
 from .typer_program import Program
 
-commands = Program(help="List jobs, or show or cancel one by its id.", no_args_is_help=True)
+commands = Program(help="List jobs, or show, cancel or retry one by its id.", no_args_is_help=True)
 
 _MAX_UNFOLDED_ID_CHARS = 44  # the ids of a set's members have up to that many
 _MAX_STATUS_CHARS = 60  # of a job's error or progress in a list
@@ -158,8 +163,7 @@ def cancel(id: IdArgument, broker: BrokerUrl = None, app: AppOption = None, as_j
     Exits with 1 if there is no such job, or if it has ended in another way.
     """
     store = _job_store(broker, app)
-    # Without an app, the URL names the store, and the job's message is looked for only there.
-    built = None if app is None and broker is not None else build_if_app_or_store(broker, app, whole=True)
+    built = _app_with_queues(broker, app)
 
     async def cancel_and_read(connection: Connection) -> tuple[bool, JobView | None]:
         # `Ledger` reads and changes the records of jobs.
@@ -174,6 +178,64 @@ def cancel(id: IdArgument, broker: BrokerUrl = None, app: AppOption = None, as_j
     if as_json:
         return say_json({"id": id, "state": state, "changed": cancelled})
     say(f"{one_line(id)} is cancelled." if cancelled else f"{one_line(id)} was cancelled before.")
+
+
+@commands.command()
+@reporting
+def retry(id: IdArgument, broker: BrokerUrl = None, app: AppOption = None, as_json: AsJson = False) -> None:
+    """Run a dead job again under its id, or end the delay of a job that waits for its next attempt.
+
+    For a set whose members have ended, this retries its final message. Exits with 1 if there is no such job, or if it
+    cannot be retried.
+    """
+    store = _job_store(broker, app)
+    built = _app_with_queues(broker, app)
+
+    async def retry_job(connection: Connection) -> str | None:
+        view = _require_job(await look_up_job(connection, id), id, store)
+        key = await Ledger.of(connection).key_of(view.job.then or id)  # only a set has `then`
+        for record, job in await read_jobs(connection, [key]):
+            if can_retry(job, record.is_letter):
+                return await _retry_message(connection, record, built)
+        if view.job.then is not None:
+            return f"the set is {view.job.state}. Retry its members by their own ids, which `streamfw jobs show` lists"
+        return f"it is {view.job.state}, and has neither a dead letter nor a next attempt"
+
+    if (reason := on_broker(store, retry_job)) is not None:
+        raise CommandError(f"job {id!r} was not retried: {reason}")
+    if as_json:
+        return say_json({"id": id, "retried": True})
+    say(f"{one_line(id)} is retried.")
+
+
+async def _retry_message(store: Connection, record: JobRecord, built: Built | None) -> str | None:
+    """Requeue a job's dead letter, or end the delay of its retry. Return the reason if that was not done."""
+    queue = await find_job_queue(store, record.name, record.owner, built)
+    if queue is None:
+        return f"several groups read {record.name!r}: use `streamfw dlq requeue --group`"
+    subscription = queue.subscription
+    async with AsyncExitStack() as stack:
+        connection = store
+        if built is not None and queue.broker is not None:
+            connection = await stack.enter_async_context(built.brokers[queue.broker].connect())
+        if record.is_letter:
+            letters = await Administration.of(connection).dead_letters(subscription.listed_at or f"{record.name}.dead")
+            reasons = await requeue_jobs(store, letters, [record])
+        else:
+            reasons = await retry_jobs_now(connection, subscription, [record.key])
+    if reasons and built is None:
+        return f"{reasons[record.key]}. If it is on another broker or under another name, give --app MODULE:APP"
+    return reasons.get(record.key)
+
+
+def _app_with_queues(url: str | None, app: str | None) -> Built | None:
+    """Return the app that knows where the messages of jobs are.
+
+    Without an app, `url` names the store, and a job's message is looked for only there.
+    """
+    if app is None and url is not None:
+        return None
+    return build_if_app_or_store(url, app, whole=True)
 
 
 def release_sets(url: str | None, app: str | None, purged: Sequence[Message]) -> None:

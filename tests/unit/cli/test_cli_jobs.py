@@ -1,6 +1,7 @@
 """``streamfw jobs``, on SQLite."""
 
 import asyncio
+import importlib
 import json
 
 import pytest
@@ -39,7 +40,7 @@ def test_show(url, ids):
     assert list(members["listed"].items()) == [(f"{ids['set']}.1", "dead"), (f"{ids['set']}.0", "done")]
     assert "1 dead, 1 done" in run("jobs", "show", ids["set"], "--broker", url)[1]
     for id in (*ids.values(), f"{HOSTILE_TEXT}?"):
-        for command in (["show"], ["show", "--json"], ["cancel"]):
+        for command in (["show"], ["show", "--json"], ["cancel"], ["retry"]):
             _, out, error = run("jobs", *command, id, "--broker", url)
             assert (out + error).replace("\n", "").isprintable() and (out or error.startswith("error: "))
 
@@ -135,3 +136,82 @@ def test_the_store_is_found(url, ids, tmp_path, monkeypatch):
     assert "records:plain keeps no records" in show("--app", "records:plain")
     monkeypatch.setenv("STREAMFW_STORE", "db")
     assert ": done" in show()
+
+
+RETRIED_APP = """
+from streamfw import App, Backoff, subscriber
+from streamfw.jobs import Finished, Jobs
+
+jobs = Jobs("fails", "waits")
+is_broken = True
+
+
+@subscriber("fails", attempts=1, dead_letter="graveyard")
+async def fails(number: int) -> int:
+    assert not is_broken
+    return number
+
+
+@subscriber("waits", backoff=Backoff(first=3600, max=3600, jitter=False))
+async def waits(number: int) -> int:
+    return await fails(number)
+
+
+@subscriber("merge", attempts=1)
+async def merge(finished: Finished[int]) -> int:
+    return await fails(finished.value)
+
+
+def make():
+    return App(fails, waits, merge, name="shop", components=[jobs], **OPTIONS)
+
+
+app = make()
+"""
+
+
+@pytest.mark.parametrize("has_store", [False, True])
+def test_retry(url, tmp_path, monkeypatch, has_store):
+    options = {"broker": url}
+    if has_store:
+        options = {"brokers": {"default": f"sqlite:///{tmp_path}/messages.db", "db": url}, "store": "db"}
+    name = f"retried_{has_store}"
+    (tmp_path / f"{name}.py").write_text(RETRIED_APP.replace("OPTIONS", repr(options)))
+    monkeypatch.syspath_prepend(tmp_path)
+    shop = importlib.import_module(name)
+    states = {"dead job": "dead", "slow job": "retrying"}
+
+    async def fail():
+        async with shop.make().running() as app:
+            await app.publish("fails", 0, message_id="dead job")
+            await app.publish("waits", 1, message_id="slow job")
+            states[await shop.jobs.publish_all("fails", [], then="merge", value=2)] = "dead"
+            for id, state in states.items():
+                await reaches(shop.jobs, id, state)
+
+    async def results():
+        async with shop.make().running():
+            return [await shop.jobs.result(id, int) for id in states]
+
+    def retry(id, *options):
+        return runner()("jobs", "retry", id, "--app", f"{name}:app", *options)
+
+    asyncio.run(fail())
+    dead, slow, whole_set = states
+    code, _, error = runner()("jobs", "retry", dead, "--broker", url)
+    assert code == 1 and "its dead letter is not there" in error and "give --app" in error
+    assert retry(dead) == (0, "dead job is retried.\n", "")
+    assert "it is waiting" in retry(dead)[2]
+    assert json.loads(retry(slow, "--json")[1]) == {"id": slow, "retried": True}
+    assert retry(whole_set)[0] == 0
+    shop.is_broken = False
+    assert asyncio.run(results()) == [0, 1, 2]
+    for id, words in ((dead, "it is done"), (whole_set, "Retry its members"), ("other", "there is no job 'other'")):
+        code, out, error = retry(id)
+        assert (code, out) == (1, "") and words in error
+
+
+def test_retry_without_an_app(url, ids):
+    member = f"{ids['set']}.1"
+    assert runner()("jobs", "retry", member, "--broker", url) == (0, f"{member} is retried.\n", "")
+    assert runner()("jobs", "show", member, "--broker", url)[1].startswith(f"{member}: waiting")
