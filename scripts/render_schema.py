@@ -34,6 +34,7 @@ PURPOSES = {
     "history_rest": "The rows of `history` for whose day no partition exists.",
     "inbox": "The inbox: ids of handled messages, by which duplicates are dropped.",
     "job": "The state, progress and result of jobs, and their sets.",
+    "job_waiter": "The jobs that a process waits for, so that only their changes send a notification.",
     "journal": "The groups of shared readers. Each has a journal of who has taken and finished which message.",
     "journal_row": "The entries of those journals.",
     "journal_snapshot": "Saved states of those journals, so that old entries can be deleted.",

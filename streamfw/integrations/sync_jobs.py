@@ -6,11 +6,14 @@ to `SyncApp.call`, and waits for it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterable
+import asyncio
+import time
+from collections.abc import Callable, Coroutine, Generator, Iterable
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, Unpack, overload
 from uuid import UUID
 
 from streamfw.app import App
+from streamfw.contracts.store.jobs import OPEN
 from streamfw.engine.publishing.sync_publisher import read_in_this_thread
 from streamfw.jobs import Job, Jobs
 from streamfw.unit_of_work import current_unit
@@ -66,6 +69,19 @@ class SyncJobs:
         """See `Jobs.result`."""
         result: Callable[..., Coroutine[Any, Any, object]] = self._jobs.result
         return self._app.call(result, id, kind, timeout=timeout)
+
+    def watch(self, id: str | int | UUID, *, timeout: float | None = None) -> Generator[Job, None, None]:
+        """See `Jobs.watch`."""
+        if asyncio._get_running_loop() is not None:
+            raise RuntimeError(
+                "watch() of a SyncApp would block the event loop that it is called in: write "
+                "`async for job in jobs.watch(..)` while the app runs in this loop, or iterate in a thread"
+            )
+        started_at = time.monotonic()
+        job = None
+        while job is None or job.state in OPEN:
+            job = self._app.call(self._jobs._next_change, id, job, timeout, time.monotonic() - started_at)
+            yield job
 
     def cancel(self, id: str | int | UUID, *, using: object = None) -> bool:
         """See `Jobs.cancel`."""

@@ -11,7 +11,7 @@ which writes the records. The methods of `Jobs` find the keeper of the running a
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncGenerator, Callable, Iterable
 from datetime import timedelta
 from typing import TYPE_CHECKING, ClassVar, TypeVar, Unpack, cast, overload
 from uuid import UUID
@@ -169,7 +169,7 @@ class Jobs(Component):
     async def result(self, id: str | int | UUID, kind: TypeForm[R], *, timeout: float | None = 30.0) -> R: ...
     async def result(self, id: str | int | UUID, kind: object, *, timeout: float | None = 30.0) -> object:
         """Wait until a job has ended, and return what its handler returned, decoded as `kind`. For a set, return the
-        result of its final message.
+        result of its final message. With `object` as `kind`, any JSON is returned as dicts, lists and so on.
 
         Raises:
 
@@ -179,6 +179,21 @@ class Jobs(Component):
         - `TimeoutError` after `timeout` seconds. With None, the call waits without a limit.
         """
         return await self._keeper().ledger.result(id_text(id), cast("type[object]", kind), timeout=timeout)
+
+    def watch(self, id: str | int | UUID, *, timeout: float | None = None) -> AsyncGenerator[Job, None]:
+        """Yield a job or a set at once, and again whenever its state or progress has changed, until it has ended.
+
+        The last `Job` has the final state, also if the job has failed. Changes in quick succession come as one, and so
+        do those that happen while the caller is busy. Leaving the loop early needs no cleanup.
+
+        Raises `UnknownJob` if there is no record with this id, and `TimeoutError` if the job has not ended after
+        `timeout` seconds.
+        """
+        return self._keeper().ledger.watch(id_text(id), timeout=timeout)
+
+    async def _next_change(self, id: str | int | UUID, last: Job | None, timeout: float | None, elapsed: float) -> Job:
+        """One step of `watch`, for callers that block. See `Ledger._next_change`."""
+        return await self._keeper().ledger._next_change(id_text(id), last, timeout, elapsed)
 
     async def cancel(self, id: str | int | UUID, *, using: object = None) -> bool:
         """Cancel a job, or a set with all its members. Return False if it had already ended.

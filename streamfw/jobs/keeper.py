@@ -42,7 +42,7 @@ from streamfw.unit_of_work import add_step
 
 from .clock import StoreClock
 from .history import Details, Run, encode_history, was_lost
-from .keys import is_id, key_of, report_key
+from .keys import is_id, job_key, key_of, report_key
 from .ledger import REPORT_LEASE, Ledger, job_of
 from .progress import Progress
 from .records import MESSAGE_GONE, JobRecord, Report, SetRecord, jobs_and_sets
@@ -175,6 +175,7 @@ class JobMonitor(Component):
             await self._tasks.cancel()
             await self.flush()
         finally:
+            self.ledger._waiters.close()
             self.sender.close()
             self.attempts = {}
             self.pending = {}
@@ -260,6 +261,7 @@ class JobMonitor(Component):
                 for record in group:
                     if self.pending.get(record.key) is record:  # a newer record may have replaced it during the write
                         del self.pending[record.key]
+                self.ledger._waiters.wake(map(job_key, written))
         await self.check_sets(tags)
 
     def flush_soon(self) -> None:

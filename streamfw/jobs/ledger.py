@@ -11,9 +11,11 @@ a job too. The set is then *sealed*: its own record says ``done``, and users see
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from copy import copy
 from typing import TYPE_CHECKING, Final, TypeVar, overload
 
 import msgspec
@@ -31,6 +33,7 @@ from .history import Details, runs_of
 from .job import Job, JobFailed, UnknownJob
 from .keys import FINAL_SUFFIX, is_digest, is_id, key_of, report_key
 from .records import NOT_STORED, JobRecord, Report, SetRecord, jobs_and_sets
+from .waiters import JobWait, JobWaiters
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -41,7 +44,10 @@ REPORT_LEASE: Final = 10.0  # seconds after which a running handler that was not
 # The error of a job whose report has expired.
 _PROCESS_STOPPED: Final = "its process has stopped, or cannot reach the store"
 _MAX_ROWS_PER_READ: Final = 2000
-_POLL_DELAYS: Final = 0.005, 0.25  # the first and the longest delay between two polls for a result, in seconds
+_RETRY_INTERVAL: Final = 0.25  # seconds after a failed read of an awaited job
+# The seconds between two reads of a watched set, and what each member adds to them.
+_SET_INTERVAL: Final = 0.25
+_SET_INTERVAL_PER_MEMBER: Final = 0.00005
 
 
 class Ledger:
@@ -63,6 +69,7 @@ class Ledger:
         self.read: Callable[[list[str]], Awaitable[Sequence[Record | None]]] = self._read
         if not joined:
             self.read = Combined(self._read)
+        self._waiters = JobWaiters(self._stored_jobs, records._changes)
 
     @classmethod
     def of(cls, connection: Connection) -> Ledger:
@@ -159,12 +166,17 @@ class Ledger:
         # Skips the row of a unique key.
         return {key: state for key, state in (await self.records.tagged(key_of(id))).items() if is_id(key)}
 
-    async def _deciding_record(self, id: str) -> JobRecord | SetRecord | None:
+    async def _deciding_record(
+        self, id: str, follow: Callable[[str], None] = lambda key: None
+    ) -> JobRecord | SetRecord | None:
         """Return the record whose state decides whether a job or a set has ended: its own, or that of the final message
-        of a sealed set.
+        of a sealed set. `follow` gets each key whose change could end it, before that key is read.
         """
         key = await self.key_of(id)
+        follow(key)
         record = jobs_and_sets(await self._read_existing(key)).get(key)
+        if isinstance(record, SetRecord):
+            follow(record.final_key)
         if isinstance(record, SetRecord) and record.state == "done":
             return JobRecord.among(await self._read_existing(record.final_key)).get(record.final_key)
         return record
@@ -175,30 +187,17 @@ class Ledger:
     async def result(self, id: str, kind: TypeForm[R], *, timeout: float | None = 30.0) -> R: ...
     async def result(self, id: str, kind: object, *, timeout: float | None = 30.0) -> object:
         """Wait for a job, and return what its handler returned."""
-        if timeout is not None and type(timeout) not in (int, float) and not hasattr(timeout, "__float__"):
-            raise not_seconds_error("the timeout of result()", timeout)
+        _check_timeout("result", timeout)
         decode = JsonCodec().decoder(kind)
-        loop = asyncio.get_running_loop()
-        started_at = loop.time()
-        delay = _POLL_DELAYS[0]
-        while True:
-            # Poll with a growing delay until the job has ended. Transient errors are retried until the timeout.
-            try:
-                record = await self._deciding_record(id)
-            except BrokerError as error:
-                if not error.transient or (timeout is not None and loop.time() >= started_at + timeout):
-                    raise
-            else:
-                if record is None:
-                    causes = "it was not published to a queue of Jobs(..), is not committed yet, or is older than keep="
-                    raise UnknownJob(f"there is no job {id!r}: {causes}")
-                if record.state not in OPEN:
-                    break
-            seconds_left = delay if timeout is None else started_at + timeout - loop.time()
-            if seconds_left <= 0:
-                raise TimeoutError(f"job {id!r} has not ended within {timeout:g} s{await self._describe_wait(id)}")
-            await asyncio.sleep(min(delay, seconds_left))
-            delay = min(1.5 * delay, _POLL_DELAYS[1])
+
+        async def ended_record(wait: JobWait) -> JobRecord | SetRecord | None:
+            record = await self._deciding_record(id, wait.follow)
+            if record is None:
+                raise _unknown_job_error(id)
+            return None if record.state in OPEN else record
+
+        with JobWait(self._waiters, is_new=True) as wait:
+            record = await self._read_until_found(id, wait, ended_record, timeout)
         # `NOT_STORED`: it succeeded, but has no result.
         if record.state != "done" or record.error.startswith(NOT_STORED):
             raise JobFailed(await self._failed_job(id, record))
@@ -208,6 +207,78 @@ class Ledger:
             prefix = f"the result of job {id!r} cannot be decoded"
             raise with_log_text(DecodeError(f"{prefix}: {error}"[:1024]), prefix) from error
         return value
+
+    async def watch(self, id: str, *, timeout: float | None = None) -> AsyncGenerator[Job, None]:
+        """Yield a job, and then each change of it, until it has ended."""
+        loop = asyncio.get_running_loop()
+        started_at = loop.time()
+        job = None
+        while job is None or job.state in OPEN:
+            job = await self._next_change(id, job, timeout, loop.time() - started_at)
+            yield job
+
+    async def _next_change(self, id: str, last: Job | None, timeout: float | None, elapsed: float) -> Job:
+        """Return a job as soon as it differs from `last`. This is one step of `watch`.
+
+        Nothing is held between two steps, so a caller may give up at any time. `elapsed`: the seconds of `timeout` that
+        are used up.
+        """
+        _check_timeout("watch", timeout)
+        # A local report ends before the job's end is stored, so with it a job would seem to wait again in between.
+        stored = copy(self)
+        stored._local_report = lambda key: None
+        is_set = last is not None and last.members is not None
+
+        async def changed_job(wait: JobWait) -> Job | None:
+            if last is not None and not is_set:
+                wait.follow(await self.key_of(id))
+            job = await stored.get(id)
+            if job is None:
+                raise _unknown_job_error(id)
+            is_overdue = timeout is not None and elapsed >= timeout and last is not None and job.state in OPEN
+            return None if is_overdue or job == last else job
+
+        with JobWait(self._waiters, is_new=last is not None and last.state == "waiting" and not is_set) as wait:
+            if last is None or last.members is None:
+                return await self._read_until_found(id, wait, changed_job, timeout, elapsed)
+            # A set changes with each member, and its read counts them all. So it is read only at intervals.
+            interval = _SET_INTERVAL + sum(last.members.values()) * _SET_INTERVAL_PER_MEMBER
+            await wait.pause(interval)
+            return await self._read_until_found(id, wait, changed_job, timeout, elapsed + interval, interval)
+
+    async def _read_until_found(
+        self,
+        id: str,
+        wait: JobWait,
+        read: Callable[[JobWait], Awaitable[R | None]],
+        timeout: float | None,
+        elapsed: float = 0.0,
+        interval: float = math.inf,
+    ) -> R:
+        """Call `read` after each wake-up, and at least every `interval` seconds, until it returns something.
+
+        Transient errors are retried until `timeout`, of which `elapsed` seconds are used up.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = math.inf if timeout is None else loop.time() + float(timeout) - elapsed
+        while True:
+            longest_pause = interval
+            try:
+                if (found := await read(wait)) is not None:
+                    return found
+            except BrokerError as error:
+                if not error.transient or loop.time() >= deadline:
+                    raise
+                longest_pause = _RETRY_INTERVAL
+            if loop.time() >= deadline:
+                raise TimeoutError(f"job {id!r} has not ended within {timeout:g} s{await self._describe_wait(id)}")
+            await wait.pause(min(longest_pause, deadline - loop.time()))
+
+    async def _stored_jobs(self, keys: Sequence[str]) -> dict[str, Job]:
+        """Return the jobs and sets with these keys as they are stored, without the members of sets."""
+        rows = await self._read_existing(*keys, *map(report_key, keys))
+        reports = Report.among(rows)
+        return {key: job_of(key, record, reports.get(key)) for key, record in jobs_and_sets(rows).items()}
 
     async def _failed_job(self, id: str, deciding: JobRecord | SetRecord) -> Job:
         """Return the `Job` for a `JobFailed`. `deciding` is the record from `_deciding_record`.
@@ -255,6 +326,7 @@ class Ledger:
             # anyway.
             tried_key = key if record is None else record.key
             if await self.records.cancel(tried_key):
+                self._waiters.wake([tried_key])
                 # Subscribers cache a record for `read_ahead` seconds. Wait that long, so that no handler starts after
                 # this call has returned.
                 if self.records.read_ahead and not self._is_joined:
@@ -263,6 +335,16 @@ class Ledger:
             if not isinstance(record, SetRecord):  # a set may have been sealed meanwhile
                 break
         return False
+
+
+def _check_timeout(method: str, timeout: object) -> None:
+    if timeout is not None and not hasattr(timeout, "__float__"):
+        raise not_seconds_error(f"the timeout of {method}()", timeout)
+
+
+def _unknown_job_error(id: str) -> UnknownJob:
+    causes = "it was not published to a queue of Jobs(..), is not committed yet, or is older than keep="
+    return UnknownJob(f"there is no job {id!r}: {causes}")
 
 
 def job_of(

@@ -473,6 +473,7 @@ class JobRecorder:
         """Mark these attempts as stored, and send the final messages of the sets that they complete."""
         for attempt in attempts:
             attempt.stored = True
+        self._monitor.ledger._waiters.wake(attempt.record.key for attempt in attempts)
         await self._monitor.check_sets(tags)
 
     async def _store_at_once(self, attempt: Attempt) -> None:

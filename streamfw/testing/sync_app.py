@@ -43,7 +43,7 @@ E = TypeVar("E", bound=BaseException)
 T = TypeVar("T")
 # The code objects of the calls that wait for a handler. Handlers run while the test blocks in one of them.
 _CALLS_THAT_NEED_HANDLERS: Final = frozenset(
-    method.__code__ for method in (App.request, Publisher.request, Jobs.result)
+    method.__code__ for method in (App.request, Publisher.request, Jobs.result, Jobs._next_change)
 )
 
 
@@ -57,7 +57,7 @@ class SyncTestApp(Observations):
 
     It has the options and methods of `TestApp`. `transaction` may also return a plain context manager.
 
-    Messages wait at their broker until the test calls `settle` or `advance`, or waits for a reply or a job's result.
+    Messages wait at their broker until the test calls `settle` or `advance`, or waits for a reply or a job.
     Then `def` handlers run one at a time in the test's own thread, so they see its uncommitted rows. Calls of
     asgiref's ``sync_to_async`` run in that thread too. The event loop runs in another thread.
     """

@@ -34,7 +34,8 @@ from streamfw_postgres.schema.migrations import MigrationSeries
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.store.transaction import PostgresUnit
 
-from .tables import DETAILED_STATEMENTS, JOB_DETAILS, JOB_LISTS, JOB_TASKS, JOBS, STATEMENTS
+from .listener import JobListener
+from .tables import DETAILED_STATEMENTS, JOB_DETAILS, JOB_LISTS, JOB_TASKS, JOBS, STATEMENTS, fill_in_notifying
 
 _GetReader: TypeAlias = Callable[[MigrationSeries | None], Awaitable[DedicatedConnection]]
 _PROBLEM_BY_SQLSTATE: Final = {
@@ -50,10 +51,9 @@ _TAGS_DECODER: Final = msgspec.json.Decoder(dict[str, str | None] | None)
 
 
 @cache
-def _statements_for(schema: str, has_details: bool) -> Mapping[str, str]:
-    return {
-        name: with_schema(sql, schema) for name, sql in (DETAILED_STATEMENTS if has_details else STATEMENTS).items()
-    }
+def _statements_for(schema: str, has_details: bool, notifies: bool = False) -> Mapping[str, str]:
+    statements = DETAILED_STATEMENTS if has_details else STATEMENTS
+    return {name: with_schema(fill_in_notifying(sql, notifies), schema) for name, sql in statements.items()}
 
 
 def _decode_records(value: Sequence[bytes | None]) -> list[Record]:
@@ -88,18 +88,27 @@ class PostgresRecords(Records):
     - `get_reader`: returns the connection for all other statements, after it has checked a migration series, if one is
       given. In a transaction it is None, and `write` also runs the reads.
     - `has_details`: the statements also store and read history and input.
+    - `listener`: hears of the writes of other sessions. Only with it do these records announce their own writes. A
+      caller's transaction has none, because a notification would forbid it to commit in two phases.
     """
 
     seals = True  # it has `seal` and `release`
 
     def __init__(
-        self, schema: str, write: Fetch, get_reader: _GetReader | None = None, has_details: bool = False
+        self,
+        schema: str,
+        write: Fetch,
+        get_reader: _GetReader | None = None,
+        has_details: bool = False,
+        listener: JobListener | None = None,
     ) -> None:
         self._schema = schema
         self._write = write
         self._get_reader = get_reader
         self._has_details = has_details
-        self._sql = _statements_for(schema, has_details)
+        self._changes = listener
+        self._listener = listener
+        self._sql = _statements_for(schema, has_details, notifies=listener is not None)
         self._migrations = JOB_DETAILS if has_details else JOBS
 
     def detailed(self) -> Records:
@@ -111,7 +120,7 @@ class PostgresRecords(Records):
                 await get_reader(JOB_DETAILS)
             return await self._write(sql, values)
 
-        return PostgresRecords(self._schema, write, get_reader, has_details=True)
+        return PostgresRecords(self._schema, write, get_reader, has_details=True, listener=self._listener)
 
     def _require_reader(self, migrations: MigrationSeries) -> Awaitable[DedicatedConnection]:
         """Return the connection for reads, after checking `migrations`. Raises `Unsupported` in a transaction."""
@@ -307,7 +316,8 @@ class PostgresJobStore(JobStore):
         self._schema = access.settings.schema
         self._read_connection = access.new_shared("reading jobs")
         self._write_connection = access.new_shared("writing jobs")
-        self._records = PostgresRecords(self._schema, self._write, self._get_reader)
+        self._listener = JobListener(access)
+        self._records = PostgresRecords(self._schema, self._write, self._get_reader, listener=self._listener)
 
     def jobs(self, unit: UnitOfWork | None = None) -> Records:
         """See `JobStore.jobs`."""
@@ -318,7 +328,7 @@ class PostgresJobStore(JobStore):
             await self._access.require_tables(JOBS)
             return await unit.fetch(sql, values)
 
-        return PostgresRecords(self._schema, write_in_unit)
+        return PostgresRecords(self._schema, write_in_unit, listener=self._listener)
 
     async def _write(self, sql: str, values: Sequence[Any]) -> Any:
         await self._access.require_tables(JOBS)

@@ -10,6 +10,8 @@
 
 A statement that may run in a transaction returns a single value, so that it runs on any driver of a caller. Writes lock
 rows in the order of their ids, so that they cannot deadlock.
+
+`fill_in_notifying` completes the statements that change the state of jobs, whose text has `@notify`.
 """
 
 from __future__ import annotations
@@ -44,9 +46,9 @@ _IS_TASK: Final = """name ^@ 'tasks.' and substr(input, 1, 9) = '{"task":"'::byt
 
 # Cancels open records, and returns whether there were any. `@which` is replaced with the condition that picks them.
 _CANCEL_TEMPLATE: Final = f"""
-with cancelled as (update {{schema}}.job set state = 'cancelled', changed = statement_timestamp() where id = any(array(
-  select id from {{schema}}.job where state in {OPEN} and @which for update)) returning 1)
-select exists (select from cancelled)"""
+with written as (update {{schema}}.job set state = 'cancelled', changed = statement_timestamp() where id = any(array(
+  select id from {{schema}}.job where state in {OPEN} and @which for update)) returning id)
+select exists (select from written)@notify"""
 _SELECT_POSITIONS: Final = "select date_part('epoch', created), id from {schema}.job"
 # Returns the records with the ids $1 as one flat array of bytea. Each record has five elements: its other fields as
 # JSON, then its progress, value, history and input. `@details` is replaced with the expressions for the last two.
@@ -56,6 +58,12 @@ select array(select unnest(array[convert_to(json_build_array(id, name, state, ro
   date_part('epoch', changed), date_part('epoch', statement_timestamp() - changed))::text, 'UTF8'),
   progress, value, @details])
 from {schema}.job where id = any($1::text[]))"""
+
+
+def fill_in_notifying(sql: str, notifies: bool) -> str:
+    """Let a statement notify the sessions that wait for the rows in `written`, or not. That adds an unused column."""
+    column = ", {schema}.notify_job_waiters(array(select id from written))"
+    return sql.replace("@notify", column if notifies else "")
 
 
 def _select_records(value: str = "value", extra_columns: str = "") -> str:
@@ -106,7 +114,7 @@ with written as ({insert} do update set {updates}state = excluded.state, round =
   where j.name = excluded.name and (j.round < excluded.round or j.round = excluded.round
     and (j.state in {OPEN} or j.state = 'cancelled' and excluded.state = 'cancelled'))
   returning id, tag)
-select coalesce(json_object_agg(id, tag)::text, 'null') from written"""
+select coalesce(json_object_agg(id, tag)::text, 'null')@notify from written"""
     return {"add": f"with added as ({insert} do nothing returning id) select array(select id from added)", "put": put}
 
 

@@ -71,3 +71,16 @@ async def test_a_release_without_details_ends_a_job_and_keeps_its_input(release,
         old = await run_a_job_in(release, url, new)
         found = [await jobs.details(id) for id in (new, old)]
     assert [(one.input, one.result, one.history) for one in found] == [(b"4", b"5", []), (None, b"2", [])]
+
+
+@pytest.mark.postgres
+@pytest.mark.usefixtures("migrated")
+async def test_a_watcher_sees_the_end_of_a_job_in_a_release_that_notifies_nobody(release, database):
+    jobs = Jobs("work")
+    async with App(broker=database.dsn, components=[jobs]).running() as app:
+        id = await app.publish("work", 4)
+        changes = jobs.watch(id)
+        assert (await anext(changes)).state == "waiting"
+        worker = asyncio.create_task(run_a_job_in(release, database.dsn, id))
+        assert [job.state async for job in changes][-1] == "done"
+        assert await jobs.result(await worker, int) == 2

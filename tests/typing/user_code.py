@@ -36,7 +36,7 @@ from streamfw.app import AppHealth
 from streamfw.broker import Broker
 from streamfw.codec import MsgpackCodec
 from streamfw.integrations.sync import SyncApp
-from streamfw.jobs import Jobs
+from streamfw.jobs import Job, Jobs
 from streamfw.observe import Metric
 from streamfw.testing import Received, SyncTestApp, TestApp
 from streamfw_postgres import Queue, Transaction
@@ -220,6 +220,9 @@ async def types_that_are_no_classes(jobs: Jobs, events: SyncApp, out: SyncPublis
     assert_type(await jobs.result("id", None), None)
     assert_type(await jobs.result("id", Annotated[int, "rows"]), int)
     assert_type(events.jobs.result("id", str | None), str | None)
+    assert_type(await jobs.result("id", object), object)
+    assert_type([job async for job in jobs.watch("id")], list[Job])
+    assert_type(list(events.jobs.watch("id", timeout=5)), list[Job])
     assert_type(tb.published("orders", Order | None)[0].value, Order | None)
     assert_type(tb.received("orders", Order | None)[0].value, Order | None)
     assert_type(tb.dead_letters("orders", Order | None)[0].value, Order | None)

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 import msgspec
@@ -105,6 +105,24 @@ class Record(msgspec.Struct, gc=False):
         )
 
 
+class JobChanges(ABC):
+    """A store's announcements of changed jobs. One may get lost, so those who wait also poll. No method does I/O."""
+
+    @property
+    @abstractmethod
+    def is_listening(self) -> bool:
+        """Whether announcements arrive at present."""
+
+    @abstractmethod
+    def subscribe(self, key: str, wake: Callable[[Sequence[str]], None]) -> None:
+        """Call `wake` with the key whenever this job or the report of its handler may have changed, and also when the
+        announcements for it begin or break off. A repeated call changes nothing."""
+
+    @abstractmethod
+    def unsubscribe(self, key: str, wake: Callable[[Sequence[str]], None]) -> None:
+        """Undo `subscribe`, if it was called."""
+
+
 class Records(ABC):
     """The records of all jobs in a store. Each write is atomic. Methods raise `BrokerError`."""
 
@@ -112,6 +130,7 @@ class Records(ABC):
     """Seconds for which a subscriber may rely on a record that it has read. 0 if reading costs nothing."""
     seals: bool = False
     """Whether it has `seal` and `release`. Without them, a set's `keep` begins when its final message is published."""
+    _changes: JobChanges | None = None  # None if the store announces no changes
 
     def detailed(self) -> Records:
         """Return a view of these records that also stores the fields `history` and `input`.

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from streamfw.jobs import JobFailed
+from tests.helpers import PATIENCE
 
 from .cell import CELLS, MORTAL, cells, plan_of
 from .forms import SHORT
@@ -44,9 +45,12 @@ async def test_a_cancellation_reaches_a_running_handler(cell, client):
     running, waiting, last = cell.item("key", "beat"), cell.item("key"), cell.item("key")
     first = await publish(cell, client, running)
     await until_states(cell, client, {first: "running"})
+    changes = client.jobs.watch(first)
+    assert (await anext(changes)).state == "running"
     second, third = [await publish(cell, client, item) for item in (waiting, last)]
     assert await client.jobs.cancel(second) and await client.jobs.cancel(first)
     before = len(cell.ledger.of("beat"))
+    assert [job.state async for job in changes][-1] == "cancelled"
     await cell.until_ended(running)
     assert (len(cell.ledger.of("beat")) - before) * BEAT <= 2.0
     await until_states(cell, client, {first: "cancelled", second: "cancelled", third: "done"})
@@ -96,7 +100,10 @@ async def test_the_message_of_a_set_comes_once(cell, client):
     if cell.name in MORTAL:
         await cell.kill(victim)
         await cell.start(**options)
+    changes = client.jobs.watch(id, timeout=PATIENCE)
+    assert (await anext(changes)).state == "running"
     cell.open_gate()
+    assert [job.state async for job in changes][-1] == "done"
     await until_states(cell, client, {id: "done", f"{id}.3": "done", f"{id}.4": "dead", f"{id}.then": "done"})
     assert await publish_all() == id
     await asyncio.gather(cell.fence(), cell.stay_quiet())
