@@ -81,6 +81,14 @@ class Topic(msgspec.Struct, frozen=True, repr_omit_defaults=True):
             )
         return mistakes
 
+    def _why_not_published_to(self) -> str | None:
+        """See `IndirectSource`."""
+        if self.pattern is not None:
+            return f"it reads the pattern {self.pattern!r}: publish to a topic that matches it"
+        if self.partitions is not None:
+            return f"it reads only some partitions: publish to {self.name!r} by name"
+        return None
+
     def route(self, name: str) -> Route | None:
         """See `streamfw.broker.Routed`: accepts the messages of the topic, or of the topics that match the pattern."""
         if self.pattern is None:

@@ -53,6 +53,12 @@ class NatsConsumer:
         """The subject, or `durable` if the subject has wildcards. Dead letters go to this name with ``.dead``."""
         return self.durable if _WILDCARD.search(self.subject) else self.subject
 
+    def _why_not_published_to(self) -> str | None:
+        """See `IndirectSource`."""
+        if _WILDCARD.search(self.subject):
+            return f"it reads the pattern {self.subject!r}: publish to a subject that matches it"
+        return None
+
     def route(self, name: str) -> Route | None:
         """Return the test for messages with this name, or None if the subject does not cover it; see `Routed`."""
         if not covers(self.subject, name):

@@ -13,14 +13,20 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
+from types import MethodType
+from typing import Final
 
 from streamfw.brokerkit.private.django import under_django_tests
 from streamfw.config.settings import Settings
 from streamfw.engine.assembly.built_app import Built
 from streamfw.errors import ConfigError
 from streamfw.util.locks import SetupLock
+from streamfw.vocabulary.handler_queue import FindQueue, HandlerQueue
+from streamfw.vocabulary.handler_types import AnyHandler
 
 from .sandbox import SandboxState
+
+_MAX_CACHED_HANDLERS: Final = 1000  # more means that the program makes a handler per publish
 
 
 class BuildCache:
@@ -35,6 +41,7 @@ class BuildCache:
         self.settings: Settings | None = None  # None until they are read without errors
         self.built: Built | None = None  # None before the first build, and after a change
         self.tables_in_store = frozenset[str]()  # see `rebuild_with_tables_in_store`
+        self.handler_queues: dict[object, HandlerQueue] = {}  # of the handlers that publishes have named
         self.change_count = 0  # a test's copy of the app is outdated when this number has grown
         self._is_pinned = False
         self._is_outdated = False  # the app has changed while its build was pinned
@@ -72,12 +79,26 @@ class BuildCache:
             self.built = built
         return built
 
+    def get_queue(self, handler: AnyHandler, find: FindQueue) -> HandlerQueue:
+        """Return the cached queue of a handler, or cache what `find` returns. It takes no lock."""
+        queues = self.handler_queues
+        # Each access makes a new bound method, and other callable objects may be unhashable. The entry keeps its
+        # handler alive, so no other object gets that id.
+        key = handler if isinstance(handler, MethodType) else id(handler)
+        queue = queues.get(key)
+        if queue is None:
+            queue = find(handler)
+            if len(queues) < _MAX_CACHED_HANDLERS:
+                queues[key] = queue
+        return queue
+
     # -- invalidating
 
     def invalidate(self) -> None:
         """Discard the build, now or at `unpin`, so that the next use builds the app again."""
         with self.lock.here():
             self.change_count += 1
+            self.handler_queues = {}  # A copy of this cache may share the former dict.
             self._is_outdated = self._is_pinned
             if not self._is_pinned:
                 self.built = None

@@ -60,7 +60,10 @@ class RegisteredHandlers:
         visible_keys = self._keys_visible_in_module()
         for key, handler in sorted(missing.items()):
             text = f"{_describe_handler(handler)} is marked as a handler, but not given to the app, so it never runs"
-            if key in visible_keys or (whole_process and not self._handlers):
+            if key in visible_keys and not whole_process and not self._handlers:
+                remedy = "add it, or its router, to App(..). If this app only publishes, start it with subscribe=False"
+                yield logging.WARNING, f"{text}: {remedy}"
+            elif key in visible_keys or (whole_process and not self._handlers):
                 yield logging.WARNING, f"{text}: add it, or its router, to App(..)"
             elif whole_process:
                 yield logging.INFO, f"{text} here: add it, or its router, to App(..), unless it belongs to another app"
@@ -97,6 +100,11 @@ class RegisteredHandlers:
             for key, handler in _handlers_by_key(copy._handlers).items()
             if key not in registered
         ]
+
+
+def handlers_of_all_apps() -> list[Handler | Router]:
+    """Return the handlers and routers that were given to any app of this process."""
+    return [handler for registered in list(_HANDLERS_OF_ALL_APPS) for handler in registered._handlers]
 
 
 def _handlers_by_key(values: Iterable[Any], are_registered: bool = True) -> dict[str, Handler]:

@@ -1,7 +1,8 @@
 """Publishing to a broker that routes messages, as RabbitMQ's exchanges do.
 
-It has two parts. `routing_key_of` chooses the routing key of a message. `DeclaredTarget` and `DeclaresTargets` let a
-`Publisher` name an object such as an exchange, which the broker then declares when the app starts.
+`routing_key_of` chooses the routing key of a message. `DeclaredTarget` and `DeclaresTargets` let a `Publisher` name an
+object such as an exchange, which the broker then declares when the app starts. An `IndirectSource` says whether its own
+name leads to it.
 """
 
 from __future__ import annotations
@@ -51,3 +52,11 @@ class DeclaresTargets(Protocol):
 
     def _add_target(self, target: DeclaredTarget) -> str | None:
         """Register a target while the app is built. Return an error text if the target is invalid, and else None."""
+
+
+@runtime_checkable
+class IndirectSource(Protocol):
+    """A source object that may not get the messages that are published to its `name`, such as a pattern."""
+
+    def _why_not_published_to(self) -> str | None:
+        """Return the reason and the remedy, as the end of a sentence about its handler. None if it gets them all."""

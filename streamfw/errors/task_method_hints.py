@@ -31,12 +31,12 @@ _TASK_METHODS: Final = frozenset(
 _COMMON_METHODS: Final = frozenset({"send", "publish"})
 """Many other objects have these, so they are explained only for a function that is marked as a handler."""
 _NO_PAYLOAD: Final = re.compile(
-    r"(Sync)?(App|TestApp|Publisher)\.publish\(\) missing 1 required positional argument: 'payload'"
+    r"(Sync)?(TestApp|Publisher)\.publish\(\) missing 1 required positional argument: 'payload'"
 )
-_PAYLOAD_HINT: Final = 'the payload is one value, such as Order(id=1) or {"id": 1}, and keywords are options'
+PAYLOAD_HINT: Final = 'the payload is one value, such as Order(id=1) or {"id": 1}, and keywords are options'
 _REMEDY: Final = (
     "a handler of streamfw is a plain function, so publish to the queue that it subscribes to, as in "
-    '`await app.publish("a queue", payload)`. Blocking code uses `SyncApp(app, subscribe=False).publish(..)`'
+    "`await app.publish(the_handler, payload)`. Blocking code uses `SyncApp(app, subscribe=False).publish(..)`"
 )
 
 
@@ -45,7 +45,7 @@ def explain_task_method(error: BaseException | None) -> None:
     publish lacks its payload."""
     if type(error) is TypeError and error.args and isinstance(text := error.args[0], str):
         if _NO_PAYLOAD.fullmatch(text):
-            error.args = (f"{text}: {_PAYLOAD_HINT}",)
+            error.args = (f"{text}: {PAYLOAD_HINT}",)
         return
     if not isinstance(error, AttributeError) or not isinstance(error.name, str):
         return

@@ -15,7 +15,7 @@ import asyncio
 import atexit
 import os
 import time
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from concurrent.futures import CancelledError
 from datetime import timedelta
 from functools import partial
@@ -40,6 +40,21 @@ from streamfw.util.locks import SetupLock
 from streamfw.util.refusal import UnsupportedMethod
 from streamfw.util.sync_bridge import await_with_loop, run_in_loop, run_in_this_thread, start_thread
 from streamfw.vocabulary.app_argument import require_app
+from streamfw.vocabulary.handler_queue import NOT_GIVEN
+from streamfw.vocabulary.handler_types import (
+    AnyHandler,
+    AsyncReplier,
+    BatchHandlerOf,
+    BlockingReplier,
+    HandlerOf,
+    KeyOf,
+    Payload,
+    RawHandler,
+    Reply,
+    RequestOptions,
+    SendOptions,
+    UniqueOptions,
+)
 from streamfw.vocabulary.router import Router
 
 from .sqlite_locks import locking_connection
@@ -107,32 +122,84 @@ class SyncApp:
                 return SyncJobs(component, self)
         raise NotRunning("the app keeps no records of jobs: give it components=[Jobs(..)]")
 
+    @overload
     def publish(
         self,
-        name: str,
+        name: str | RawHandler,
         payload: object,
         *,
         broker: str = "default",
         allow_unroutable: bool = False,
         **options: Unpack[PublishOptions],
+    ) -> str: ...
+    @overload
+    def publish(self, name: HandlerOf[T], payload: Payload[T], **options: Unpack[SendOptions]) -> str: ...
+    @overload
+    def publish(self, name: BatchHandlerOf[T], payload: Payload[T], **options: Unpack[SendOptions]) -> str: ...
+    @overload
+    def publish(self, name: AnyHandler, **options: Unpack[SendOptions]) -> str: ...
+    def publish(
+        self,
+        name: str | AnyHandler,
+        payload: object = NOT_GIVEN,
+        *,
+        broker: str | None = None,
+        allow_unroutable: bool = False,
+        **options: Unpack[PublishOptions],
     ) -> str:
         """Publish to `name`. Return the message id when the broker has accepted the message. See `App.publish`."""
-        return self.call(self.app.publish, name, payload, broker=broker, allow_unroutable=allow_unroutable, **options)
+        # Here and below, a handler becomes a name at once. The call may go to a parent process, or to a test's app.
+        if payload is NOT_GIVEN or type(name) is not str:
+            name, payload, broker = self.app._address(name, payload, broker)
+        publish: Callable[..., Coroutine[Any, Any, str]] = self.app.publish
+        return self.call(publish, name, payload, broker=broker, allow_unroutable=allow_unroutable, **options)
 
+    @overload
     def publish_many(
         self,
-        name: str,
+        name: str | RawHandler,
         payloads: Iterable[T],
         *,
         key_of: Callable[[T], str | int | UUID | None] | None = None,
         broker: str = "default",
         allow_unroutable: bool = False,
         **options: Unpack[PublishOptions],
+    ) -> list[str]: ...
+    @overload
+    def publish_many(
+        self,
+        name: HandlerOf[T],
+        payloads: Iterable[Payload[T]],
+        *,
+        key_of: KeyOf[T] | None = None,
+        **options: Unpack[SendOptions],
+    ) -> list[str]: ...
+    @overload
+    def publish_many(
+        self,
+        name: BatchHandlerOf[T],
+        payloads: Iterable[Payload[T]],
+        *,
+        key_of: KeyOf[T] | None = None,
+        **options: Unpack[SendOptions],
+    ) -> list[str]: ...
+    def publish_many(
+        self,
+        name: str | AnyHandler,
+        payloads: Iterable[Any],
+        *,
+        key_of: Callable[[Any], str | int | UUID | None] | None = None,
+        broker: str | None = None,
+        allow_unroutable: bool = False,
+        **options: Unpack[PublishOptions],
     ) -> list[str]:
         """Publish many payloads to `name` together. See `Publisher.publish_many`."""
+        if type(name) is not str:
+            name, payloads, broker = self.app._address_many(name, payloads, broker)
         payloads, key_of = read_in_this_thread("publish_many", name, payloads, key_of)
+        publish: Callable[..., Coroutine[Any, Any, list[str]]] = self.app.publish_many
         return self.call(
-            self.app.publish_many,
+            publish,
             name,
             payloads,
             key_of=key_of,
@@ -141,9 +208,10 @@ class SyncApp:
             **options,
         )
 
+    @overload
     def publish_unique(
         self,
-        name: str,
+        name: str | RawHandler,
         payload: object,
         unique_key: str | int | UUID,
         *,
@@ -152,9 +220,39 @@ class SyncApp:
         broker: str = "default",
         allow_unroutable: bool = False,
         **options: Unpack[PublishOptions],
+    ) -> Placed: ...
+    @overload
+    def publish_unique(
+        self, name: HandlerOf[T], payload: Payload[T], unique_key: str | int | UUID, **options: Unpack[UniqueOptions]
+    ) -> Placed: ...
+    @overload
+    def publish_unique(
+        self,
+        name: BatchHandlerOf[T],
+        payload: Payload[T],
+        unique_key: str | int | UUID,
+        **options: Unpack[UniqueOptions],
+    ) -> Placed: ...
+    @overload
+    def publish_unique(
+        self, name: AnyHandler, *, unique_key: str | int | UUID, **options: Unpack[UniqueOptions]
+    ) -> Placed: ...
+    def publish_unique(
+        self,
+        name: str | AnyHandler,
+        payload: object = NOT_GIVEN,
+        unique_key: str | int | UUID | None = None,
+        *,
+        if_waiting: IfWaiting | None = None,
+        window: float | timedelta = 0.0,
+        broker: str | None = None,
+        allow_unroutable: bool = False,
+        **options: Unpack[PublishOptions],
     ) -> Placed:
         """Publish to `name`, unless a message with this `unique_key` still waits there. See `App.publish_unique`."""
-        publish = self.app.publish_unique
+        if payload is NOT_GIVEN or type(name) is not str:
+            name, payload, broker = self.app._address(name, payload, broker)
+        publish: Callable[..., Coroutine[Any, Any, Placed]] = self.app.publish_unique
         return self.call(
             publish,
             name,
@@ -169,29 +267,31 @@ class SyncApp:
 
     def cancel(
         self,
-        name: str,
+        name: str | AnyHandler,
         *,
         message_id: str | int | UUID | None = None,
         unique_key: str | int | UUID | None = None,
-        broker: str = "default",
+        broker: str | None = None,
         using: object = None,
     ) -> bool:
         """Remove a message that still waits at `name`. See `App.cancel`."""
+        name, broker = self.app._place(name, broker)
         return self.call(
             self.app.cancel, name, message_id=message_id, unique_key=unique_key, broker=broker, using=using
         )
 
     def reschedule(
         self,
-        name: str,
+        name: str | AnyHandler,
         delay: float | timedelta,
         *,
         message_id: str | int | UUID | None = None,
         unique_key: str | int | UUID | None = None,
-        broker: str = "default",
+        broker: str | None = None,
         using: object = None,
     ) -> bool:
         """Deliver a waiting message `delay` seconds from now. See `App.reschedule`."""
+        name, broker = self.app._place(name, broker)
         return self.call(
             self.app.reschedule, name, delay, message_id=message_id, unique_key=unique_key, broker=broker, using=using
         )
@@ -199,7 +299,7 @@ class SyncApp:
     @overload
     def request(
         self,
-        name: str,
+        name: str | RawHandler,
         payload: object,
         reply: type[R],
         *,
@@ -210,7 +310,7 @@ class SyncApp:
     @overload
     def request(
         self,
-        name: str,
+        name: str | RawHandler,
         payload: object,
         reply: TypeForm[R],
         *,
@@ -218,17 +318,31 @@ class SyncApp:
         broker: str = "default",
         **options: Unpack[PublishOptions],
     ) -> R: ...
+    @overload
+    def request(
+        self, name: HandlerOf[T], payload: Payload[T], reply: TypeForm[R], **options: Unpack[RequestOptions]
+    ) -> R: ...
+    @overload
+    def request(self, name: AsyncReplier[T, R], payload: Payload[T], **options: Unpack[RequestOptions]) -> R: ...
+    @overload
+    def request(self, name: BlockingReplier[T, R], payload: Payload[T], **options: Unpack[RequestOptions]) -> R: ...
+    @overload
+    def request(self, name: Callable[..., Awaitable[Reply[R]]], **options: Unpack[RequestOptions]) -> R: ...
+    @overload
+    def request(self, name: Callable[..., Reply[R]], **options: Unpack[RequestOptions]) -> R: ...
     def request(
         self,
-        name: str,
-        payload: object,
-        reply: object,
+        name: str | AnyHandler,
+        payload: object = NOT_GIVEN,
+        reply: object = NOT_GIVEN,
         *,
         timeout: float = 30.0,
-        broker: str = "default",
+        broker: str | None = None,
         **options: Unpack[PublishOptions],
     ) -> object:
         """Publish to `name` and return the reply of its handler. See `Publisher.request`."""
+        if reply is NOT_GIVEN or type(name) is not str:
+            name, payload, reply, broker = self.app._address_request(name, payload, reply, broker)
         request: Callable[..., Coroutine[Any, Any, object]] = self.app.request
         return self.call(request, name, payload, reply, timeout=timeout, broker=broker, **options)
 
@@ -300,7 +414,8 @@ class SyncApp:
                 if self._copy_for_tests() is test_copy:  # otherwise a test app has started or stopped during this call
                     raise
         if isinstance(using := kwargs.get("using"), HandlerTransaction):
-            connection = using.for_app(self.app.build().brokers, self.app.connection, kwargs.get("broker"))
+            target = (kwargs["broker"] or "default") if "broker" in kwargs else None
+            connection = using.for_app(self.app.build().brokers, self.app.connection, target)
             if connection is not None:  # the handler belongs to another app
                 kwargs["using"] = connection
                 if not CURRENT_WORKER.get().in_thread:  # the connection of an `async def` handler

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar, overload
 
 from streamfw.app import App
+from streamfw.app.handler_lookup import find_queue
 from streamfw.brokerkit.option_errors import near
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.own_tables.publishing import ROW_CODEC
@@ -19,6 +20,7 @@ from streamfw.message import CONTENT_TYPE
 from streamfw.outcome import Ack, DeadLetter, Drop, Outcome, Retry
 from streamfw.util.conversions import enum_value
 from streamfw.vocabulary.app_argument import require_app
+from streamfw.vocabulary.handler_types import AnyHandler
 from streamfw.vocabulary.switch import Switch
 
 from ._records import Published, Received, SentMessage, SubscriberRecorder
@@ -104,18 +106,19 @@ class Observations(ABC):
         return [record for record in received if isinstance(record.outcome, DeadLetter)]
 
     @overload
-    def published(self, name: str) -> list[Published[Any]]: ...
+    def published(self, name: str | AnyHandler) -> list[Published[Any]]: ...
     @overload
-    def published(self, name: str, kind: type[T]) -> list[Published[T]]: ...
+    def published(self, name: str | AnyHandler, kind: type[T]) -> list[Published[T]]: ...
     @overload
-    def published(self, name: str, kind: TypeForm[T]) -> list[Published[T]]: ...
-    def published(self, name: str, kind: Any = None) -> list[Published[Any]]:
+    def published(self, name: str | AnyHandler, kind: TypeForm[T]) -> list[Published[T]]: ...
+    def published(self, name: str | AnyHandler, kind: Any = None) -> list[Published[Any]]:
         """Return what handlers, the app and the test have published to `name`, in order, without dead letters.
 
-        The value is decoded as `kind`, by default as plain values (dict, list, text, numbers).
+        A handler stands for its queue. The value is decoded as `kind`, by default as plain values (dict, list, text,
+        numbers).
         """
         self._require_entered()
-        name = enum_value(name)
+        name = self._queue_name(name)
         decode = self._codec_of(name).decoder(Any if kind is None else kind)
         return [
             Published(decoded(decode, message.body), message, broker)
@@ -147,12 +150,12 @@ class Observations(ABC):
         return self._assert_outcome(who, DeadLetter, "put to the dead letter", times, reason)
 
     def assert_published(
-        self, name: str, payload: object = ANYTHING, *, times: int | None = None
+        self, name: str | AnyHandler, payload: object = ANYTHING, *, times: int | None = None
     ) -> list[Published[Any]]:
         """Assert that `times` messages (None: at least one) were published to `name`. With a payload, only messages
         equal to it count, decoded as its type. Return them."""
         __tracebackhide__ = True
-        name = enum_value(name)
+        name = self._queue_name(name)
         published = self.published(name)
         matches = published
         payload_text = ""
@@ -199,6 +202,9 @@ class Observations(ABC):
     @abstractmethod
     def _sent(self) -> list[SentMessage]:
         """Return all published messages, in order."""
+
+    def _queue_name(self, name: str | AnyHandler) -> str:
+        return find_queue(self.app._definition, name).name if callable(name) else enum_value(name)
 
     def _sent_since_clear(self) -> list[SentMessage]:
         return self._sent()[self._sent_before_clear :]

@@ -40,6 +40,7 @@ from typing import Any, Final, TypeAlias, cast
 from weakref import WeakKeyDictionary
 
 from streamfw.app import App
+from streamfw.app.handler_lookup import find_queue
 from streamfw.app.sandbox import SandboxState
 from streamfw.broker import Broker, UnitOfWork
 from streamfw.brokerkit.private.django import under_django_tests
@@ -519,6 +520,8 @@ class _Sandbox:
         for app in bound_by or owners:
             if _is_in_test_app(app):
                 return None
+            if publisher._handler is not None:  # The app need not be built yet.
+                publisher._use_queue(find_queue(app._definition, publisher._handler))
             if (path := self.path_for(app, publisher.broker, publisher.name, joins_transaction)) is not None:
                 return path
         return None

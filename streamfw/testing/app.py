@@ -23,7 +23,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from contextvars import copy_context
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, overload
 
 from streamfw.app import App
 from streamfw.engine.assembly.built_app import BuiltSubscriber
@@ -41,6 +41,15 @@ from streamfw.unit_of_work import current_unit, outside_transaction
 from streamfw.util.cancellation import wait_despite_cancellation
 from streamfw.util.refusal import UnsupportedMethod
 from streamfw.util.remedies import not_seconds_error
+from streamfw.vocabulary.handler_queue import NOT_GIVEN
+from streamfw.vocabulary.handler_types import (
+    AnyHandler,
+    BatchHandlerOf,
+    HandlerOf,
+    Payload,
+    RawHandler,
+    SendOptions,
+)
 from streamfw.vocabulary.publish_options import PublishOptions
 
 from ._app_overrides import StateGiven, bind_state, broker_config_of, check_delivery_fields, override_app
@@ -54,6 +63,7 @@ from ._records import DeliveryRecord, PublishRecorder, SentMessage, SubscriberRe
 from ._sandbox import host_other_apps
 from ._work import ExpectedMessages, NotSettled, WorkTracker
 
+T = TypeVar("T")
 ErrorT = TypeVar("ErrorT", bound=BaseException)
 DRAIN_SECONDS = 1.0  # how long handlers may take to finish after the test
 TABLE_POLL_SECONDS = 0.02  # the interval between two queries of a real table
@@ -338,12 +348,28 @@ class TestApp(Observations):
 
     # -- methods for tests
 
+    @overload
     async def publish(
         self,
-        name: str,
+        name: str | RawHandler,
         payload: object,
         *,
         broker: str = "default",
+        allow_unroutable: bool = False,
+        **options: Unpack[PublishOptions],
+    ) -> str: ...
+    @overload
+    async def publish(self, name: HandlerOf[T], payload: Payload[T], **options: Unpack[SendOptions]) -> str: ...
+    @overload
+    async def publish(self, name: BatchHandlerOf[T], payload: Payload[T], **options: Unpack[SendOptions]) -> str: ...
+    @overload
+    async def publish(self, name: AnyHandler, **options: Unpack[SendOptions]) -> str: ...
+    async def publish(
+        self,
+        name: str | AnyHandler,
+        payload: object = NOT_GIVEN,
+        *,
+        broker: str | None = None,
         allow_unroutable: bool = False,
         **options: Unpack[PublishOptions],
     ) -> str:
@@ -352,7 +378,14 @@ class TestApp(Observations):
         # Unless the test is in a unit of work, publish outside any transaction on purpose. A test may keep a
         # transaction open, which its handlers share, and streamfw must not warn of this publish.
         with outside_transaction() if current_unit() is None else nullcontext():
-            return await self.app.publish(name, payload, broker=broker, allow_unroutable=allow_unroutable, **options)
+            name, payload, broker = self.app._address(name, payload, broker)
+            return await self.app.publish(
+                name,
+                payload,
+                broker="default" if broker is None else broker,
+                allow_unroutable=allow_unroutable,
+                **options,
+            )
 
     async def settle(self, timeout: float | None = None) -> None:
         """Wait until no work is left: all published messages, and everything that follows from them.

@@ -220,7 +220,7 @@ class SubscriberOptions(TypedDict, total=False):
     codec: Codec | None
     middleware: Sequence[Middleware]
     dependencies: Sequence[object]
-    publishes: str | PublishTarget | None
+    publishes: str | PublishTarget | Callable[..., object] | None
     replies_to: Sequence[str] | None
     transactional: bool | str
     commit: SharedCommit | None
@@ -231,7 +231,7 @@ class SubscriberOptions(TypedDict, total=False):
 class CaseOptions(TypedDict, total=False):
     """The options in which the cases of a switch may differ; see `subscriber`."""
 
-    publishes: str | PublishTarget | None
+    publishes: str | PublishTarget | Callable[..., object] | None
     run_in: RunIn | None
     jobs_per_process: int | None
 
@@ -273,8 +273,8 @@ def subscriber(source: str | object, /, *more: Never, **options: Unpack[Subscrib
     - `codec`, `middleware`: for this subscriber only. The middleware runs inside the app's.
     - `dependencies`: ``Depends(..)`` of FastAPI or FastStream that run before the handler. Their values are not passed
       to the handler.
-    - `publishes`: publish the handler's return value to this name before the message is acknowledged. A `Publisher` can
-      name another broker: ``publishes=Publisher("receipts", broker="events")``.
+    - `publishes`: publish the handler's return value to this name or handler before the message is acknowledged. A
+      `Publisher` can name another broker: ``publishes=Publisher("receipts", broker="events")``.
     - `replies_to`: patterns of addresses that replies may be sent to, because the sender chooses the address (default:
       the addresses that `App.request` uses). With an empty list, no reply is sent.
     - `transactional`: run the handler in a transaction that also settles the message. In an app with a `store`, it is

@@ -7,7 +7,6 @@ the usual cases. The rest of this module writes error texts with remedies.
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Mapping
 from datetime import timedelta
 from os import PathLike
@@ -33,7 +32,6 @@ from streamfw.util.lazy_text import is_lazy_text, translate_lazy_text
 from streamfw.util.remedies import key_remedy, seconds_remedy, text_remedy
 from streamfw.util.suggestions import near
 
-from .declaration import declarations
 from .passed_on_headers import headers_to_publish
 from .sizes import LONGEST, check_sizes
 
@@ -125,21 +123,11 @@ def _wrong_name_text(name: object, payload: object) -> str:
     """
     shown = repr(name) if name is None or isinstance(name, str) else type(name).__name__
     text = f"the name to publish to is text and not empty, not {shown}"
-    if inspect.isfunction(name):
-        return (
-            f"{text}: give the queue that {name.__qualname__} subscribes to, as in "
-            f"publish({_example_name_for(name)!r}, ..)"
-        )
     if isinstance(payload, str) and not isinstance(name, str):
         return f'{text}: the queue comes first and the payload second, as in publish("orders", order)'
     if isinstance(name, PathLike | bytes) or hasattr(name, "get_secret_value"):
         return text + text_remedy(name)
     return text
-
-
-def _example_name_for(handler: object) -> str:
-    """Return a name that `handler` subscribes to, or an example."""
-    return next((declaration.name for declaration in declarations(handler)), "orders")
 
 
 def encoding_error(error: Exception, name: str, message_id: str) -> PublishError:

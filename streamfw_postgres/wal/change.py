@@ -84,6 +84,10 @@ class LogSource(msgspec.Struct, MayFanOut, frozen=True, kw_only=True, repr_omit_
                 mistakes.append(f"{class_name}({option}={value!r}): True or False is needed")
         return mistakes
 
+    def _why_not_published_to(self) -> str:
+        """See `IndirectSource`."""
+        return f"it reads {self.spelling}({self.name!r}) from the write-ahead log: write to the database instead"
+
     def slot_of(self, group: str, shard: int = 0) -> str:
         """Return the name of the replication slot for a group."""
         shard_suffix = f"__{shard + 1}" if shard else ""

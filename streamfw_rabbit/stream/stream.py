@@ -96,6 +96,10 @@ class Stream(msgspec.Struct, frozen=True, repr_omit_defaults=True):
             key=self.key,
         )
 
+    def _why_not_published_to(self) -> str | None:
+        """See `IndirectSource`."""
+        return self.queue()._why_not_published_to()
+
     def route(self, name: str) -> Route | None:
         """See `streamfw.broker.Routed`: the bound exchanges lead to this stream."""
         return self.queue().route(name)

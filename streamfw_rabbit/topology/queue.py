@@ -123,6 +123,12 @@ class RabbitQueue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
         """See `streamfw.broker.NamesQueue`: the queue, for all groups."""
         return str(self.name)
 
+    def _why_not_published_to(self) -> str | None:
+        """See `IndirectSource`. A publish looks for an exchange first, and then for a queue."""
+        if any(binding.exchange.name == self.name for binding in self.bindings()):
+            return f"its queue has the name of its exchange: publish to {self.name!r} by name, with a routing_key="
+        return None
+
     def route(self, name: str) -> Route | None:
         """See `streamfw.broker.Routed`. Return a predicate for the messages to the exchange `name` that reach this
         queue.

@@ -15,7 +15,7 @@ import pytest
 from tests.newcomer.blocks import Page
 
 ROOT = Path(__file__).parent.parent.parent
-PROGRAM = ROOT / "tests/typing/user_code.py"
+PROGRAMS = sorted(ROOT.glob("tests/typing/[!_]*.py"))
 CHECKERS = {
     "mypy": ["-m", "mypy", "--strict", "--warn-unused-ignores", "--cache-dir", ".mypy_cache/typing"],
     "pyright": ["-m", "pyright"],
@@ -44,7 +44,7 @@ def test_a_users_program(checker: str, tmp_path: Path) -> None:
         settings = {"extends": str(ROOT / "pyproject.toml"), "extraPaths": [str(ROOT)]}
         (tmp_path / "pyrightconfig.json").write_text(json.dumps(settings))
         command += ["--project", str(tmp_path)]  # there the tutorial's files find each other
-    command += map(str, [PROGRAM, *write_tutorial(tmp_path)])
+    command += map(str, [*PROGRAMS, *write_tutorial(tmp_path)])
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=170)
     assert done.returncode == 0, done.stdout + done.stderr
 

@@ -27,8 +27,10 @@ from streamfw.vocabulary.schedule import Schedule
 
 from .built_app import AppDeclaration, Built, BuiltSubscriber, subscriptions_at
 from .checks.app_name import missing_name_refusals
+from .checks.payload_types import refuse_misfits
 from .findings import Findings
 from .resources.components import component_uses, components_among
+from .resources.handler_targets import HandlerTargets
 from .resources.publishers import PublisherBuilder, unread_message_warnings
 from .resources.services import Services, make_services
 from .selection import SubscriberSelection
@@ -54,7 +56,9 @@ class AppBuilder:
         """Build the app. Raises one `ExceptionGroup` of `BuildError` and `ConfigError`."""
         findings = self._findings
         # First the parts that all subscribers share: the settings, the brokers, the store and the builders.
-        declared = list(mark_templates(declared, findings))
+        targets = HandlerTargets(self._app.find_queue, findings)
+        targets.resolve_in_place(publishers)
+        declared = list(mark_templates(list(map(targets.with_resolved_publishes, declared)), findings))
         selection = SubscriberSelection(self._app.settings, declared, findings)
         services = make_services(self._app, declared, selection, findings)
         for unexpanded in self._app.unexpanded_values:
@@ -64,7 +68,7 @@ class AppBuilder:
                 findings.refusals.append(unexpanded)
         publisher_builder = PublisherBuilder(services, findings)
         subscriber_builder = SubscriberBuilder(
-            services, selection, HandlerCompiler(services, publisher_builder, findings), findings
+            services, selection, HandlerCompiler(services, publisher_builder, targets, findings), findings
         )
         _check_declarations(services, selection, findings)
 
@@ -106,6 +110,8 @@ class AppBuilder:
             for refusal in services.jobs.refusals(services.declared, published):
                 findings.refuse("Jobs", refusal)
         _record_routes(services, subscribers, findings)
+        app_publishers = [publisher for publisher in publisher_builder.publishers if publisher in publishers]
+        refuse_misfits(services.app, subscribers, app_publishers, services.tables, findings)
 
         self._tables_in_doubt = services.tables.in_doubt
         # Nothing below runs for an app with mistakes.

@@ -158,7 +158,7 @@ class PublishPath:
         self,
         name: str,
         payload: object,
-        key: str | int | UUID,
+        key: str | int | UUID | None,
         if_waiting: IfWaiting | None,
         window: float | timedelta,
         options: PublishOptions,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, Unpack, get_args, overload
 from uuid import UUID
 
 from streamfw.brokerkit.own_tables.options import QueueTable
@@ -17,6 +17,9 @@ from streamfw.errors import NotRunning
 from streamfw.errors.publishes import WHILE_RUNNING
 from streamfw.message import IfWaiting, Placed
 from streamfw.util.conversions import name_text
+from streamfw.util.functions import name_of
+from streamfw.vocabulary.handler_queue import HandlerQueue
+from streamfw.vocabulary.handler_types import AnyHandler, BatchHandlerOf, HandlerOf, RawHandler
 from streamfw.vocabulary.publish_options import PublishOptions
 
 from .path import PublishPath
@@ -40,6 +43,9 @@ class Publisher(Generic[T]):
     Outside handlers, create one and give it to the app: ``receipts = Publisher[Receipt]("receipts")``,
     ``App(ship, publishers=[receipts])``.
 
+    A handler in the place of the name means its queue and its broker: ``Publisher(bill)``. Both are known once the app
+    is built.
+
     To publish into your own table, give its `QueueTable` instead of the name: ``Publisher[EmailJob](table)``. Given an
     `Exchange` of RabbitMQ, the app declares that exchange when it starts.
 
@@ -58,6 +64,7 @@ class Publisher(Generic[T]):
     __slots__ = (
         "__orig_class__",
         "_declared",
+        "_handler",
         "_publish_path",
         "_states_broker",
         "allow_unroutable",
@@ -67,6 +74,7 @@ class Publisher(Generic[T]):
         "table",
     )
 
+    @overload
     def __init__(
         self,
         name: str | QueueTable | DeclaredTarget,
@@ -74,7 +82,27 @@ class Publisher(Generic[T]):
         broker: str | None = None,
         requests: bool = False,
         allow_unroutable: bool = False,
+    ) -> None: ...
+    @overload
+    def __init__(self, name: HandlerOf[T], *, requests: bool = False, allow_unroutable: bool = False) -> None: ...
+    @overload
+    def __init__(
+        self, name: BatchHandlerOf[T] | RawHandler, *, requests: bool = False, allow_unroutable: bool = False
+    ) -> None: ...
+    def __init__(
+        self,
+        name: str | QueueTable | DeclaredTarget | AnyHandler,
+        *,
+        broker: str | None = None,
+        requests: bool = False,
+        allow_unroutable: bool = False,
     ) -> None:
+        self._handler: AnyHandler | None = None
+        if callable(name):
+            if broker is not None:
+                raise ValueError(f"Publisher({name_of(name)}): a handler has its own broker, so remove broker=")
+            self._handler = name
+            name = name_of(name)  # until the build calls `_use_queue`
         self._declared: DeclaredTarget | None = None  # an object that the broker must declare, such as an exchange
         if isinstance(name, DeclaredTarget):
             self._declared = name
@@ -86,6 +114,18 @@ class Publisher(Generic[T]):
         self.requests = requests
         self.allow_unroutable = allow_unroutable
         self._publish_path: PublishPath | None = None
+
+    @property
+    def _payload_type(self) -> object:
+        """The `T` of ``Publisher[T](..)``, or None."""
+        return next(iter(get_args(getattr(self, "__orig_class__", None))), None)
+
+    def _use_queue(self, queue: HandlerQueue) -> None:
+        """Publish to the queue of the handler that the constructor was given."""
+        self.name = queue.name
+        self.broker = queue.broker
+        self.table = queue.source if isinstance(queue.source, QueueTable) else None
+        self._states_broker = queue.states_broker
 
     def bind(self, path: PublishPath) -> None:
         """Set the path on which this publisher publishes. The app does that at build."""

@@ -15,6 +15,7 @@ import msgspec
 
 from streamfw.broker import Broker, Capabilities, Connection, Exemption, Subscription
 from streamfw.brokerkit.option_errors import near
+from streamfw.contracts.routing import IndirectSource
 from streamfw.contracts.store.journals import JournalStore
 from streamfw.contracts.store_backed import StoreBackedSource
 from streamfw.util.conversions import enum_value
@@ -60,6 +61,10 @@ class Shared(StoreBackedSource):
     def name(self) -> str:
         """The name of the log."""
         return getattr(self.log, "name", str(self.log))
+
+    def _why_not_published_to(self) -> str | None:
+        """See `IndirectSource`."""
+        return self.log._why_not_published_to() if isinstance(self.log, IndirectSource) else None
 
     def __repr__(self) -> str:
         store = "" if self.store is None else f", store={self.store!r}"

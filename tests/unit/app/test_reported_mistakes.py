@@ -293,9 +293,9 @@ async def a_publish_from_another_event_loop() -> None:
         await asyncio.to_thread(asyncio.run, app.publish("orders", 1))
 
 
-@reported(CELERY + "issues/2", "give the queue that", "ship subscribes to, as in publish('orders', ..)")
-async def a_handler_in_the_place_of_its_name() -> None:
-    await publish(shipping())
+@reported(CELERY + "issues/2", "cannot publish to the handler", "mark it with @subscriber")
+async def a_plain_function_in_the_place_of_a_name() -> None:
+    await publish(lambda order: None)
 
 
 @reported(CELERY + "issues/3054", "no option 'countdown'; here it is called 'delay'")

@@ -335,11 +335,12 @@ class ParameterReader:
         elif marker is UnitConnection or isinstance(marker, UnitConnection):
             self._pass_transaction(name, value_type)
         # The marker says where it publishes.
-        elif _is_publisher(value_type) and isinstance(marker, str | Publisher | QueueTable):
+        elif _is_publisher(value_type) and isinstance(marker, str | Publisher | QueueTable | types.FunctionType):
             self._check_place(name, get_origin(value_type) or value_type, "publisher")
             if issubclass(get_origin(value_type) or value_type, SyncPublisher):
                 self.blocking.add(name)
-            self.publishers[name] = (marker, next(iter(get_args(value_type)), None))
+            target = Publisher[object](marker) if isinstance(marker, types.FunctionType) else marker
+            self.publishers[name] = (target, next(iter(get_args(value_type)), None))
             self.set_argument(name, f"_bound_{name}")
         else:
             return False

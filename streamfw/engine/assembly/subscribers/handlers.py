@@ -24,6 +24,7 @@ from streamfw.engine.assembly.checks.handler_refusals import handler_refusals
 from streamfw.engine.assembly.compiled import Compiled
 from streamfw.engine.assembly.findings import Findings
 from streamfw.engine.assembly.placement import actual_place, place_handler, placement_mistakes
+from streamfw.engine.assembly.resources.handler_targets import HandlerTargets
 from streamfw.engine.assembly.resources.publishers import PublisherBuilder
 from streamfw.engine.assembly.resources.services import Services
 from streamfw.engine.publishing.replies import make_replier, with_replies
@@ -43,9 +44,12 @@ class HandlerCompiler:
     `decoder` returns the source's own decoder for an annotation, or None if the codec decodes the bodies.
     """
 
-    def __init__(self, services: Services, publishers: PublisherBuilder, findings: Findings) -> None:
+    def __init__(
+        self, services: Services, publishers: PublisherBuilder, targets: HandlerTargets, findings: Findings
+    ) -> None:
         self._services = services
         self._publishers = publishers
+        self._targets = targets
         self._findings = findings
 
     def compile(self, declaration: Declaration, database: str | None, decoder: SourceDecoderLookup) -> Compiled | None:
@@ -65,7 +69,9 @@ class HandlerCompiler:
             )
         self._findings.add_for_subscriber(declaration, *self._services.pools.lend(declaration, database, compiled))
         self._findings.add_for_subscriber(declaration, *_state_mistakes(compiled, self._services.app.state_type))
-        for parameter, (target, _) in compiled.publishers.items():
+        for parameter, (marker, payload_type) in list(compiled.publishers.items()):
+            target = self._targets.resolve(declaration, marker)
+            compiled.publishers[parameter] = (target, payload_type)
             publisher = self._publishers.for_handler(declaration, target, f"parameter {parameter!r}")
             is_blocking = parameter in compiled.blocking
             compiled.bind(parameter, self._publishers.make_blocking(publisher) if is_blocking else publisher)
