@@ -87,6 +87,8 @@ such as `[brokers.db]` for a [store](../databases/store.md).
   overrides a variable's URL.
 - Values are not expanded: with `http_token = "${{TOKEN}}"`, that text is the token. Set `STREAMFW_HTTP_TOKEN` instead.
 - `STREAMFW_CONFIG` or `streamfw run --config` names another file.
+- An unknown variable that begins with `STREAMFW_` stops the start. Those that Kubernetes sets for a service are
+  ignored, and so are the usual ones of an image, such as `STREAMFW_VERSION`, `STREAMFW_HOME` and `STREAMFW_BUILD_DATE`.
 - Times are in seconds, and sizes in bytes.
 - In a variable, commas separate the items of a list.
 
@@ -511,6 +513,9 @@ Most commands use the broker of the [configuration](configuration.md). Two optio
 
 - `--broker URL` replaces the configured broker.
 - `--app MODULE:APP` uses the brokers and queues of an app.
+
+`STREAMFW_APP=shop:app` stands for `--app`, and for the argument `MODULE:APP`. The command line overrides it, and
+`--app ""` names no app.
 
 If you give both, the command works on the app's queues at that URL. `fire`, `pause` and `resume` still use the app's
 store.

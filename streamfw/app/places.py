@@ -48,6 +48,7 @@ def set_declarations(places: Sequence[Place], app_name: str, built: Built) -> No
 
     - `groups`: the names of all consumer groups of the app.
     - `declared`: the subscriptions on the place's server. Several broker names may point to one server.
+    - `moved_dead_letters`: for the store, the names of the dead letters on other servers.
     - `limits`: a text that describes the limits of each subscriber, by (name, group).
     """
     set_store(places, built)
@@ -63,6 +64,14 @@ def set_declarations(places: Sequence[Place], app_name: str, built: Built) -> No
         place.declared = [
             subscription for other in same_server for subscription in (*other.subscriptions, *other.left_out)
         ]
+        if place.broker_name == built.store and not place.repeated:
+            elsewhere = [other for other in places if not same_broker(other.broker.address(), address)]
+            place.moved_dead_letters = {
+                subscription.listed_at
+                for other in elsewhere
+                for subscription in other.subscriptions
+                if subscription.listed_at
+            }
         place.limits = {
             (subscriber.subscription.name, subscriber.subscription.group): "; ".join(
                 map(str, limits_of(subscriber.declaration.limit))

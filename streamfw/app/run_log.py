@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import msgspec
 
@@ -36,27 +37,57 @@ def log_start(app_name: str, built: Built, connected: Sequence[str]) -> None:
     logger.info("%s runs with %s on %s", app_name, subscribers_text, brokers_text, extra=facts)
 
 
-def log_stop(app_name: str, built: Built) -> None:
-    """Log the totals of the run."""
-    declared = built.declared()
-    total = _total_counters([subscriber for subscriber in declared if not subscriber.internal])
-    text = "%s has stopped: %d acknowledged, %d failed and tried again, %d dead letters, %d dropped, %d given back"
-    counts = (total.acked, total.retried, total.dead, total.dropped, total.released)
+class RunCounts(NamedTuple):
+    """What a run has counted so far: for the user's subscribers, and for the relays, which have `forwarded` rows."""
 
-    relays = [component for component in built.components if isinstance(component, Relay)]
-    forwarded = sum(relay.forwarded for relay in relays)
-    held = sum(relay.gauges().get("held", 0) for relay in relays)  # rows that the broker has refused
-    dead = _total_counters([subscriber for subscriber in declared if subscriber.internal]).dead
-    if forwarded or dead or held:
-        text += f"; the outbox: {forwarded} forwarded, {dead} dead letters"
+    handlers: PumpCounters
+    relays: PumpCounters
+    forwarded: int
+
+
+def count_run(built: Built) -> RunCounts:
+    """Return the totals of the run. Those of a template's closed subscriptions are in its model."""
+    subscribers = [*built.subscribers, *built.models()]
+    return RunCounts(
+        handlers=_total_counters([subscriber for subscriber in subscribers if not subscriber.internal]),
+        relays=_total_counters([subscriber for subscriber in subscribers if subscriber.internal]),
+        forwarded=sum(component.forwarded for component in built.components if isinstance(component, Relay)),
+    )
+
+
+def log_stop(app_name: str, built: Built, before_stop: RunCounts) -> None:
+    """Log what has become of the messages since the stop began. The metrics have the totals of the run."""
+    now = count_run(built)
+    handlers = _increase(before_stop.handlers, now.handlers)
+    relays = _increase(before_stop.relays, now.relays)
+    forwarded = now.forwarded - before_stop.forwarded
+    # The rows that the broker has refused.
+    held = sum(component.gauges().get("held", 0) for component in built.components if isinstance(component, Relay))
+
+    text = describe_outcomes(handlers)
+    if forwarded or relays.dead or held:
+        text += f"; the outbox: {forwarded} forwarded, {relays.dead} dead letters"
     if held:
         text += f", {held} refused by the broker and kept"
 
-    facts: dict[str, object] = {"app": app_name, **msgspec.structs.asdict(_total_counters(declared))}
-    logger.info(text, app_name, *counts, extra=facts)
+    facts: dict[str, object] = {"app": app_name, **msgspec.structs.asdict(PumpCounters.sum((handlers, relays)))}
+    logger.info("%s has stopped. During the stop: %s", app_name, text, extra=facts)
+
+
+def describe_outcomes(counters: PumpCounters) -> str:
+    """Return the numbers of each outcome, in words."""
+    return (
+        f"{counters.acked} acknowledged, {counters.retried} failed and tried again, {counters.dead} dead letters, "
+        f"{counters.dropped} dropped, {counters.released} given back"
+    )
 
 
 def _total_counters(subscribers: Sequence[BuiltSubscriber]) -> PumpCounters:
+    with_pump = [subscriber for subscriber in subscribers if subscriber.pump is not None]  # A start may have failed.
     return PumpCounters.sum(
-        counters for subscriber in subscribers for counters in (subscriber.earlier, subscriber.pump.counters)
+        counters for subscriber in with_pump for counters in (subscriber.earlier, subscriber.pump.counters)
     )
+
+
+def _increase(before: PumpCounters, now: PumpCounters) -> PumpCounters:
+    return PumpCounters(**{name: getattr(now, name) - getattr(before, name) for name in PumpCounters.__struct_fields__})

@@ -108,6 +108,7 @@ def snapshot_of(name: str, built: Built | None, run: AppRun | None) -> AppSnapsh
         phase=phase,
         run_id="" if run is None else run.id,
         uptime=0.0 if run is None else time.monotonic() - run.started_at,
+        version="" if run is None else run.app_version,
     )
 
 

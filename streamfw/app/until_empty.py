@@ -25,6 +25,8 @@ from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
 from streamfw.errors import BrokerError
 from streamfw.observe.depths import reader_of
 
+from .run_log import count_run, describe_outcomes
+
 logger = logging.getLogger("streamfw")
 QUEUES_EMPTY_EXIT_CODE: Final = 76  # by which a supervised worker reports empty queues to its parent
 _MIN_POLL_SECONDS: Final = 0.1
@@ -77,6 +79,7 @@ async def wait_until_empty(built: Built, connection: Callable[[str], Connection]
             delay = _MIN_POLL_SECONDS
     delayed = sum(queue.delayed or 0 for queue in queues)
     paused = ", ".join(subscriber.subscription.name for subscriber in built.subscribers if subscriber.paused)
+    logger.info("in this run: %s", describe_outcomes(count_run(built).handlers))
     logger.info("the queues are empty (not due yet: %d; paused: %s): draining", delayed, paused or "none")
 
 

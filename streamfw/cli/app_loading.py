@@ -24,7 +24,8 @@ from typing import Final
 import typer
 
 from streamfw.app import App
-from streamfw.config.reading import CONFIG_VARIABLE
+from streamfw.brokerkit.spelling import strip_quotes
+from streamfw.config.variables import APP_VARIABLE, CONFIG_VARIABLE
 from streamfw.errors import StreamError
 from streamfw.errors.task_method_hints import explain_task_method
 from streamfw.util.django_setup import SETTINGS_VARIABLE, has_tasks, set_up_django, task_aliases
@@ -58,7 +59,8 @@ def app_name_or_default(target: str | None, option: str = "") -> str:
     if (app_name := target or django_tasks_app()) is None:
         example = f"{option} shop:app".strip()
         raise typer.BadParameter(
-            f"name the app, as in {example}. Only a Django project with our backend in TASKS can leave it out",
+            f"name the app, as in {example}, or set {APP_VARIABLE}. Only a Django project with our backend in TASKS "
+            "can leave it out",
             param_hint=option or "MODULE:APP",
         )
     return app_name
@@ -74,17 +76,34 @@ def load_app(target: str, config: Path | None = None) -> App:
     if config is not None:
         # Also in the environment, for modules that read it themselves, and for child processes.
         os.environ[CONFIG_VARIABLE] = str(config)
-    module_name, colon, attribute = target.partition(":")
-    _check_module_name(target, module_name)
-    _prepare_imports()
-    module = _import_module(module_name)
-    if not colon or not attribute:
-        raise CommandError(f"{target!r} names a module; name the app in it, too{_app_examples(module_name, module)}")
-    app = _resolve_app(module_name, module, attribute)
+    try:
+        app = _find_app(target)
+    except CommandError as error:
+        if is_named_by_variable(target):  # The command line does not show where this name comes from.
+            raise CommandError(f"{APP_VARIABLE}: {error}") from error.__cause__
+        raise
     if config is not None:
         # The command line overrides App(config=..), just as --broker overrides App(brokers=..).
         app.configure(config)
     return app
+
+
+def is_named_by_variable(target: str | None) -> bool:
+    """Return whether `target` is the app that ``STREAMFW_APP`` names."""
+    return target == strip_quotes(os.environ.get(APP_VARIABLE, ""))
+
+
+def _find_app(target: str) -> App:
+    module_name, _, attribute = target.partition(":")
+    _prepare_imports()
+    if module_name.endswith(".py") or "/" in module_name or os.sep in module_name:
+        raise CommandError(f"{target!r} is a path; {_advice_for_path(Path(module_name), attribute)}")
+    if not all(part.isidentifier() for part in module_name.split(".")):
+        raise CommandError(f"{target!r} is not of the form module:app")
+    module = _import_module(module_name)
+    if not attribute:
+        raise CommandError(f"{target!r} names a module; name the app in it, too{_app_examples(module_name, module)}")
+    return _resolve_app(module_name, module, attribute)
 
 
 def load_app_to_inspect(target: str) -> App:
@@ -126,14 +145,17 @@ def _prepare_imports() -> None:
         raise CommandError(_describe_import_error(os.environ[SETTINGS_VARIABLE], error)) from error
 
 
-def _check_module_name(target: str, module_name: str) -> None:
-    """Raise `CommandError` if `module_name` is a file's path, or no valid name of a module."""
-    if module_name.endswith(".py") or "/" in module_name or os.sep in module_name:
-        parts = Path(module_name).with_suffix("").parts
-        dotted = ".".join(part for part in parts if part not in (".", "..", "/", os.sep))
-        raise CommandError(f"{target!r} is a path; name the module, as an import does: {dotted}:app")
-    if not all(part.isidentifier() for part in module_name.split(".")):
-        raise CommandError(f"{target!r} is not of the form module:app")
+def _advice_for_path(path: Path, attribute: str) -> str:
+    """Return how to name the app in the file or package at `path`. Only a module that exists is suggested."""
+    advice = "name the module, as an import does"
+    location = Path(os.path.abspath(path).removesuffix(".py"))
+    if not Path(f"{location}.py").is_file() and not location.is_dir():
+        return f"{advice}. There is no such file either{_similar_module_hint(location.name or str(path))}"
+    parts = location.relative_to(Path.cwd()).parts if location.is_relative_to(Path.cwd()) else ()
+    if not parts or not all(part.isidentifier() for part in parts):
+        return f"{advice}, and run the command in a folder from which Python can import it"
+    name = ".".join(parts)
+    return f"{advice}: {name}:{attribute}" if attribute else f"{advice}{_app_examples(name, _import_module(name))}"
 
 
 def _import_module(name: str) -> ModuleType:

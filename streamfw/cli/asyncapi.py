@@ -18,8 +18,7 @@ from streamfw.util.printable import one_line
 from streamfw.util.quantities import counted
 
 from .app_loading import app_name_or_default, load_app_to_inspect
-from .output import AsJson, CommandError, reporting, say, say_json
-from .run import AppName
+from .output import AppName, AsJson, CommandError, reporting, say, say_json
 
 MAX_DOCUMENT_BYTES: Final = 16 * 1024 * 1024
 

@@ -124,7 +124,7 @@ def url_if_elsewhere(name: str, url: str | None, app: str | None) -> str | None:
     known = _known_broker(app_of_settings(None) if app is None else load_app_to_inspect(app), url)
     if known is None:
         return url
-    places = _places_of_name(name, None, app)
+    places = places_of_name(name, None, app)
     return None if [place.broker_name for place in places] == [known.name] else url
 
 
@@ -241,10 +241,10 @@ def place_of(name: str, url: str | None, app: str | None) -> Place:
     That is the first of: the broker at `url`, one that a subscriber of `app` reads it from in any process, the store
     for an outbox or a schedule, one at which `app` publishes to it, and the default.
     """
-    return _choose_first(_places_of_name(name, url, app))
+    return _choose_first(places_of_name(name, url, app))
 
 
-def _places_of_name(name: str, url: str | None, app: str | None) -> list[Place]:
+def places_of_name(name: str, url: str | None, app: str | None) -> list[Place]:
     """Return the brokers among which `place_of` chooses."""
     places = places_to_change(url, app)
     for place in places:

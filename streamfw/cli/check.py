@@ -35,6 +35,7 @@ from .app_loading import app_name_or_default, load_app
 from .broker_move import show_moves
 from .guarantees import group_by_handlers, guarantees_of, notable_guarantees
 from .output import (
+    AppName,
     BrokerUrl,
     cell,
     console,
@@ -47,7 +48,6 @@ from .output import (
     source_of,
     table,
 )
-from .run import AppName
 
 _COLUMNS = ("handler", "source", "group", "workers", "order", "transactional", "attempts", "dead letter")
 

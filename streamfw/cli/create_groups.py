@@ -11,8 +11,7 @@ import asyncio
 
 from .app_loading import app_name_or_default, load_app
 from .brokers import not_memory, use_broker
-from .output import BrokerUrl, reporting, say
-from .run import AppName
+from .output import AppName, BrokerUrl, reporting, say
 
 
 @reporting

@@ -20,7 +20,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import dataclass, field
 from typing import Annotated, Generic, TypeVar
 
@@ -31,7 +31,7 @@ from streamfw.app.suggested_commands import complete_commands, suggest_command
 from streamfw.broker import Broker, Connection, DeadLetters, Subscription
 from streamfw.config.command_urls import with_broker
 from streamfw.contracts.administration import Administration
-from streamfw.errors import BrokerError
+from streamfw.errors import BrokerError, StreamError
 from streamfw.jobs.dead_letters import find_dead_letters
 from streamfw.jobs.keys import FINAL_SUFFIX, key_of
 from streamfw.jobs.lookup import job_store_name
@@ -50,10 +50,19 @@ from streamfw.observe.messages import (
     text_of,
     time_of,
 )
+from streamfw.util.addresses import same_broker
 from streamfw.util.printable import one_line
 from streamfw.util.quantities import age, join_first_few, number
 
-from .brokers import build_if_app_or_store, not_memory, on_broker, place_of, require_queue, url_if_elsewhere
+from .brokers import (
+    build_if_app_or_store,
+    not_memory,
+    on_broker,
+    place_of,
+    places_of_name,
+    require_queue,
+    url_if_elsewhere,
+)
 from .group_dead_letters import letters_of_group
 from .jobs import release_sets
 from .message_output import TaskOption, as_records, show_message
@@ -202,6 +211,32 @@ class _DeadLetterTarget(msgspec.Struct, frozen=True):
         return f"{self.name} is empty."
 
 
+def _find_target(name: str, url: str | None, app: str | None, group: str | None) -> _DeadLetterTarget:
+    """Return the dead letters that a command's argument and options name."""
+    if url is None:
+        _warn_of_letters_in_store(name, app)
+    return _DeadLetterTarget(name, url_if_elsewhere(name, url, app), app, group)
+
+
+def _warn_of_letters_in_store(name: str, app: str | None) -> None:
+    """Say how to reach the letters that a move to another broker has left in the store, which ``status`` shows."""
+    place = places_of_name(name, None, app)[0]
+    if place.store is None or place.store.broker.process_local:
+        return
+    store = place.store.broker
+    if same_broker(store.address(), place.broker.address()):
+        return
+
+    async def has_letters(connection: Connection) -> bool:
+        letters = await Administration.of(connection).dead_letters(name)
+        return any(map(is_dead_letter, await letters.list(1)))
+
+    with suppress(StreamError):  # The letters on the broker can be handled without the store.
+        if on_broker(store, has_letters):
+            command = suggest_command(store, "dlq", "list", name)
+            warn(f"the store also has dead letters at {name}, which this command leaves out: `{command}`")
+
+
 async def _find_dead_letter_name(
     name: str, connection: Connection, subscriptions: Sequence[Subscription]
 ) -> str | None:
@@ -235,16 +270,26 @@ def every(context: typer.Context, broker: BrokerUrl = None, app: AppOption = Non
     with_letters = [depth for depth, _ in depths if depth.dead_letters]
     if (with_letters or not errors) and needs_table(with_letters, json, "There are no dead letters."):
         _show_depths(with_letters)
-        first, its_broker = next((depth, its_broker) for depth, its_broker in depths if depth.dead_letters)
-        say(f"{suggest_command(its_broker, 'dlq', 'list', one_line(first.name))} shows them.")
+        first_by_broker: dict[str, tuple[Depth, Broker]] = {}
+        for depth, its_broker in depths:
+            if depth.dead_letters:
+                first_by_broker.setdefault(depth.broker, (depth, its_broker))
+        for first, its_broker in first_by_broker.values():
+            say(f"{suggest_command(its_broker, 'dlq', 'list', one_line(first.name))} shows them.")
     raise_all(errors)
 
 
 def _show_depths(depths: Sequence[Depth]) -> None:
-    output = table("dead letters at", "group", "waiting", "oldest", right=("waiting", "oldest"))
-    for depth in depths:
-        output.add_row(cell(depth.name), cell(depth.group), number(depth.waiting), age(depth.oldest or 0.0))
-    console().print(output)
+    """Print one table for each broker, which has its name if there are several."""
+    brokers = dict.fromkeys(depth.broker for depth in depths)
+    for broker in brokers:
+        if len(brokers) > 1:
+            say(f"Dead letters on {broker}", "bold")
+        output = table("dead letters at", "group", "waiting", "oldest", right=("waiting", "oldest"))
+        for depth in depths:
+            if depth.broker == broker:
+                output.add_row(cell(depth.name), cell(depth.group), number(depth.waiting), age(depth.oldest or 0.0))
+        console().print(output)
 
 
 # -- listing and showing
@@ -274,7 +319,7 @@ def list_letters(
             return (await dead_letters._oldest(end, is_wanted))[skip:]
         return (await dead_letters.list(end))[skip:]
 
-    target = _DeadLetterTarget(name, url_if_elsewhere(name, broker, app), app, group)
+    target = _find_target(name, broker, app, group)
     result = target.run(read_page)
     letters = result.value
     if json:
@@ -309,7 +354,7 @@ def errors(
     name: NameArgument, broker: BrokerUrl = None, app: AppOption = None, group: GroupOption = None, json: AsJson = False
 ) -> None:
     """Count the oldest 10,000 dead letters by the type and the place of their error."""
-    target = _DeadLetterTarget(name, url_if_elsewhere(name, broker, app), app, group)
+    target = _find_target(name, broker, app, group)
     result = target.run(lambda dead_letters: dead_letters.list(_MAX_LETTERS_INSPECTED), "errors")
     letters = result.value
     columns = ("letters", "error", "place", "origin", "oldest")
@@ -344,7 +389,7 @@ def show(
     json: AsJson = False,
 ) -> None:
     """Show complete dead letters with headers, body and traceback: the oldest, or those of --id."""
-    target = _DeadLetterTarget(name, url_if_elsewhere(name, broker, app), app, group)
+    target = _find_target(name, broker, app, group)
     result = target.run(
         lambda dead_letters: _letters_by_id(dead_letters, ids) if ids else dead_letters.list(limit or 1),
         "show",
@@ -392,7 +437,7 @@ def requeue(
     search: SearchOption = None,
 ) -> None:
     """Retry dead letters. Only the group that failed gets them, and starts at attempt 1."""
-    target = _DeadLetterTarget(name, url_if_elsewhere(name, broker, app), app, group)
+    target = _find_target(name, broker, app, group)
     if search is not None:
         if ids or not search:  # an unset variable of the shell must not choose all letters
             raise CommandError("--search needs a text, and does not go with --id")
@@ -447,7 +492,7 @@ def purge(
 ) -> None:
     """Delete dead letters for good. Other messages in the same queue stay."""
     chosen_ids = _chosen_ids(ids, all_, "purge")
-    target = _DeadLetterTarget(name, url_if_elsewhere(name, broker, app), app, group)
+    target = _find_target(name, broker, app, group)
     # --all asks for confirmation. The name is checked first, so that the user does not confirm a useless purge.
     if chosen_ids is None and not yes:
         if not force and _is_the_wrong_name(target):

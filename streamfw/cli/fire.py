@@ -15,17 +15,13 @@ from streamfw.observe.depths import require_data
 
 from .app_loading import app_name_or_default, load_app
 from .brokers import not_memory
-from .completion import complete_app
-from .output import BrokerUrl, CommandError, reporting
+from .output import AppOption, BrokerUrl, CommandError, reporting
 
 
 @reporting
 def fire(
     schedule: Annotated[str, typer.Argument(metavar="SCHEDULE", help="Its function's name, or its name=.")],
-    app: Annotated[
-        str | None,
-        typer.Option(metavar="MODULE:APP", help="Its app (default: Django's tasks).", autocompletion=complete_app),
-    ] = None,
+    app: AppOption = None,
     broker: BrokerUrl = None,
 ) -> None:
     """Publish a run of a schedule now, and print its id. The app's processes handle it.

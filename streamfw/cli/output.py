@@ -29,8 +29,10 @@ from rich.text import Text
 from streamfw.app.suggested_commands import complete_commands, suggesting_options
 from streamfw.broker import Broker
 from streamfw.brokerkit.own_tables.options import QueueTable
+from streamfw.brokerkit.spelling import strip_quotes
 from streamfw.config.command_urls import command_url
 from streamfw.config.placeholders import placeholder_warnings
+from streamfw.config.variables import APP_VARIABLE
 from streamfw.errors import CommandError, StreamError, text_with_location
 from streamfw.util.json_text import indent_json
 from streamfw.util.printable import one_line, printable
@@ -54,9 +56,32 @@ BrokerUrl: TypeAlias = Annotated[
     ),
 ]
 
+
+def _app_name(value: str | None) -> str | None:
+    """Return an app's name without the quotes that a file of variables may leave. An empty value names no app."""
+    return strip_quotes(value or "") or None
+
+
 AppOption: TypeAlias = Annotated[
     str | None,
-    typer.Option("--app", metavar="MODULE:APP", help="Use this app's brokers and queues.", autocompletion=complete_app),
+    typer.Option(
+        "--app",
+        metavar="MODULE:APP",
+        help="Use this app's brokers and queues.",
+        envvar=APP_VARIABLE,
+        callback=_app_name,
+        autocompletion=complete_app,
+    ),
+]
+AppName: TypeAlias = Annotated[
+    str | None,
+    typer.Argument(
+        metavar="MODULE:APP",
+        help="The app, as in shop:app (default: Django's tasks).",
+        envvar=APP_VARIABLE,
+        callback=_app_name,
+        autocompletion=complete_app,
+    ),
 ]
 AsJson: TypeAlias = Annotated[bool, typer.Option("--json", help="Print JSON, for programs.")]
 

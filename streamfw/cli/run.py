@@ -36,15 +36,7 @@ from streamfw.config.settings import Settings
 from streamfw.observe.logs import configure_logging
 
 from .app_loading import app_name_or_default, load_app
-from .completion import complete_app
-from .output import BrokerUrl, CommandError, reporting
-
-AppName = Annotated[
-    str | None,
-    typer.Argument(
-        metavar="MODULE:APP", help="The app, as in shop:app (default: Django's tasks).", autocompletion=complete_app
-    ),
-]
+from .output import AppName, BrokerUrl, CommandError, reporting
 
 logger = logging.getLogger("streamfw")
 

@@ -22,7 +22,7 @@ from streamfw.util.quantities import age, counted, format_size, number
 
 from .output import console, say, table
 
-_TEXT_COLUMNS: Final = ("queue", "group", "state", "host", "version", "queues")  # the other columns have numbers
+_TEXT_COLUMNS: Final = ("queue", "group", "state", "host", "version", "streamfw", "queues")  # the others have numbers
 
 
 class QueueReading(NamedTuple):
@@ -132,7 +132,8 @@ def _process_row(address: str, report: Report) -> dict[str, str]:
     return {
         "host": activity.host or address,
         "pid": str(report.pid),
-        "version": activity.version,
+        "version": activity.app_version,
+        "streamfw": activity.version,
         "age": "" if activity.uptime is None else age(activity.uptime),
         "subscribers": str(len(activity.without_relays)),
         "busy": f"{activity.total('busy')}/{activity.total('workers')}",

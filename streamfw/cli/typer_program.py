@@ -53,6 +53,12 @@ def _restore_help(argument: TyperArgument, function: Callable[..., Any]) -> None
             argument.help = marker.help
 
 
+def _is_from_variable(context: typer.Context, option: str) -> bool:
+    """Return whether an environment variable has set an option. The command line overrides such a value."""
+    source = context.get_parameter_source(option)
+    return source is not None and source.name == "ENVIRONMENT"
+
+
 class _Command(TyperCommand):
     """A command with the corrections that the module lists."""
 
@@ -74,11 +80,11 @@ class _Command(TyperCommand):
         # `ctx.parent` is the group's context. A value of None or False means that the option was not given.
         if ctx.parent:
             for name, value in ctx.parent.params.items():
-                if value is None or value is False:
+                if value is None or value is False or _is_from_variable(ctx.parent, name):
                     continue
                 if name not in ctx.params:
                     ctx.fail(f"{ctx.info_name} has no option --{name}; leave it out")
-                if ctx.params[name] not in (None, False, value):
+                if ctx.params[name] not in (None, False, value) and not _is_from_variable(ctx, name):
                     ctx.fail(f"--{name} is given twice, with different values; give it once")
                 ctx.params[name] = value
         for parameter in self.params:

@@ -23,7 +23,6 @@ first.
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cache
@@ -43,13 +42,8 @@ from .relative_paths import resolve_url
 from .settings import ENV_PREFIX as ENV_PREFIX
 from .settings import BrokerTable, Settings, SubscriberSettings
 from .toml_files import read_toml
-
-CONFIG_VARIABLE: Final = "STREAMFW_CONFIG"
-_KUBERNETES_VARIABLE: Final = re.compile(
-    r"STREAMFW_(?P<service>\w+?_)??(SERVICE_(HOST|PORT(_\w+)?)|PORT(_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)"
-)
-"""Variables that Kubernetes sets in every pod for a service named ``streamfw``, or such as ``streamfw-dashboard``."""
-
+from .variables import CONFIG_VARIABLE as CONFIG_VARIABLE
+from .variables import is_setting, meant_broker_variable
 
 _FOREIGN_URL_KEYS: Final = frozenset({"uri", "dsn", "urls", "ulr", "address", "host", "hosts", "server", "servers"})
 """Names that other libraries have for the URL of a broker."""
@@ -130,12 +124,7 @@ def read(
         reader.origins |= dict.fromkeys(_brokers_with_url(in_file), str(file))
     _drop_foreign_broker_options(reader.tree, environ)
     for key, value in sorted(environ.items()):
-        # Skip the variables that Kubernetes has set. For a service with a longer name, its SERVICE_HOST must exist too,
-        # so that a real setting whose name ends in PORT is not skipped.
-        match = _KUBERNETES_VARIABLE.fullmatch(key)
-        if match and (not match["service"] or f"{ENV_PREFIX}{match['service']}SERVICE_HOST" in environ):
-            continue
-        if key.startswith(ENV_PREFIX) and key != CONFIG_VARIABLE:
+        if is_setting(key, environ):
             with reader.collecting_errors():
                 reader.set_variable(key, value)
     return reader.build_settings(), reader.errors
@@ -270,6 +259,8 @@ class _ConfigReader:
 
     def set_variable(self, variable: str, value: str) -> None:
         """Store the value of an environment variable in the tree. ``__`` separates the parts of its path."""
+        if meant := meant_broker_variable(variable):
+            raise ConfigError(variable, f"name the variable {meant}")
         parts = variable[len(ENV_PREFIX) :].lower().split("__")
         *parents, last = parts
         if not all(parts):

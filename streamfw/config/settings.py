@@ -49,6 +49,7 @@ class Settings(msgspec.Struct, kw_only=True):
 
     - `name`: the app's name, which is the default group of its subscribers. It must be set if a server would store
       that group.
+    - `app_version`: the version of the app's own code, which ``streamfw status`` shows for each process.
     - `store`: the name of one of the app's brokers, a database. It supplies the features that the other brokers lack.
     - `outbox_aliases`: former or other URLs of the app's brokers. The app also sends the messages that the outbox or
       `Tracked` has for those URLs.
@@ -79,6 +80,7 @@ class Settings(msgspec.Struct, kw_only=True):
     """
 
     name: str = "default"
+    app_version: str | None = None
     store: str | None = None
     outbox_aliases: list[str] = []
     drain_timeout: float = 30.0

@@ -57,6 +57,8 @@ class Place(msgspec.Struct):
       queues that it is asked for. None before the first reading.
     - `groups`: the app's name and all its groups.
     - `declared`: all the app's subscriptions at this address, under any name of the broker.
+    - `moved_dead_letters`: for the app's store, the names of the dead letters of its other brokers. The store may have
+      been their broker before.
     - `limits`: the limits of each subscription, in words.
     - `store`: the place of the app's store.
     - `pauses`: the paused groups that this database listed at its last reading.
@@ -83,6 +85,7 @@ class Place(msgspec.Struct):
     of_templates: Callable[[str], Sequence[Subscription]] | None = None
     reported: Set[str] = frozenset()
     adopted: Set[Subscription] = frozenset()
+    moved_dead_letters: Set[str] = frozenset()
 
     def adopt(self, names: Iterable[str]) -> None:
         """Instantiate the app's templates for these names, and add the resulting subscriptions.
@@ -200,6 +203,7 @@ async def read_depths(
     dead_letter_names = {subscription.listed_at for subscription in place.subscriptions} | {
         f"{queue.name}.dead" for queue in former
     }
+    dead_letter_names |= place.moved_dead_letters
 
     depths = []
     for queue in queues:

@@ -126,7 +126,8 @@ class ComponentSnapshot(msgspec.Struct, frozen=True, kw_only=True):
 
 class AppSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     """An app. `started`: it runs. `failure`: the error that has ended a subscriber for good. `phase`: ``starting``,
-    ``draining``, or empty at other times. `run_id` is unique for each run, which has lasted `uptime` seconds."""
+    ``draining``, or empty at other times. `run_id` is unique for each run, which has lasted `uptime` seconds.
+    `version`: that of the running app, if it states one."""
 
     name: str
     started: bool
@@ -137,3 +138,4 @@ class AppSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     phase: str = ""
     run_id: str = ""
     uptime: float = 0.0
+    version: str = ""

@@ -8,6 +8,7 @@ import typer
 
 from streamfw.brokerkit.own_tables.options import Form
 from streamfw.brokerkit.own_tables.routes import Reader
+from streamfw.cli.app_loading import is_named_by_variable
 from streamfw.cli.output import AppOption, BrokerUrl, CommandError, reporting
 from streamfw.config.reading import read
 from streamfw.util.printable import one_line, printable
@@ -29,6 +30,9 @@ def ddl(
 ) -> None:
     """Print SQL that creates a table for each QueueTable of --app or of the routes, with its indexes and a trigger that
     wakes its subscribers. Nothing is executed."""
+    may_be_new = app is None or is_named_by_variable(app)  # Only --app says that the table is one of the app's.
+    if form is not None and may_be_new:
+        app = None
     if form is not None and (form not in get_args(Form) or name is None or app is not None):
         raise CommandError(f"--form is for a new TABLE without --app, and one of {', '.join(get_args(Form))}")
     # `read` returns the configuration and its errors.
@@ -37,7 +41,7 @@ def ddl(
     targets = [target for target, _ in POSTGRES.places(broker, app)] if has_broker else []
     scripts = [] if form else [script for target in targets for script in _ddl_scripts(target, name)]
     # No known table has this name, so design a new one, and show its declaration as a comment.
-    if not scripts and name is not None and app is None:
+    if not scripts and name is not None and may_be_new:
         table = default_table(name, cast(Form, form or "lease"))
         for mistake in table.mistakes():
             raise CommandError(mistake)

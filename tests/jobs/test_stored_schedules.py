@@ -90,6 +90,7 @@ async def test_five_missed_days_in_local_time(broker, clock):
 
 @pytest.mark.postgres
 async def test_a_changed_expression_counts_from_now(broker, clock, caplog):
+    caplog.set_level("INFO", "streamfw")
     seen = []
     async with App(daily(seen, "0 3 * * *"), broker=broker, name="default").running():
         clock[0] += 7200
@@ -97,7 +98,8 @@ async def test_a_changed_expression_counts_from_now(broker, clock, caplog):
         clock[0] += DAY
         await eventually(lambda: seen)
     assert seen == ["2026-06-02T13:00:00+00:00"]
-    assert "has changed from 'cron 0 3 * * * (UTC)'" in caplog.text
+    (change,) = [record for record in caplog.records if "has changed from 'cron 0 3 * * * (UTC)'" in record.message]
+    assert (change.levelname, "apps" in change.message) == ("INFO", False)
 
 
 @pytest.mark.postgres

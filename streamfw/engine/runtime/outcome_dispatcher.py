@@ -155,8 +155,8 @@ class OutcomeDispatcher:
         if delivery.lost:
             self.forget_lost(delivery)
             return "frees lane"
-        self._counters.released += 1
-        if not self._lifecycle.is_stopping:
+        if not self._lifecycle.is_stopping:  # Otherwise `Pump.drain` counts it, when the source closes.
+            self._counters.released += 1
             self._lanes.delay(delivery, random.uniform(*delay_range))
         return "keeps lane"
 

@@ -239,6 +239,7 @@ class Pump:
         if not self.has_stuck_threads:
             self.control.solo.quit(self.control)
             await self._run_drain_step("close", self.source.close(), GRACE_SECONDS)
+            self.counters.released += self.in_flight  # The close has given back all that was not settled.
             await supervisor_of(self.source).cancel(GRACE_SECONDS)  # a broker may open the same object again
         self.lanes.cancel_delays(lambda delivery: True)
         if self.plan.streak is not None:

@@ -40,10 +40,6 @@ logger = logging.getLogger("streamfw")
 _CLOCK_CHECK_SECONDS: Final = 60.0  # seconds until the wall clock is read again
 _PAUSE_POLL_SECONDS: Final = 2.0  # between two checks whether a pause has ended
 _LATE_TOLERANCE_SECONDS: Final = 60.0  # seconds by which a firing may be late and not count as missed
-_RULE_CHANGED_WARNING: Final = (
-    "%s has changed from %r to %r, and counts from now. If these are two apps, they take each other's firings: give "
-    "each its own App(name=)"
-)
 _HEADERS: Final = Headers({CONTENT_TYPE: "application/json"})
 
 
@@ -110,11 +106,11 @@ class Scheduler(Component):
         await asyncio.gather(*map(self._register, self._entries))
 
     async def _register(self, entry: ScheduleEntry) -> None:
-        """Store a schedule's rule, and warn if it replaces another rule."""
+        """Store a schedule's rule, and log if it replaces another rule, as in a deploy."""
         rule = " ".join(entry.schedule.name.split())
         store = ScheduleStore.of(self._app.connection(entry.broker))
         if earlier_rule := await store.define_schedule(entry.name, rule, self.now()):
-            logger.warning(_RULE_CHANGED_WARNING, entry.name, earlier_rule, rule)
+            logger.info("%s has changed from %r to %r, and counts from now", entry.name, earlier_rule, rule)
 
     async def run(self) -> None:
         """Fire all schedules until the app stops, with one task for each."""

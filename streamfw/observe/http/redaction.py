@@ -36,6 +36,7 @@ def redacted_report(report: Report) -> Report:
         run_id=activity.run_id,
         uptime=activity.uptime,
         version=activity.version,
+        app_version=activity.app_version,
     )
     return Report(report.pid, report.responds, redacted_health(report.health), [], redacted)
 

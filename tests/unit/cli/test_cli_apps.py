@@ -158,7 +158,7 @@ def test_the_module_is_found_where_the_command_runs(run: Run, module: str) -> No
         ("{m}x:app", "there is no module '{m}x' in "),
         ("{m}x:app", "did you mean '{m}'?"),
         ("{m}.py:app", "is a path; name the module, as an import does: {m}:app"),
-        ("./src/{m}.py:app", "is a path; name the module, as an import does: src.{m}:app"),
+        ("./src/{m}.py:app", "is a path; name the module, as an import does. There is no such file either"),
         ("{m}.below:app", "there is no module '{m}.below'"),
         ("no such:app", "'no such:app' is not of the form module:app"),
         (":app", "':app' is not of the form module:app"),

@@ -68,7 +68,7 @@ async def test_relays_do_not_count_as_subscribers(tmp_path, monkeypatch, caplog)
         await app.publish("orders", 1)
         await eventually(lambda: sum(one.counters["acked"] for one in app.snapshot().subscribers) == 2)
     assert "billing runs with 1 subscriber and the outbox's relay on" in caplog.text
-    assert "billing has stopped: 1 acknowledged" in caplog.text and "the outbox: 1 forwarded" in caplog.text
+    assert "billing has stopped. During the stop: 0 acknowledged" in caplog.text and "forwarded" not in caplog.text
 
     monkeypatch.setitem(sys.modules, "narrow_shop", SimpleNamespace(app=app))
     lines = (await asyncio.to_thread(runner(), "status", "--app", "narrow_shop:app"))[1].splitlines()

@@ -154,7 +154,7 @@ def test_variables_and_the_file_disagree_on_what_is_a_table(write: Write) -> Non
         "STREAMFW_NAME__SHORT: 'name' has a value already, so it is not a table"
     ]
     assert wrong(write('[brokers.default]\nurl = "memory://"'), BROKERS__DEFAULT="memory://") == [
-        "STREAMFW_BROKERS__DEFAULT: brokers.default is a table; name what is in it: STREAMFW_BROKERS__DEFAULT__..."
+        "STREAMFW_BROKERS__DEFAULT: name the variable STREAMFW_BROKERS__DEFAULT__URL"
     ]
 
 

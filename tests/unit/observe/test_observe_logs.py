@@ -66,12 +66,12 @@ async def test_start_and_stop_are_one_record_each_and_a_good_message_is_none(cap
 
     app = App(ship, name="shop", broker="memory://")
     with caplog.at_level(logging.INFO, "streamfw"):
-        await ran(app, "orders", until=lambda: handled)
+        await ran(app, "orders", until=lambda: handled and app.snapshot().subscribers[0].counters["acked"])
     start, stop = [record for record in caplog.records if record.name == "streamfw"]
     assert start.getMessage() == "shop runs with 1 subscriber on broker 'default' (memory://, from the code)"
     assert facts(start, "app", "brokers") == ("shop", {"default": "memory://"})
-    assert stop.getMessage().startswith("shop has stopped: 1 acknowledged, 0 failed")
-    assert facts(stop, "app", "acked", "retried", "dead", "lost") == ("shop", 1, 0, 0, 0)
+    assert stop.getMessage().startswith("shop has stopped. During the stop: 0 acknowledged, 0 failed")
+    assert facts(stop, "app", "acked", "retried", "dead", "lost") == ("shop", 0, 0, 0, 0)
 
 
 async def test_a_failure_says_who_what_and_when(caplog: pytest.LogCaptureFixture) -> None:

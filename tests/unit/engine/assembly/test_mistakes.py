@@ -104,7 +104,7 @@ MISTAKES: dict[str, tuple[str, tuple[str, ...], dict[str, str], tuple[str, ...]]
         handler(),
         CHECK,
         {"STREAMFW_BROKER__DEFAULT__URL": "memory://"},
-        ("did you mean 'brokers'?", "set by STREAMFW_BROKER__DEFAULT__URL"),
+        ("name the variable STREAMFW_BROKERS__DEFAULT__URL", "STREAMFW_BROKER__DEFAULT__URL: "),
     ),
     "settings of an unknown handler": (
         handler(),
