@@ -180,7 +180,7 @@ def _model_shape(cls: type, *, is_sent: bool) -> _Shape:
         return _Shape(_OBJECT, required)
     if _has_subclasses(model):
         return _Shape(_ANYTHING)
-    all_fields = {**model.model_fields, **model.model_computed_fields}
+    all_fields: dict[str, object] = {**model.model_fields, **model.model_computed_fields}
     written = tuple(_Field(_names_of(name, field), False, inspect.AnyType()) for name, field in all_fields.items())
     return _Shape(_OBJECT, written, is_closed=model.model_config.get("extra") != "allow")
 

@@ -30,9 +30,7 @@ _TASK_METHODS: Final = frozenset(
 )
 _COMMON_METHODS: Final = frozenset({"send", "publish"})
 """Many other objects have these, so they are explained only for a function that is marked as a handler."""
-_NO_PAYLOAD: Final = re.compile(
-    r"(Sync)?(TestApp|Publisher)\.publish\(\) missing 1 required positional argument: 'payload'"
-)
+_NO_PAYLOAD: Final = re.compile(r"(Sync)?Publisher\.publish\(\) missing 1 required positional argument: 'payload'")
 PAYLOAD_HINT: Final = 'the payload is one value, such as Order(id=1) or {"id": 1}, and keywords are options'
 _REMEDY: Final = (
     "a handler of streamfw is a plain function, so publish to the queue that it subscribes to, as in "

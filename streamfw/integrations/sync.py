@@ -195,7 +195,7 @@ class SyncApp:
     ) -> list[str]:
         """Publish many payloads to `name` together. See `Publisher.publish_many`."""
         if type(name) is not str:
-            name, payloads, broker = self.app._address_many(name, payloads, broker)
+            name, payloads, broker = self.app._address_many("publish_many", name, payloads, broker)
         payloads, key_of = read_in_this_thread("publish_many", name, payloads, key_of)
         publish: Callable[..., Coroutine[Any, Any, list[str]]] = self.app.publish_many
         return self.call(

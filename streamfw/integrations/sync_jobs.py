@@ -18,6 +18,7 @@ from streamfw.engine.publishing.sync_publisher import read_in_this_thread
 from streamfw.jobs import Job, Jobs
 from streamfw.unit_of_work import current_unit
 from streamfw.util import handler_process
+from streamfw.vocabulary.handler_types import AnyHandler, BatchHandlerOf, HandlerOf, KeyOf, Payload, RawHandler
 from streamfw.vocabulary.publish_options import PublishOptions
 
 from .sqlite_locks import locking_connection, sqlite_transactions
@@ -87,19 +88,57 @@ class SyncJobs:
         """See `Jobs.cancel`."""
         return self._call(self._jobs.cancel, id, using)
 
+    @overload
     def publish_all(
         self,
-        name: str,
+        name: str | RawHandler,
         payloads: Iterable[T],
         *,
-        then: str,
+        then: str | AnyHandler,
         value: object = None,
         unique_key: str | int | UUID | None = None,
-        key_of: Callable[[T], str | int | UUID | None] | None = None,
+        key_of: KeyOf[T] | None = None,
         broker: str = "default",
+        **options: Unpack[PublishOptions],
+    ) -> str: ...
+    @overload
+    def publish_all(
+        self,
+        name: HandlerOf[T],
+        payloads: Iterable[Payload[T]],
+        *,
+        then: str | AnyHandler,
+        value: object = None,
+        unique_key: str | int | UUID | None = None,
+        key_of: KeyOf[T] | None = None,
+        **options: Unpack[PublishOptions],
+    ) -> str: ...
+    @overload
+    def publish_all(
+        self,
+        name: BatchHandlerOf[T],
+        payloads: Iterable[Payload[T]],
+        *,
+        then: str | AnyHandler,
+        value: object = None,
+        unique_key: str | int | UUID | None = None,
+        key_of: KeyOf[T] | None = None,
+        **options: Unpack[PublishOptions],
+    ) -> str: ...
+    def publish_all(
+        self,
+        name: str | AnyHandler,
+        payloads: Iterable[Any],
+        *,
+        then: str | AnyHandler,
+        value: object = None,
+        unique_key: str | int | UUID | None = None,
+        key_of: KeyOf[Any] | None = None,
+        broker: str | None = None,
         **options: Unpack[PublishOptions],
     ) -> str:
         """See `Jobs.publish_all`."""
+        name, payloads, broker = self._app.app._address_many("publish_all", name, payloads, broker)
         payloads, key_of = read_in_this_thread("publish_all", name, payloads, key_of)
         publish: Callable[..., Coroutine[Any, Any, str]] = self._jobs.publish_all
         return self._app.call(

@@ -11,9 +11,9 @@ which writes the records. The methods of `Jobs` find the keeper of the running a
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Iterable
+from collections.abc import AsyncGenerator, Iterable
 from datetime import timedelta
-from typing import TYPE_CHECKING, ClassVar, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, Unpack, cast, overload
 from uuid import UUID
 from weakref import WeakValueDictionary
 
@@ -26,7 +26,7 @@ from streamfw.errors import NotRunning
 from streamfw.errors.publishes import WHILE_RUNNING
 from streamfw.unit_of_work import CURRENT_UNIT
 from streamfw.util.conversions import enum_value, id_text, name_text
-from streamfw.vocabulary.declaration import declarations
+from streamfw.vocabulary.handler_types import AnyHandler, BatchHandlerOf, HandlerOf, KeyOf, Payload, RawHandler
 from streamfw.vocabulary.payloads import check_payloads
 from streamfw.vocabulary.publish_options import PublishOptions
 
@@ -43,8 +43,8 @@ R = TypeVar("R")
 
 
 class Jobs(Component):
-    """Keeps a record of each message to the queues `names`. Pass it in ``components=`` to every app that publishes
-    these jobs, handles them or queries them.
+    """Keeps a record of each message to the queues `names`, each given by its name or its handler. Pass it in
+    ``components=`` to every app that publishes these jobs, handles them or queries them.
 
     - `keep`: how long a record stays after its job has ended, or after the final message of its set has.
     - `store`: the name of the broker that keeps the records, which must be a database or memory. By default, that is
@@ -82,9 +82,14 @@ class Jobs(Component):
     detailed: ClassVar[bool] = False
 
     def __init__(
-        self, *names: str, keep: timedelta = timedelta(days=1), store: str = APP_STORE, group: str | None = None
+        self,
+        *names: str | AnyHandler,
+        keep: timedelta = timedelta(days=1),
+        store: str = APP_STORE,
+        group: str | None = None,
     ) -> None:
-        self.names = tuple(map(name_text, names))
+        self._listed = tuple(map(name_text, names))
+        self.names = cast("tuple[str, ...]", self._listed)  # The build replaces each handler by its queue.
         self.keep = keep
         self.store = enum_value(store)
         self._store_option = self.store  # as the user gave it; `use_store` resolves it into `store`
@@ -104,12 +109,7 @@ class Jobs(Component):
         """See `Component.check`."""
         # Typed as `object`, here and below, because a user may have passed anything.
         names: tuple[object, ...] = self.names
-        # A common mistake: `Jobs(handler)`.
-        if declared := [declaration for argument in names for declaration in declarations(argument)]:
-            handler = declared[0].handler_name
-            name = declared[0].name
-            yield f"{handler} is a handler: give the queue that its messages are published to, Jobs({name!r})"
-        elif not all(isinstance(argument, str) and argument and argument.isprintable() for argument in names):
+        if not all(isinstance(argument, str) and argument and argument.isprintable() for argument in names):
             yield f"{names!r}: its arguments are the names of messages, one by one, as in Jobs('exports', 'pages')"
         keep: object = self.keep
         if not isinstance(keep, timedelta) or not timedelta(0) < keep <= timedelta(days=36500):
@@ -212,21 +212,59 @@ class Jobs(Component):
             return await keeper.cancel(id_text(id))
         return await keeper.ledger_of(using, writes=True).cancel(id_text(id))
 
+    @overload
     async def publish_all(
         self,
-        name: str,
+        name: str | RawHandler,
         payloads: Iterable[T],
         *,
-        then: str,
+        then: str | AnyHandler,
         value: object = None,
         unique_key: str | int | UUID | None = None,
-        key_of: Callable[[T], str | int | UUID | None] | None = None,
+        key_of: KeyOf[T] | None = None,
         broker: str = "default",
+        **options: Unpack[PublishOptions],
+    ) -> str: ...
+    @overload
+    async def publish_all(
+        self,
+        name: HandlerOf[T],
+        payloads: Iterable[Payload[T]],
+        *,
+        then: str | AnyHandler,
+        value: object = None,
+        unique_key: str | int | UUID | None = None,
+        key_of: KeyOf[T] | None = None,
+        **options: Unpack[PublishOptions],
+    ) -> str: ...
+    @overload
+    async def publish_all(
+        self,
+        name: BatchHandlerOf[T],
+        payloads: Iterable[Payload[T]],
+        *,
+        then: str | AnyHandler,
+        value: object = None,
+        unique_key: str | int | UUID | None = None,
+        key_of: KeyOf[T] | None = None,
+        **options: Unpack[PublishOptions],
+    ) -> str: ...
+    async def publish_all(
+        self,
+        name: str | AnyHandler,
+        payloads: Iterable[Any],
+        *,
+        then: str | AnyHandler,
+        value: object = None,
+        unique_key: str | int | UUID | None = None,
+        key_of: KeyOf[Any] | None = None,
+        broker: str | None = None,
         **options: Unpack[PublishOptions],
     ) -> str:
         """Publish a set of jobs to `name`, all or none, and return its id. When all have ended, one `Finished` with
         `value` is published to `then`. The members have the ids ``f"{id}.0"``, ``f"{id}.1"`` and so on.
 
+        - `name`, `then`: a queue or a handler, as in `App.publish`. A queue as `then` is on the members' broker.
         - `unique_key`: a later call with this key publishes nothing and returns the same id, while the record is kept.
         - `key_of`, `options`: for the members, as in `Publisher.publish_many`. The final message gets `headers` too.
 
@@ -234,6 +272,19 @@ class Jobs(Component):
         `Unsupported` if the members' broker does not keep the records and the app has no store. After an error in a
         transaction of your own, roll that transaction back.
         """
+        allow_stopped = options.get("using") is not None
+        if callable(name):
+            queue = self._keeper(allow_stopped).sender.queue_of(name, broker)
+            payloads = queue.checked_payloads("publish_all", payloads)
+            name = queue.name
+            broker = queue.broker
+        broker = "default" if broker is None else broker
+        then_broker = broker
+        if callable(then):
+            queue = self._keeper(allow_stopped).sender.queue_of(then, None)
+            then = queue.name
+            then_broker = queue.broker
+
         name = enum_value(name)
         then = enum_value(then)
         if name not in self.names:
@@ -246,5 +297,5 @@ class Jobs(Component):
         if options.get("message_id"):
             raise ValueError("publish_all: members get their ids from the set: pass unique_key= instead of message_id=")
         check_payloads("publish_all", name, payloads)
-        sets = self._keeper(allow_stopped=options.get("using") is not None).sets
-        return await sets.publish(name, payloads, then, value, unique_key, key_of, broker, options)
+        sets = self._keeper(allow_stopped).sets
+        return await sets.publish(name, payloads, then, value, unique_key, key_of, broker, then_broker, options)

@@ -42,6 +42,7 @@ from streamfw.outbox.outbox_unit import OutboxUnit
 from streamfw.outcome import ACK
 from streamfw.unit_of_work import CURRENT_STEPS, CURRENT_UNIT, Steps, add_step
 from streamfw.util.addresses import partial_addresses_of
+from streamfw.vocabulary.handler_queue import QueueOfPublish
 
 from .history import NO_RUNS
 from .keys import is_id, key_of, unique_tag
@@ -137,6 +138,7 @@ class JobSender:
       the messages pass one.
     - `broker_of`: takes the broker and the name of a publish, and returns the broker that really gets the message. That
       is the store if the name belongs to a table there.
+    - `queue_of`: returns the queue of a handler that a publish names.
     - `detailed`: the records also keep the input and the runs of each job. See `history`.
     """
 
@@ -149,6 +151,7 @@ class JobSender:
         paths: Mapping[str, JobPath],
         atomic_brokers: Mapping[str, Outbox | None],
         broker_of: Callable[[str, str], str],
+        queue_of: QueueOfPublish,
         detailed: bool = False,
     ) -> None:
         self.detailed = detailed
@@ -158,6 +161,7 @@ class JobSender:
         self.atomic_brokers = atomic_brokers
         self.names = names
         self.broker_of = broker_of
+        self.queue_of = queue_of
         self.keep = keep
         self.keep_open = keep + OPEN_JOB_EXTRA_KEEP  # the seconds for which the record of an unfinished job stays
         self._connection: Connection | None = None

@@ -112,6 +112,7 @@ class JobSets:
         unique_key: str | None,
         key_of: Callable[[Any], str | int | UUID | None] | None,
         broker: str,
+        then_broker: str,
         options: PublishOptions,
     ) -> str:
         """Publish a set, and return its id.
@@ -120,7 +121,7 @@ class JobSets:
         """
         path = self._atomic_path(self._sender.broker_of(broker, name))
         using = options.pop("using", None)
-        broker = self._sender.broker_of(broker, then)
+        broker = self._sender.broker_of(then_broker, then)
         then_path = self._atomic_path(broker)
         unit = None if using is None else path.caller_transaction(using)
         path.note_publish(name, using, unit)  # checks that it escapes no transaction

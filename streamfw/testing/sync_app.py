@@ -18,7 +18,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from contextlib import AbstractContextManager, ExitStack, suppress
 from contextvars import copy_context
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, Unpack, cast, overload
 
 from streamfw.app import App
 from streamfw.brokerkit.store.sync_test_thread import SYNC_TEST_THREAD
@@ -29,6 +29,15 @@ from streamfw.jobs import Jobs
 from streamfw.util.lazy_text import with_active_language
 from streamfw.util.refusal import UnsupportedMethod
 from streamfw.util.sync_bridge import TEST_LOOPS, run_in_this_thread
+from streamfw.vocabulary.handler_queue import NOT_GIVEN
+from streamfw.vocabulary.handler_types import (
+    AnyHandler,
+    BatchHandlerOf,
+    HandlerOf,
+    Payload,
+    RawHandler,
+    SendOptions,
+)
 from streamfw.vocabulary.publish_options import PublishOptions
 
 from ._app_overrides import StateGiven
@@ -136,18 +145,36 @@ class SyncTestApp(Observations):
 
     # -- methods for tests
 
+    @overload
     def publish(
         self,
-        name: str,
+        name: str | RawHandler,
         payload: object,
         *,
         broker: str = "default",
+        allow_unroutable: bool = False,
+        **options: Unpack[PublishOptions],
+    ) -> str: ...
+    @overload
+    def publish(self, name: HandlerOf[T], payload: Payload[T], **options: Unpack[SendOptions]) -> str: ...
+    @overload
+    def publish(self, name: BatchHandlerOf[T], payload: Payload[T], **options: Unpack[SendOptions]) -> str: ...
+    @overload
+    def publish(self, name: AnyHandler, **options: Unpack[SendOptions]) -> str: ...
+    def publish(
+        self,
+        name: str | AnyHandler,
+        payload: object = NOT_GIVEN,
+        *,
+        broker: str | None = None,
         allow_unroutable: bool = False,
         **options: Unpack[PublishOptions],
     ) -> str:
         """Publish like `App.publish`, and return the message id. Let its handlers run with `settle`."""
         _refuse_running_loop()
         loop = self._running_loop()
+        name, payload, broker = self.app._address(name, payload, broker)
+        broker = "default" if broker is None else broker
         # `with_thread_connection` replaces the proxy ``django.db.connection`` by this thread's real connection.
         publish_call = self._hosted.publish(
             name, payload, broker=broker, allow_unroutable=allow_unroutable, **with_thread_connection(options)

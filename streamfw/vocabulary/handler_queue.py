@@ -102,3 +102,5 @@ class HandlerQueue(msgspec.Struct, frozen=True, kw_only=True):
 
 FindQueue: TypeAlias = Callable[[AnyHandler], HandlerQueue]
 """Returns the queue of a handler. Raises `ValueError` with the remedy if it has no single queue."""
+QueueOfPublish: TypeAlias = Callable[[AnyHandler, str | None], HandlerQueue]
+"""Like `FindQueue`, for a built app. It also takes ``broker=``, and checks that the app can publish there."""

@@ -8,13 +8,9 @@ from __future__ import annotations
 import inspect
 from collections.abc import AsyncIterable, Iterable, Mapping
 
-from streamfw.util.functions import name_of
-
 
 def check_payloads(method: str, name: object, payloads: object) -> None:
     """Raise `TypeError` unless `method`, which publishes to `name`, has got an iterable of payloads."""
-    if callable(name):
-        name = name_of(name)
     if not isinstance(name, str):  # The arguments may be swapped. The later check of the name explains that.
         return
     call = f"{method} to {name!r}"

@@ -34,7 +34,8 @@ from streamfw import (
 from streamfw.codec import MsgpackCodec, RawCodec
 from streamfw.features.shared.options import Shared
 from streamfw.integrations.sync import SyncApp
-from streamfw.testing import TestApp
+from streamfw.jobs import Finished, Jobs
+from streamfw.testing import SyncTestApp, TestApp
 from streamfw_kafka import Topic
 from streamfw_nats import NatsConsumer
 from streamfw_postgres import Wal, WalMessages
@@ -109,6 +110,82 @@ def test_each_method_of_a_sync_app():
     finally:
         asyncio.run(eventually(lambda: sorted(bill.got) == [1, 2, 3, 4, 6]))
         events.close()
+
+
+async def test_jobs_and_sets(local_url):
+    router = Router("billing.", broker="mq")
+    bill = billing(mark=router.subscriber)
+    jobs = Jobs(bill)
+
+    @subscriber("sums", broker="db")
+    async def add_up(finished: Finished[None]) -> int:
+        return sum([await jobs.result(member, int) for member in finished.done])
+
+    app = App(router, add_up, name="shop", brokers=BROKERS | {"db": local_url}, store="db", components=[jobs])
+    async with app.running():
+        assert await jobs.result(await app.publish(bill, Order(1)), int, timeout=PATIENCE) == 3
+        set_id = await jobs.publish_all(bill, [Order(2), Order(3)], then=add_up)
+        assert await jobs.result(set_id, int, timeout=PATIENCE) == 15
+        with pytest.raises(ValueError, match="remove broker="):
+            await jobs.publish_all(bill, [], then=add_up, broker="db")
+
+
+def test_a_blocking_test_and_the_jobs_of_a_web_app():
+    router = Router("billing.")
+    bill = billing(mark=router.subscriber)
+
+    @router.subscriber("sums")
+    def count(finished: Finished[None]) -> int:
+        return len(finished.done)
+
+    @router.subscriber("pings")
+    def ping() -> None: ...
+
+    events = SyncApp(App(name="shop", components=[Jobs(bill)]))
+    with SyncTestApp(App(router, name="shop", components=[Jobs(bill)])) as tb:
+        tb.publish(bill, Order(1))
+        tb.publish(ping)
+        assert events.jobs.result(events.publish(bill, Order(2)), int) == 6
+        assert events.jobs.result(events.jobs.publish_all(bill, [Order(3)], then=count), int) == 1
+        assert events.request(bill, Order(4)) == 12
+        with pytest.raises(TypeError, match="not one str"):
+            events.jobs.publish_all(bill, "text", then=count)
+        tb.settle()
+        tb.assert_acked(ping, times=1)
+    assert sorted(bill.got) == [1, 2, 3, 4]
+
+
+IN_CHILD = """
+from streamfw import App, Router
+from streamfw.integrations.sync import SyncApp
+
+router = Router("billing.")
+got = []
+
+@router.subscriber("orders")
+async def bill(number: int) -> None:
+    got.append(number)
+
+@router.subscriber("sums", run_in="process")
+def compute(number: int) -> int:
+    SyncApp(app).publish(bill, number + 1)
+    return number + 2
+
+app = App(router, broker="memory://")
+"""
+
+
+@pytest.mark.slow
+async def test_a_handler_in_a_child_process(monkeypatch, tmp_path):
+    (tmp_path / "publishing_child.py").write_text(IN_CHILD)
+    monkeypatch.syspath_prepend(tmp_path)
+    module = __import__("publishing_child")
+    try:
+        async with module.app.running():
+            assert await module.app.request(module.compute, 1, timeout=PATIENCE) == 3
+            await eventually(lambda: module.got == [2])
+    finally:
+        del sys.modules["publishing_child"]
 
 
 async def test_a_publish_in_a_transaction_passes_the_outbox_and_needs_no_running_app(tmp_path):
@@ -333,7 +410,8 @@ async def test_a_handler_without_a_single_queue_is_refused_on_each_way(case):
         for call in calls:
             with pytest.raises(ValueError, match=f"cannot publish to the handler .*{remedy}"):
                 await call()
-    for app in (App(publishers=[Publisher(handler)]), App(billing("sales", publishes=handler))):
+    with_jobs = App(components=[Jobs(handler)])
+    for app in (App(publishers=[Publisher(handler)]), App(billing("sales", publishes=handler)), with_jobs):
         assert "cannot publish to the handler" in mistakes_of(app)
 
 

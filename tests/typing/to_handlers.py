@@ -11,8 +11,9 @@ import msgspec
 
 from streamfw import App, Attempt, Batch, Drop, Message, Outcome, Publisher, Retry, Router, State, subscriber
 from streamfw.integrations.sync import SyncApp
+from streamfw.jobs import Jobs
 from streamfw.message import Placed
-from streamfw.testing import TestApp
+from streamfw.testing import SyncTestApp, TestApp
 
 
 class Order(msgspec.Struct):
@@ -130,6 +131,18 @@ def blocking_code(events: SyncApp) -> None:
     events.publish_many(archive, [1])  # type: ignore[call-overload]
     events.publish_unique(bill, 1, "key")  # type: ignore[call-overload]
     events.request(report, 1)  # type: ignore[call-overload]
+
+
+async def jobs_and_blocking_tests(events: SyncApp, tb: SyncTestApp) -> None:
+    jobs = Jobs(bill, archive, "exports")
+    assert_type(await jobs.publish_all(bill, [Order(1)], then=ping, key_of=lambda order: order.id), str)
+    events.jobs.publish_all(archive, [Order(1)], then="sums")
+    tb.publish(bill, Order(1))
+    tb.publish(ping)
+
+    await jobs.publish_all(bill, [1], then=ping)  # type: ignore[call-overload]
+    events.jobs.publish_all(archive, [1], then=ping)  # type: ignore[call-overload]
+    tb.publish(bill, 1)  # type: ignore[call-overload]
 
 
 def publishers() -> None:

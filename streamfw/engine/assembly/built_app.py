@@ -34,7 +34,7 @@ from streamfw.observe.tracing import Observation
 from streamfw.outbox.outbox import Forward, Outbox
 from streamfw.util.functions import name_of
 from streamfw.vocabulary.declaration import Declaration, PublishTarget
-from streamfw.vocabulary.handler_queue import FindQueue
+from streamfw.vocabulary.handler_queue import FindQueue, QueueOfPublish
 from streamfw.vocabulary.middleware import Middleware, PublishMiddleware
 from streamfw.vocabulary.template import Template
 
@@ -51,7 +51,7 @@ class AppDeclaration(msgspec.Struct, kw_only=True):
     - `origins`: where the URL of each broker comes from, if anything names it.
     - `state_type`: what the lifespan yields, by its annotation.
     - `connection`, `inbox`: return a broker's open connection and its reply inbox, while the app runs.
-    - `find_queue`: returns the queue of a handler that is the target of a publisher.
+    - `find_queue`: returns the queue of a handler that the code names. `queue_of` does so for a publish.
     - `tables_in_store`: see `TableLocations`.
     - `given_name`: the argument ``name`` before it became text. An inbox stores the ids of handled messages under its
       `repr`.
@@ -73,6 +73,7 @@ class AppDeclaration(msgspec.Struct, kw_only=True):
     inbox: Callable[[str], ReplyInbox]
     forward: Forward
     find_queue: FindQueue
+    queue_of: QueueOfPublish
     tables_in_store: frozenset[str] = frozenset()
     given_name: str | None = None
     is_inspected: bool = False

@@ -148,13 +148,13 @@ def _reply_type(handler: AnyHandler) -> tuple[object, str]:
     A type checker knows the type even then, so plain values in its place would be a wrong result.
     """
     function = function_of(handler)
+    import_remedy = "import the types of its annotations outside of `if TYPE_CHECKING:`"
     try:
-        returns = hints_of(function).get("return", NOT_GIVEN)
-        is_evaluated = undefined_name_in(returns, function) is None
+        returns: object = hints_of(function).get("return", NOT_GIVEN)
     except Exception:  # Evaluating an annotation may raise anything.
-        is_evaluated = False
-    if not is_evaluated:
-        return NOT_GIVEN, "import the types of its annotations outside of `if TYPE_CHECKING:`"
+        return NOT_GIVEN, import_remedy
+    if undefined_name_in(returns, function) is not None:
+        return NOT_GIVEN, import_remedy
     if returns is NOT_GIVEN:
         return NOT_GIVEN, "annotate what it returns, or give request() that type as its third argument"
     return reduce(operator.or_, return_types(handler) or (NoneType,)), ""

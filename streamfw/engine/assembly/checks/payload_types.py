@@ -22,6 +22,7 @@ from streamfw.engine.publishing.publisher import Publisher
 from streamfw.errors import DecodeError
 from streamfw.message import Message
 from streamfw.util.functions import location_of
+from streamfw.vocabulary.declaration import PublishTarget
 from streamfw.vocabulary.middleware import is_builtin_layer
 
 
@@ -74,7 +75,7 @@ def _must_decode_each_body(subscriber: BuiltSubscriber) -> bool:
         and why_not_published_to(declaration) is None
         and not isinstance(declaration.source, QueueTable)  # The table's columns stand between the two types.
         and not any(issubclass(DecodeError, error) and error is not Exception for error in declaration.on_error)
-        and all(map(is_builtin_layer, subscriber.using.middleware))
+        and all(callable(layer) and is_builtin_layer(layer) for layer in subscriber.using.middleware)
     )
 
 
@@ -88,13 +89,13 @@ def _senders(
             yield _Sender(repr(publisher), "", place, [publisher._payload_type])
     for subscriber in subscribers:
         for declaration, compiled in subscriber.handlers:
-            targets = [
+            targets: list[tuple[str, str | QueueTable | PublishTarget, list[object]]] = [
                 (f"parameter {parameter!r}", target, [payload_type])
                 for parameter, (target, payload_type) in compiled.publishers.items()
                 if payload_type is not None
             ]
             if declaration.publishes is not None:
-                results = [part for part in return_types(declaration.handler) if part is not NoneType]
+                results: list[object] = [part for part in return_types(declaration.handler) if part is not NoneType]
                 targets.append(("publishes=", declaration.publishes, results))
             for option, target, types in targets:
                 if getattr(target, "_declared", None) is None:  # An exchange is not the queue of the same name.

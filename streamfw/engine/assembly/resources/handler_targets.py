@@ -1,4 +1,4 @@
-"""Replaces a handler by its queue wherever it is the target of a `Publisher` or of ``publishes=``.
+"""Replaces a handler by its queue in a `Publisher`, in ``publishes=`` and in `Jobs`.
 
 That happens at the build, because a router's prefix is not known earlier. The rest of the build sees only names.
 """
@@ -13,6 +13,7 @@ import msgspec
 
 from streamfw.engine.assembly.findings import Findings
 from streamfw.engine.publishing.publisher import Publisher
+from streamfw.jobs import Jobs
 from streamfw.util.functions import location_of
 from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.handler_queue import FindQueue
@@ -45,6 +46,19 @@ class HandlerTargets:
                     repr(publisher), "its handler takes a batch: state the type of one message, as in Publisher[Order]"
                 )
 
+    def resolve_jobs(self, components: Sequence[object]) -> None:
+        """Give each `Jobs` the names of the queues whose handlers it lists."""
+        for jobs in components:
+            if not isinstance(jobs, Jobs):
+                continue
+            names: list[str] = []
+            for listed in jobs._listed:
+                try:
+                    names.append(self._find_queue(listed).name if callable(listed) else listed)
+                except ValueError as error:
+                    self._findings.add_mistake("Jobs", str(error))
+            jobs.names = tuple(names)
+
     def with_resolved_publishes(self, declaration: Declaration) -> Declaration:
         """Return the declaration with the queue of ``publishes=``, also in each case of a switch."""
         if declaration.switch is not None:
@@ -61,19 +75,18 @@ class HandlerTargets:
 
     def resolve(self, declaration: Declaration, target: T) -> T | Publisher[object]:
         """Return a new `Publisher` if a subscriber's target names a handler, and otherwise the target itself."""
-        for earlier_target, publisher in self._resolved:
-            if earlier_target is target:
-                return publisher
-        if isinstance(target, Publisher) and target._handler is not None:
-            publisher = copy(target)  # Several apps may share the subscriber.
-        elif callable(target) and not isinstance(target, type):
-            publisher = Publisher(target)
-        else:
+        given: object = target
+        handler: object = given._handler if isinstance(given, Publisher) else given
+        if not callable(handler) or isinstance(handler, type):
             return target
+        for earlier_target, earlier_result in self._resolved:
+            if earlier_target is given:
+                return earlier_result
 
-        assert publisher._handler is not None
+        # A `Publisher` is copied, because several apps may share the subscriber.
+        publisher: Publisher[object] = copy(given) if isinstance(given, Publisher) else Publisher(handler)
         try:
-            publisher._use_queue(self._find_queue(publisher._handler))
+            publisher._use_queue(self._find_queue(handler))
         except ValueError as error:
             self._findings.add_mistake(declaration.where, str(error), location_of(declaration.handler))
         self._resolved.append((target, publisher))

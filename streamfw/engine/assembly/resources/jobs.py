@@ -30,6 +30,7 @@ from streamfw.jobs.keeper import JobMonitor
 from streamfw.jobs.recorder import job_name
 from streamfw.jobs.sender import JobSender, cancel_discarded
 from streamfw.vocabulary.declaration import Declaration
+from streamfw.vocabulary.handler_queue import QueueOfPublish
 from streamfw.vocabulary.schedule import Schedule
 
 from .outbox import OutboxSetup
@@ -60,6 +61,7 @@ class JobSetup:
         outbox: OutboxSetup,
         connection: Callable[[str], Connection],
         broker_of: Callable[[str, str], str],
+        queue_of: QueueOfPublish,
     ) -> None:
         # By broker: a function that cancels the job of a message that the relay discards. It is for the messages of
         # other apps that share the outbox, so it is needed even without `Jobs`. See `Forwarder`.
@@ -94,7 +96,7 @@ class JobSetup:
         keep_seconds = jobs.keep.total_seconds()
         names = frozenset(jobs.names)
         self.keeper = JobMonitor(
-            JobSender(jobs.store, twin, keep_seconds, names, paths, atomic_brokers, broker_of, jobs.detailed)
+            JobSender(jobs.store, twin, keep_seconds, names, paths, atomic_brokers, broker_of, queue_of, jobs.detailed)
         )
         jobs.attach(self.keeper)
 

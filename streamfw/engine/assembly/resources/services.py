@@ -114,7 +114,9 @@ def make_services(
 
     # Jobs are sent through the paths, and the paths record jobs. So the jobs get the dictionary before it is filled.
     paths: dict[str, PublishPath] = {}
-    jobs = JobSetup(app.components, settings.name, brokers, paths, store, outbox, app.connection, tables.broker_of)
+    jobs = JobSetup(
+        app.components, settings.name, brokers, paths, store, outbox, app.connection, tables.broker_of, app.queue_of
+    )
     has_timeouts = any(selection.apply_settings(declaration).timeout is not None for declaration in running)
     for name, broker in brokers.items():
         paths[name] = PublishPath(

@@ -41,5 +41,4 @@ def test_jobs_of_a_handler():
         return App(ship, broker="memory://", components=[Jobs(*names)]).build().warnings
 
     assert "Jobs('orders')" in mistakes(App(ship, components=[Jobs("ship")]))
-    assert warnings("orders", "ship") == warnings("of another app") == []
-    assert "Jobs('orders')" in mistakes(App(ship, components=[Jobs(ship)]))
+    assert warnings("orders", "ship") == warnings("of another app") == warnings(ship) == []
