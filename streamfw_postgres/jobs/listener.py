@@ -25,6 +25,7 @@ from streamfw_postgres.sessions.election import IDLE_SESSION_SETTINGS
 
 CHECK_INTERVAL = 5.0  # seconds between two checks of the session, which also remove the entries without a waiter
 IDLE_SECONDS = 60.0  # without waiters, after which the session closes
+_RECONNECT_SECONDS: Final = 1.0  # after the end of a session
 _ACTIVITY: Final = "waiting for jobs"
 # Also returns whether the session listens, because a lost one may have been replaced unnoticed.
 _UPDATE_ENTRIES: Final = "select exists (select from pg_listening_channels()) from {schema}.await_jobs($1, $2, $3)"
@@ -56,7 +57,7 @@ class JobListener(JobChanges):
             wake([key])
         if key not in self._entered:
             self._has_work.set()
-            self._access.tasks.repeat(_ACTIVITY, self._listen)
+            self._access.tasks.repeat(_ACTIVITY, self._listen, _RECONNECT_SECONDS)
 
     def unsubscribe(self, key: str, wake: Callable[[Sequence[str]], None]) -> None:
         """See `JobChanges.unsubscribe`. The entry stays until the next check, because a watcher soon waits again."""
