@@ -30,6 +30,7 @@ from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
 from streamfw.engine.runtime.pump import GRACE_SECONDS, Pump
 from streamfw.engine.runtime.pump_plan import PumpCounters
 from streamfw.errors import StreamError
+from streamfw.util.cancellation import ended
 
 logger = logging.getLogger("streamfw")
 _POLL_SECONDS: Final = 0.05  # between two checks of a pump
@@ -110,9 +111,7 @@ class _DeadLetterDrain:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             done.pop().result()  # raises the task's error, if it has one
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.wait(tasks)
+            await ended(tasks)
 
     async def wait_until_handled(self, deadline: float) -> None:
         """Return when the dead letters are handled, or time is short.
@@ -128,8 +127,13 @@ class _DeadLetterDrain:
                 return
             await asyncio.sleep(_POLL_SECONDS)
         if self._has_seen_dead_letters():
-            with suppress(TimeoutError):
-                await asyncio.wait_for(self._handle_backlog(), (deadline - self._clock()) / 2)
+            backlog_task = asyncio.create_task(self._handle_backlog())
+            try:
+                await asyncio.wait([backlog_task], timeout=(deadline - self._clock()) / 2)
+            finally:
+                await ended([backlog_task])
+            if not backlog_task.cancelled():
+                backlog_task.result()  # raises the task's error, if it has one
 
     async def warn_if_any_remain(self, deadline: float) -> None:
         """Warn if dead letters remain after both drains."""
@@ -237,7 +241,9 @@ class _DeadLetterDrain:
         subscription = self._handler.subscription
         if isinstance(self._connection, Administration):
             with suppress(StreamError, TimeoutError):
-                for queue in await asyncio.wait_for(self._connection.queues([subscription]), _COUNT_TIMEOUT_SECONDS):
+                async with asyncio.timeout(_COUNT_TIMEOUT_SECONDS):
+                    queues = await self._connection.queues([subscription])
+                for queue in queues:
                     if (queue.name, queue.group) == (
                         subscription.name,
                         subscription.group,

@@ -272,7 +272,8 @@ async def refunds(store, url):
         while len(await letters.list()) != count:  # noqa: ASYNC110, only the store knows
             await asyncio.sleep(0.02)
 
-    async with App(ship, name="released", broker=url, drain_timeout=0.1).running() as app:
+    # No time to count the letters in the drain: 0.10.0 can hang if that count ends together with its timeout.
+    async with App(ship, name="released", broker=url, drain_timeout=0.001).running() as app:
         letters = await app.connection().dead_letters("orders.dead")
         if store:
             await app.publish("orders", 1)

@@ -9,7 +9,7 @@ from typing import Annotated
 import msgspec
 import pytest
 
-from streamfw import App, Backoff, Batch, Broadcast, DeadLetter, Drop, Header, Message, Retry, Router, every
+from streamfw import App, Backoff, Batch, Broadcast, DeadLetter, Drop, Header, Message, Retry, Router, every, subscriber
 from streamfw.inbox import Inbox
 from streamfw.message import DUE, SEND_HEADER, STAMP_HEADER, Headers, Outgoing
 from streamfw.observe.error_groups import group_by_error
@@ -325,3 +325,31 @@ async def test_which_marks_keep_an_expired_copy_from_its_refund(inbox, expected,
         await app.connection().publish([sent(order, "second", **{DUE: "1"}) for order in (1, 2, 3)])
         await eventually(are_listed)
     assert sorted(seen) == expected
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("further_iterations", range(3))
+async def test_a_stop_ends_if_the_count_of_letters_returns_as_their_time_is_over(further_iterations, monkeypatch):
+    is_refunding = asyncio.Event()
+
+    async def refund(order: int):
+        is_refunding.set()
+        await asyncio.Event().wait()
+
+    @subscriber("orders", on_dead_letter=refund)
+    async def ship(order: int):
+        return DeadLetter("no way")
+
+    async def count_for_half_of_the_drain(self, subscriptions):
+        await asyncio.sleep((stopped_at + 1 - clock()) / 2)
+        for _ in range(further_iterations):
+            await asyncio.sleep(0)
+        return []
+
+    clock = asyncio.get_running_loop().time
+    async with App(ship, broker="memory://", drain_timeout=1).running() as app:
+        await app.publish("orders", 1)
+        await is_refunding.wait()
+        monkeypatch.setattr(type(app.connection()), "queues", count_for_half_of_the_drain)
+        stopped_at = clock()
+    assert clock() - stopped_at < 10
