@@ -18,6 +18,11 @@ task = __import__("django.tasks" if django.VERSION >= (6,) else "django_tasks", 
 def double(number):
     return 2 * number
 """
+APP = """
+from streamfw.integrations.django import tasks
+
+app = tasks.app(name="default")
+"""
 HEAD = """
 import sys
 from django.core.management import call_command
@@ -27,6 +32,7 @@ from shop.tasks import double
 call_command("migrate", verbosity=0)
 """
 ENQUEUE = """
+call_command("streamfw", "create-groups", "shop.tasks:app")
 names = []
 
 def note(frame, event, function):
@@ -61,13 +67,14 @@ print("searches:", len(searches))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("kind", "statements"), [("sqlite", 6), ("mysql", 4), ("postgres", 1)])
+# On MySQL, one statement looks for groups that the transaction's snapshot hides.
+@pytest.mark.parametrize(("kind", "statements"), [("sqlite", 6), ("mysql", 5), ("postgres", 1)])
 def test_enqueue_stores_the_message_and_its_record_together(
     kind: str, statements: int, make_project: Callable[[str], Project]
 ) -> None:
     project = make_project(kind)
     project.settings("TASKS = {'default': {'BACKEND': 'streamfw.integrations.django.tasks.Backend'}}")
-    project.write({"shop/tasks.py": TASKS})
+    project.write({"shop/tasks.py": TASKS + APP})
     output = project.script(HEAD + ENQUEUE + UPKEEP)
     assert f"TaskResultDoesNotExist\nstatements: {statements} paths: 0\n" in output
     assert "searches: 2\n" in output, "for the connections of a task's thread, before the task and after it"

@@ -174,15 +174,14 @@ class Operator:
         assert await letters.requeue([one.message_id for one in found]) == len(found)
 
     async def change(self, admin):
-        if not self.shared:  # a queue has to run empty
-            self.behind = False
-            await self.catch_up(self.group)
-            await self.stop(self.group)
-            await admin.withdraw(self.name, self.group)
+        """Follow the manual's steps between a queue and a log."""
+        self.behind = False
+        await self.catch_up(self.group)
         await self.stop(self.group)
-        await self.write(admin)
+        await admin.withdraw(self.name, self.group)
         self.shared = not self.shared
         await self.start(self.group)
+        await self.write(admin)
 
 
 class KafkaOperator(Operator):
