@@ -24,6 +24,7 @@ from streamfw.contracts.store.transactions import UnitOfWork
 from streamfw.errors import BrokerRefused, PublishError, Unsupported
 from streamfw.message import Outgoing
 from streamfw_postgres.access import DatabaseAccess
+from streamfw_postgres.errors import sqlstate_of
 from streamfw_postgres.outbox.addresses import PostgresAddresses
 from streamfw_postgres.publish.caller_transaction import CallerTransaction
 from streamfw_postgres.publish.encoding import encode_content
@@ -278,10 +279,7 @@ class CallerWithJobs(CallerTransaction):
         try:
             return await self._fetch(sql, values)
         except Exception as error:  # of the caller's driver
-            # SQLAlchemy wraps the driver's error, and has it in `orig`.
-            if (
-                problem := _PROBLEM_BY_SQLSTATE.get(getattr(getattr(error, "orig", error), "sqlstate", ""))
-            ) is not None:
+            if (problem := _PROBLEM_BY_SQLSTATE.get(sqlstate_of(error))) is not None:
                 remedy = "run `streamfw postgres migrate`, or `manage.py migrate` in a Django project"
                 raise BrokerRefused(f"Postgres: {problem}: {remedy}") from error
             raise

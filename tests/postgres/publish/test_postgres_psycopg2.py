@@ -127,7 +127,7 @@ async def test_unusable_connections_say_why(url, database):
 
 
 @pytest.mark.parametrize("caller", ["plain", "session"], indirect=True)
-@pytest.mark.parametrize("change", ["message rename body to old"])
+@pytest.mark.parametrize("change", ["message rename body to old", "job rename to old"])
 async def test_a_missing_migration_is_named(url, caller, change):
     with psycopg.connect(url) as connection:
         connection.execute(f"alter table streamfw.{change}")
