@@ -65,6 +65,9 @@ class Sandbox(Protocol):
         Raises `BrokerRefused` if the relay may use neither.
         """
 
+    def relays_instead_of(self, app: object) -> bool:
+        """Return whether a live test app relays the outbox of `app`, which has no handlers and so need not run."""
+
     def copy_for(self, app: A, publishes_only: bool) -> A | None:
         """Return a running copy of `app` on which blocking calls are made instead, or None to make them on `app`.
         `publishes_only` says that the caller would not start the subscribers of `app`."""
@@ -79,13 +82,13 @@ class SandboxState:
     - `host_count`: the number of test apps that decide where other apps publish.
     - `under_django_tests`: the last result of `under_django_tests`.
     - `override_count`: how often a test has changed the settings that all apps read.
-    - `apps_with_publishers`: the apps that were given a `Publisher`, whose publishes bypass the methods of `App`.
+    - `indirectly_used_apps`: the apps with a `Publisher` or a component, whose calls bypass the methods of `App`.
     """
 
     host_count: ClassVar[int] = 0
     under_django_tests: ClassVar[bool] = False
     override_count: ClassVar[int] = 0
-    apps_with_publishers: ClassVar[WeakValueDictionary[int, object]] = WeakValueDictionary()  # by `id`
+    indirectly_used_apps: ClassVar[WeakValueDictionary[int, object]] = WeakValueDictionary()  # by `id`
 
 
 def current_sandbox() -> Sandbox | None:

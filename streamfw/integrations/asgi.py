@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
 
+from streamfw.app.sandbox import current_sandbox
 from streamfw.errors import NotRunning
 from streamfw.observe.http.redaction import has_token, redacted_health
 from streamfw.vocabulary.app_argument import require_app
@@ -76,7 +77,8 @@ def lifespan(
     At shutdown, the app drains for at most its ``drain_timeout``, so give the process the grace period of
     docs/operating/stopping.md. If a subscriber has ended with an error, the lifespan raises that error after the drain.
 
-    If a `TestApp` runs the app already, the lifespan uses it and does not run it again.
+    If a `TestApp` runs the app already, the lifespan uses it and does not run it again. Nor does it run an app with
+    an outbox and no handlers under a `SyncTestApp` with ``live=True``, which relays that app's messages itself.
     """
     _require_app(app, "lifespan", "FastAPI(lifespan=lifespan(app))")
 
@@ -86,7 +88,7 @@ def lifespan(
             state = None if inner is None else await stack.enter_async_context(inner(web_app))
             if app in TESTED:
                 require_loop_of(app)
-            else:
+            elif (sandbox := current_sandbox()) is None or not sandbox.relays_instead_of(app):
                 on_failure = _shut_down_server if exit_on_failure else _keep_serving
                 running = app.running(subscribe=subscribe, on_failure=on_failure, serves_requests=True)
                 await stack.enter_async_context(running)

@@ -11,7 +11,7 @@ which writes the records. The methods of `Jobs` find the keeper of the running a
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, Unpack, cast, overload
 from uuid import UUID
@@ -21,7 +21,7 @@ from streamfw.brokerkit.option_errors import describe_unknown_broker, near
 from streamfw.brokerkit.store.callers import transaction_optional
 from streamfw.brokerkit.store.store_name import APP_STORE, SET_STORE_HINT, resolve_store_name
 from streamfw.component import Component, ComponentUse
-from streamfw.contracts.store.jobs import JobStore
+from streamfw.contracts.store.jobs import OPEN, JobStore
 from streamfw.errors import NotRunning
 from streamfw.errors.publishes import WHILE_RUNNING
 from streamfw.unit_of_work import CURRENT_UNIT
@@ -33,6 +33,7 @@ from streamfw.vocabulary.publish_options import PublishOptions
 from .history import Details
 from .job import Job
 from .keeper import JobMonitor
+from .sender import JobSender
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -80,6 +81,8 @@ class Jobs(Component):
 
     # A subclass for an integration sets this to also keep each job's input and attempts; see `history`.
     detailed: ClassVar[bool] = False
+    # Set under tests. It takes this object and the arguments of `_with_keeper`, and may return a call in the test app.
+    _redirect_in_tests: ClassVar[Callable[..., Awaitable[object] | None] | None] = None
 
     def __init__(
         self,
@@ -142,6 +145,15 @@ class Jobs(Component):
             "Code that blocks uses SyncApp(app, subscribe=False).jobs"
         )
 
+    async def _with_keeper(
+        self, work: Callable[[JobMonitor], Coroutine[object, object, T]], using: object = None, waits: bool = False
+    ) -> T:
+        """Await `work` with the `JobMonitor` that has the caller's records. `waits`: it waits for a handler."""
+        redirect = Jobs._redirect_in_tests
+        if redirect is not None and (call := redirect(self, work, using is not None, waits)) is not None:
+            return cast(T, await call)
+        return await work(self._keeper(allow_stopped=using is not None))
+
     async def get(self, id: str | int | UUID, *, using: object = None) -> Job | None:
         """Return the job or set with this id, or None if there is no record.
 
@@ -149,19 +161,19 @@ class Jobs(Component):
         `using`: read on your connection, and so inside its transaction. That needs no running app.
         """
         if using is None:
-            return await self._keeper().ledger.get(id_text(id))
+            return await self._with_keeper(lambda keeper: keeper.ledger.get(id_text(id)))
         # `transaction_optional` accepts a connection that has no open transaction, which is enough for a read.
         with transaction_optional(using):
-            return await self._keeper(allow_stopped=True).ledger_of(using).get(id_text(id))
+            return await self._with_keeper(lambda keeper: keeper.ledger_of(using).get(id_text(id)), using)
 
     async def details(self, id: str | int | UUID, *, using: object = None) -> Details | None:
         """For integrations: like `get`, with the input, the result and the attempts of a job. It needs `detailed`."""
         if not self.detailed:
             raise TypeError("these Jobs keep no input and no history: ask with get()")
         if using is None:
-            return await self._keeper().ledger.details(id_text(id))
+            return await self._with_keeper(lambda keeper: keeper.ledger.details(id_text(id)))
         with transaction_optional(using):
-            return await self._keeper(allow_stopped=True).ledger_of(using).details(id_text(id))
+            return await self._with_keeper(lambda keeper: keeper.ledger_of(using).details(id_text(id)), using)
 
     @overload
     async def result(self, id: str | int | UUID, kind: type[R], *, timeout: float | None = 30.0) -> R: ...
@@ -178,9 +190,11 @@ class Jobs(Component):
         - `DecodeError` if the result does not fit `kind`.
         - `TimeoutError` after `timeout` seconds. With None, the call waits without a limit.
         """
-        return await self._keeper().ledger.result(id_text(id), cast("type[object]", kind), timeout=timeout)
+        return await self._with_keeper(
+            lambda keeper: keeper.ledger.result(id_text(id), cast("type[object]", kind), timeout=timeout), waits=True
+        )
 
-    def watch(self, id: str | int | UUID, *, timeout: float | None = None) -> AsyncGenerator[Job, None]:
+    async def watch(self, id: str | int | UUID, *, timeout: float | None = None) -> AsyncGenerator[Job, None]:
         """Yield a job or a set at once, and again whenever its state or progress has changed, until it has ended.
 
         The last `Job` has the final state, also if the job has failed. Changes in quick succession come as one, and so
@@ -189,11 +203,18 @@ class Jobs(Component):
         Raises `UnknownJob` if there is no record with this id, and `TimeoutError` if the job has not ended after
         `timeout` seconds.
         """
-        return self._keeper().ledger.watch(id_text(id), timeout=timeout)
+        now = asyncio.get_running_loop().time
+        started_at = now()
+        job = None
+        while job is None or job.state in OPEN:
+            job = await self._next_change(id, job, timeout, now() - started_at)
+            yield job
 
     async def _next_change(self, id: str | int | UUID, last: Job | None, timeout: float | None, elapsed: float) -> Job:
         """One step of `watch`, for callers that block. See `Ledger._next_change`."""
-        return await self._keeper().ledger._next_change(id_text(id), last, timeout, elapsed)
+        return await self._with_keeper(
+            lambda keeper: keeper.ledger._next_change(id_text(id), last, timeout, elapsed), waits=True
+        )
 
     async def cancel(self, id: str | int | UUID, *, using: object = None) -> bool:
         """Cancel a job, or a set with all its members. Return False if it had already ended.
@@ -204,13 +225,16 @@ class Jobs(Component):
         `using`: your transaction, as in `App.publish`. The cancellation then takes effect when that transaction
         commits, and a rollback undoes it.
         """
-        keeper = self._keeper(allow_stopped=using is not None)
-        # A handler may cancel at once, as when a member gives up its set. Repeating that changes nothing.
-        if using is not None or CURRENT_UNIT.get(None) is None:
-            keeper.sender.paths[keeper.sender.store].note_write("a call of jobs.cancel", using)
-        if using is None:
-            return await keeper.cancel(id_text(id))
-        return await keeper.ledger_of(using, writes=True).cancel(id_text(id))
+
+        async def cancel(keeper: JobMonitor) -> bool:
+            # A handler may cancel at once, as when a member gives up its set. Repeating that changes nothing.
+            if using is not None or CURRENT_UNIT.get(None) is None:
+                keeper.sender.paths[keeper.sender.store].note_write("a call of jobs.cancel", using)
+            if using is None:
+                return await keeper.cancel(id_text(id))
+            return await keeper.ledger_of(using, writes=True).cancel(id_text(id))
+
+        return await self._with_keeper(cancel, using)
 
     @overload
     async def publish_all(
@@ -272,16 +296,20 @@ class Jobs(Component):
         `Unsupported` if the members' broker does not keep the records and the app has no store. After an error in a
         transaction of your own, roll that transaction back.
         """
-        allow_stopped = options.get("using") is not None
+        using = options.get("using")
+
+        async def find_sender(keeper: JobMonitor) -> JobSender:
+            return keeper.sender
+
         if callable(name):
-            queue = self._keeper(allow_stopped).sender.queue_of(name, broker)
+            queue = (await self._with_keeper(find_sender, using)).queue_of(name, broker)
             payloads = queue.checked_payloads("publish_all", payloads)
             name = queue.name
             broker = queue.broker
         broker = "default" if broker is None else broker
         then_broker = broker
         if callable(then):
-            queue = self._keeper(allow_stopped).sender.queue_of(then, None)
+            queue = (await self._with_keeper(find_sender, using)).queue_of(then, None)
             then = queue.name
             then_broker = queue.broker
 
@@ -297,5 +325,9 @@ class Jobs(Component):
         if options.get("message_id"):
             raise ValueError("publish_all: members get their ids from the set: pass unique_key= instead of message_id=")
         check_payloads("publish_all", name, payloads)
-        sets = self._keeper(allow_stopped).sets
-        return await sets.publish(name, payloads, then, value, unique_key, key_of, broker, then_broker, options)
+        return await self._with_keeper(
+            lambda keeper: keeper.sets.publish(
+                name, payloads, then, value, unique_key, key_of, broker, then_broker, options
+            ),
+            using,
+        )

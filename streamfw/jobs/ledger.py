@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from typing import TYPE_CHECKING, Final, TypeVar, overload
@@ -208,17 +208,8 @@ class Ledger:
             raise with_log_text(DecodeError(f"{prefix}: {error}"[:1024]), prefix) from error
         return value
 
-    async def watch(self, id: str, *, timeout: float | None = None) -> AsyncGenerator[Job, None]:
-        """Yield a job, and then each change of it, until it has ended."""
-        loop = asyncio.get_running_loop()
-        started_at = loop.time()
-        job = None
-        while job is None or job.state in OPEN:
-            job = await self._next_change(id, job, timeout, loop.time() - started_at)
-            yield job
-
     async def _next_change(self, id: str, last: Job | None, timeout: float | None, elapsed: float) -> Job:
-        """Return a job as soon as it differs from `last`. This is one step of `watch`.
+        """Return a job as soon as it differs from `last`. This is one step of `Jobs.watch`.
 
         Nothing is held between two steps, so a caller may give up at any time. `elapsed`: the seconds of `timeout` that
         are used up.

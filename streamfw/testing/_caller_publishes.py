@@ -6,10 +6,13 @@ each publish is remembered as pending, and `find_committed` later queries the da
 
 from __future__ import annotations
 
+import asyncio
 import logging
+import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, ExitStack
 from functools import partial
 from typing import NamedTuple
 
@@ -65,9 +68,11 @@ class CallerPublishes:
         self._records = records
         self._pending: list[_PendingPublish] = []
         self._warned = False
+        self._recording = threading.Lock()  # a blocking test records in its own thread too
 
     def watch(self, stack: ExitStack) -> None:
         """Patch the app's brokers, so that their ``using=`` publishes are recorded, until `stack` is closed."""
+        stack.callback(self._pending.clear)
         for name, broker in self._app.build().brokers.items():
             if isinstance(broker, CallerTransactions):
                 vars(broker)["caller_transaction"] = partial(self._wrap_transaction, name, broker.caller_transaction)
@@ -105,8 +110,39 @@ class CallerPublishes:
     async def find_committed(self) -> bool:
         """Record the messages that were committed since the last call. Return whether there were any."""
         has_found = False
-        for pending in [candidate for candidate in self._pending if candidate.messages]:
+        for pending in self._open_publishes():
             stored_ids = await pending.committed(Transactions.of(self._app.connection(pending.broker)))
+            has_found |= self._record_committed(pending, stored_ids)
+        return has_found
+
+    def find_committed_now(self) -> None:
+        """Like `find_committed`, for an assertion, which cannot await.
+
+        The caller may block the app's event loop. So another thread queries the database, on connections of its own.
+        """
+        publishes = self._open_publishes()
+        if not publishes:
+            return
+        brokers = self._app.build().brokers
+
+        async def query() -> list[set[str]]:
+            async with AsyncExitStack() as stack:
+                names = {pending.broker for pending in publishes}
+                connections = {name: await stack.enter_async_context(brokers[name].connect()) for name in names}
+                return [await pending.committed(Transactions.of(connections[pending.broker])) for pending in publishes]
+
+        with ThreadPoolExecutor(1) as thread:
+            results = thread.submit(lambda: asyncio.run(query())).result()
+        for pending, stored_ids in zip(publishes, results, strict=True):
+            self._record_committed(pending, stored_ids)
+
+    def _open_publishes(self) -> list[_PendingPublish]:
+        return [pending for pending in self._pending if pending.messages]
+
+    def _record_committed(self, pending: _PendingPublish, stored_ids: set[str]) -> bool:
+        """Record the messages of `pending` that are stored or were delivered. Return whether there were any."""
+        has_found = False
+        with self._recording:
             for message in list(pending.messages):
                 has_reached = partial(pending.has_reached, message)
                 # It may already have been handled and deleted.

@@ -4,6 +4,7 @@ The *caller* is the database connection in ``using=``. In production, the messag
 memory broker imitates that as far as it can:
 
 - Most connections do not report their commit, so the message is published at once.
+- A rollback of SQLAlchemy takes the message back. A handler that has got it meanwhile is not undone.
 - Inside Django's ``atomic()``, the publish becomes an ``on_commit`` hook.
 - Django's ``TestCase`` wraps the test in a transaction that never commits, so its hooks never run. But Django removes
   the hooks of a rolled-back ``atomic()`` from its list. So whenever a savepoint has ended and only the test's own
@@ -16,9 +17,11 @@ The record of a job is written at once, because its publisher may read it. It is
 from __future__ import annotations
 
 import asyncio
+import sys
 import weakref
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from streamfw.broker import Connection, UnitOfWork
@@ -29,7 +32,9 @@ from streamfw.jobs.keys import key_of
 from streamfw.memory.jobs import JobTable
 from streamfw.memory.store import MemoryStore
 from streamfw.message import Outgoing
+from streamfw.outbox.outbox import is_waiting_row, restore_message
 from streamfw.outcome import Outcome
+from streamfw.unit_of_work import current_unit
 from streamfw.util.sync_bridge import run_in_loop
 
 
@@ -74,11 +79,16 @@ class _SavepointCommitWrapper:
 
 
 class UncommittedPublishes:
-    """The publishes to one broker in the transaction of a Django ``TestCase``. `loop` is the event loop of `store`."""
+    """The publishes to one broker that a caller may still roll back. `loop` is the event loop of `store`.
+
+    `on_rollback` is called with each message that is taken back after it was sent.
+    """
 
     def __init__(self, store: MemoryStore, loop: asyncio.AbstractEventLoop) -> None:
         self._store = store
         self._loop = loop
+        self.on_rollback: Callable[[Outgoing], None] = lambda message: None
+        self._is_closed = False
         self._hooks: list[_CommitHook] = []
         self._message_ids: dict[tuple[Any, object], set[str]] = {}  # by connection, and the test's atomic block in it
 
@@ -89,6 +99,29 @@ class UncommittedPublishes:
         caller.savepoint_commit.listeners.add(self)
         test_block = [block for block in caller.atomic_blocks if is_test_case_block(block)][-1]
         self._message_ids.setdefault((caller, test_block), set()).update(message.message_id for message in messages)
+
+    def follow_sqlalchemy(self, caller: object, messages: Sequence[Outgoing]) -> None:
+        """Take `messages` back if `caller` belongs to SQLAlchemy, and rolls back. Call it before they are sent."""
+        # In a handler, the session may be that of ``transaction=``, which a test may roll back only to clean up.
+        if "sqlalchemy" not in sys.modules or current_unit() is not None:
+            return
+        from ._sqlalchemy_rollbacks import on_rollback
+
+        originals = [restore_message(message) if is_waiting_row(message) else message for message in messages]
+        job_keys = [key for message in originals if (key := key_of(message.message_id)) not in self._store.jobs.rows]
+        on_rollback(caller, partial(self._take_back, messages, job_keys, self._store._last_seq))
+
+    def _take_back(self, messages: Sequence[Outgoing], new_job_keys: Sequence[str], earlier_seq: int) -> None:
+        if self._is_closed:
+            return
+        for message in messages:
+            self.on_rollback(message)
+        _remove_jobs(self._store.jobs, new_job_keys)
+        message_ids = {message.message_id for message in messages}
+        if asyncio._get_running_loop() is self._loop:
+            self._remove_waiting(message_ids, earlier_seq)
+        else:
+            self._loop.call_soon_threadsafe(self._remove_waiting, message_ids, earlier_seq)
 
     def register(self, hook: _CommitHook) -> None:
         """Register `hook` with ``on_commit`` of its caller. If Django discards it, remove the records of its jobs."""
@@ -121,10 +154,12 @@ class UncommittedPublishes:
                 with suppress(RuntimeError):  # the loop is closed
                     self._loop.call_soon_threadsafe(self._remove_waiting, self._message_ids.pop((caller, block)))
 
-    def _remove_waiting(self, message_ids: set[str]) -> None:
+    def _remove_waiting(self, message_ids: set[str], earlier_seq: int = -1) -> None:
+        """Remove the waiting messages with these ids, except those up to the sequence number `earlier_seq`."""
         for name, queues in self._store.topics.items():
             waiting = [stored for queue in queues.values() for stored in queue.waiting_messages()]
-            self._store.remove(name, {stored.seq for stored in waiting if stored.message_id in message_ids})
+            seqs = {stored.seq for stored in waiting if stored.message_id in message_ids and stored.seq > earlier_seq}
+            self._store.remove(name, seqs)
 
     async def send_pending(self) -> bool:
         """Send the publishes of blocks that are still open. Return whether there were any."""
@@ -135,6 +170,7 @@ class UncommittedPublishes:
 
     def discard(self) -> None:
         """Let later calls of the hooks do nothing, because the broker is closed."""
+        self._is_closed = True
         while self._hooks:
             self._hooks.pop().messages = ()
 
@@ -164,6 +200,7 @@ class FakeCallerUnit(UnitOfWork, UniqueMessages):
         self._uncommitted = uncommitted
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
+        self._uncommitted.follow_sqlalchemy(self._caller, messages)
         # Async code in the broker's loop: there is no Django transaction to follow.
         if asyncio._get_running_loop() is self._loop:
             return await self._publisher.publish(messages)
@@ -199,11 +236,15 @@ class FakeCallerUnit(UnitOfWork, UniqueMessages):
 def _remove_unsent_jobs(hook: _CommitHook, jobs: JobTable, keys: Sequence[str]) -> None:
     """Remove the job records with these `keys` if `hook` was discarded without sending its messages."""
     if hook.messages:
-        for key in keys:
-            record = jobs.rows.get(key)
-            # A member of a set (with a tag) stays, because a set without members would count as complete.
-            if record is not None and record.tag is None:
-                jobs.remove(key)
+        _remove_jobs(jobs, keys)
+
+
+def _remove_jobs(jobs: JobTable, keys: Sequence[str]) -> None:
+    for key in keys:
+        record = jobs.rows.get(key)
+        # A member of a set (with a tag) stays, because a set without members would count as complete.
+        if record is not None and record.tag is None:
+            jobs.remove(key)
 
 
 def in_test_case(caller: object) -> bool:

@@ -7,10 +7,38 @@ gate wraps each source's `fetch`, and is open only during calls such as `settle`
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Generator, Sequence
+from collections.abc import Coroutine, Generator, Sequence
 from contextlib import contextmanager, suppress
+from typing import Final, TypeVar
 
 from streamfw.broker import Delivery, Source
+
+from ._app_copies import await_in_loop
+
+T = TypeVar("T")
+GATES: Final[dict[asyncio.AbstractEventLoop, FetchGate]] = {}
+"""The gate of each running `SyncTestApp`, by its event loop."""
+OTHER_THREAD_NOTE: Final = (
+    "a SyncTestApp runs `def` handlers only while the test's own thread waits for them, and not while it waits for "
+    "TestClient: call tb.settle() first, or use a TestApp with httpx.AsyncClient"
+)
+
+
+async def await_with_handlers(loop: asyncio.AbstractEventLoop, wait: Coroutine[object, object, T]) -> T:
+    """Await a reply or a job in `loop`. If that is a `SyncTestApp`'s, its `async def` handlers run meanwhile."""
+    gate = GATES.get(loop)
+    if gate is None or loop is asyncio.get_running_loop():
+        return await await_in_loop(loop, wait)
+
+    async def wait_with_open_gate() -> T:
+        with gate.open():
+            return await wait
+
+    try:
+        return await await_in_loop(loop, wait_with_open_gate())
+    except TimeoutError as error:
+        error.add_note(OTHER_THREAD_NOTE)
+        raise
 
 
 class FetchGate:

@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from concurrent.futures import Executor, Future
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, asynccontextmanager
 from functools import partial
 from typing import Any, ParamSpec, TypeAlias, TypeVar
 
@@ -26,7 +26,7 @@ from streamfw.vocabulary.middleware import Call
 
 from ._call_queue import ThreadOfTest, await_call
 from ._clock import real_time
-from ._fetch_gate import FetchGate
+from ._fetch_gate import GATES, FetchGate
 from ._records import SubscriberRecorder
 from ._sandbox import sandbox
 from ._thread_adapters import transactions_as_in_a_worker
@@ -76,6 +76,12 @@ class HostedTestApp(TestApp, Executor):
                 "with empty brokers: enter it first, in setUp or in an earlier fixture",
                 ", ".join(map(repr, sorted(published_early))),
             )
+
+    def _override_app(self, stack: ExitStack) -> None:
+        super()._override_app(stack)
+        loop = asyncio.get_running_loop()
+        GATES[loop] = self._gate
+        stack.callback(GATES.pop, loop)
 
     def _build_and_record(self) -> None:
         super()._build_and_record()

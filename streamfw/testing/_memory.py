@@ -210,6 +210,11 @@ class FakeConnection(MemoryConnection, SharedLogConnection, JournalStore):
         super().__init__(broker, store)
         self._fake_broker = broker
 
+    @property
+    def uncommitted(self) -> UncommittedPublishes:
+        """The publishes on this connection that their callers may still roll back."""
+        return self._fake_broker.uncommitted
+
     def _permanent_error(self, message: Outgoing) -> PublishError | None:
         # A message to a user's table must fit its columns, as in production.
         if (table := self._fake_broker.routes.table_of(message.name)) is not None and table.payload is None:

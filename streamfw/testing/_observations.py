@@ -52,7 +52,7 @@ class Observations(ABC):
             f"write {class_name}(app) with the App that has your handlers, or {class_name}(App(ship)) for one",
         )
         self.app = app
-        self._sent_before_clear = 0  # the number of published messages at the last `clear`
+        self._sent_before_clear: list[SentMessage] = []  # the published messages at the last `clear`
         # The number of each subscriber's entries at the last `clear`.
         self._received_before_clear: dict[SubscriberRecorder, int] = {}
 
@@ -62,7 +62,8 @@ class Observations(ABC):
         Messages that wait stay in their queues, and errors of handlers are still raised.
         """
         self._require_entered()
-        self._sent_before_clear = len(self._sent())
+        self._find_commits()
+        self._sent_before_clear = self._sent()
         self._received_before_clear = {recorder: len(recorder.entries) for recorder in self._recorders}
 
     # -- reading the records
@@ -114,10 +115,11 @@ class Observations(ABC):
     def published(self, name: str | AnyHandler, kind: Any = None) -> list[Published[Any]]:
         """Return what handlers, the app and the test have published to `name`, in order, without dead letters.
 
-        A handler stands for its queue. The value is decoded as `kind`, by default as plain values (dict, list, text,
-        numbers).
+        A message that still waits in the outbox counts too. A handler stands for its queue. The value is decoded as
+        `kind`, by default as plain values (dict, list, text, numbers).
         """
         self._require_entered()
+        self._find_commits()
         name = self._queue_name(name)
         decode = self._codec_of(name).decoder(Any if kind is None else kind)
         return [
@@ -200,6 +202,10 @@ class Observations(ABC):
     # -- helpers
 
     @abstractmethod
+    def _find_commits(self) -> None:
+        """Record the messages that callers have committed to a live broker."""
+
+    @abstractmethod
     def _sent(self) -> list[SentMessage]:
         """Return all published messages, in order."""
 
@@ -207,7 +213,8 @@ class Observations(ABC):
         return find_queue(self.app._definition, name).name if callable(name) else enum_value(name)
 
     def _sent_since_clear(self) -> list[SentMessage]:
-        return self._sent()[self._sent_before_clear :]
+        cleared = set(map(id, self._sent_before_clear))  # a count would not do, because a rollback removes records
+        return [sent for sent in self._sent() if id(sent) not in cleared]
 
     @property
     def _codec(self) -> Codec:

@@ -14,7 +14,8 @@ case: by its handler function, its switch or a name.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -32,6 +33,7 @@ from streamfw.errors import PublishError, Unroutable
 from streamfw.errors.fatal_errors import ends_app
 from streamfw.memory.broker import MemoryConnection
 from streamfw.message import ORIGIN_GROUP, Message, MessageBatch, Outgoing
+from streamfw.observe.outbox_queues import NAME_HEADER
 from streamfw.outbox.outbox import is_waiting_row, queue_of, restore_message
 from streamfw.outcome import ACK, SETTLED, Ack, Outcome, Release
 from streamfw.outcome.verdicts import Ending
@@ -273,6 +275,7 @@ class PublishRecorder:
     - `on_refused`: called with each message that was not accepted.
     - `dead_letter_targets`: brokers and names to which the runtime itself publishes dead letters. These are not
       recorded.
+    - `brokers`: the names of the app's brokers.
 
     A method is patched by storing a wrapper in the object's ``vars()``, where it hides the method of the class.
     """
@@ -282,12 +285,14 @@ class PublishRecorder:
         on_sending: Callable[[str, Outgoing], None],
         on_refused: Callable[[str, Outgoing], None],
         dead_letter_targets: set[tuple[str, str | None]],
+        brokers: Iterable[str],
     ) -> None:
         self.messages: list[SentMessage] = []  # the accepted messages, in order
         self.in_flight = 0  # the number of publish calls that have not returned
-        # The (broker, name, id) of each recorded message that still waits in a store, such as a delayed one. The
-        # outbox's relay publishes it again when it is due, which must not be recorded a second time.
-        self._awaiting_relay: set[tuple[str, str, str]] = set()
+        # By the (broker, name, id) of a message: how many of its rows the outbox has got, less how often its broker
+        # has got it. That is negative if the relay was quicker than the news of the commit.
+        self._unsent_rows: Counter[tuple[str, str, str]] = Counter()
+        self._outbox_queues = {queue_of(broker) for broker in brokers}
         self._on_sending = on_sending
         self._on_refused = on_refused
         self._dead_letter_targets = dead_letter_targets
@@ -318,7 +323,9 @@ class PublishRecorder:
         if isinstance(connection, Emitting):  # it writes messages into a database's log
             vars(connection)["emit"] = partial(publish_recorded, connection.emit)
         # The transactions of a `FakeConnection` publish with `connection.publish`, which is patched already.
-        if not isinstance(connection, FakeConnection):
+        if isinstance(connection, FakeConnection):
+            connection.uncommitted.on_rollback = partial(self._forget, broker)
+        else:
             self._watch_transactions(broker, connection)
 
     def _watch_transactions(self, broker: str, connection: Connection) -> None:
@@ -416,26 +423,46 @@ class PublishRecorder:
     def record(self, broker: str, message: Outgoing) -> None:
         """Record an accepted message.
 
-        A delayed or unique message may first wait as a row in the outbox of a store. It counts as published when that
-        row is written, and not when the relay forwards it to its broker.
+        A message may first wait as a row in the outbox of a store. It counts as published when that row is written, and
+        not once more when the relay forwards it to its broker.
         """
-        if is_waiting_row(message):
-            broker, message = as_published(broker, message)
-            self._awaiting_relay.add((broker, message.name, message.message_id))
-        elif (identity := (broker, message.name, message.message_id)) in self._awaiting_relay:
-            self._awaiting_relay.remove(identity)
-            return
-        self.messages.append((broker, message))
+        is_row = self._is_outbox_row(message)
+        if is_row:
+            broker, message = _message_of_row(message)
+        identity = (broker, message.name, message.message_id)
+        self._unsent_rows[identity] += 1 if is_row else -1
+        is_new = self._unsent_rows[identity] > 0 if is_row else self._unsent_rows[identity] < 0
+        if is_new:
+            self.messages.append((broker, message))
+
+    def arrived(self) -> list[SentMessage]:
+        """Return those of `messages` that have reached their broker, and so wait in no outbox."""
+        return [
+            (broker, message)
+            for broker, message in self.messages
+            if self._unsent_rows[broker, message.name, message.message_id] <= 0
+        ]
+
+    def _forget(self, broker: str, message: Outgoing) -> None:
+        """Remove the record of a message whose transaction was rolled back."""
+        if self._is_outbox_row(message):
+            broker, message = _message_of_row(message)
+        identity = (broker, message.name, message.message_id)
+        for index, (sent_to, sent) in reversed(list(enumerate(self.messages))):
+            if (sent_to, sent.name, sent.message_id) == identity:
+                del self.messages[index]
+                return
+
+    def _is_outbox_row(self, message: Outgoing) -> bool:
+        return is_waiting_row(message) or (message.name in self._outbox_queues and NAME_HEADER in message.headers)
 
 
-def as_published(broker: str, message: Outgoing) -> SentMessage:
-    """Return a message that waits in a store as its publisher knows it, with the broker that it is meant for."""
-    if not is_waiting_row(message):
-        return broker, message
-    original = restore_message(message)
-    original.delay = message.delay
+def _message_of_row(row: Outgoing) -> SentMessage:
+    """Return the message in a row of the outbox as its publisher knows it, with the broker that it is meant for."""
+    message = restore_message(row)
+    message.delay = message.delay or row.delay  # the row of a delayed message may have the delay itself
     # The row's queue is named ``outbox.<broker>`` or ``outbox.<broker>.to-<digest>``. Cut out the broker's name.
-    return message.name.removeprefix(queue_of("")).partition(".to-")[0], original
+    return row.name.removeprefix(queue_of("")).partition(".to-")[0], message
 
 
 def deliveries_of(slot_message: object) -> Sequence[Delivery | Message]:

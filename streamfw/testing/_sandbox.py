@@ -58,6 +58,8 @@ from streamfw.vocabulary.publish_options import PublishOptions
 from ._app_copies import CopyHost, HostedBroker, await_in_loop, busy_copy_of, calling_copy_of
 from ._app_overrides import ORIGINAL_BROKERS, broker_config_of
 from ._databases import ConfiguredBroker, configured_brokers, is_elsewhere
+from ._fetch_gate import await_with_handlers
+from ._job_calls import redirect_job_call
 from ._job_records import JobRecords
 from ._memory import FakeBroker
 
@@ -317,6 +319,8 @@ class _PublishPathProxy:
         async def call(*arguments: object, **options: object) -> object:
             path = await await_in_loop(self._loop, self._find_path())
             work = getattr(path, method)(*arguments, **options)
+            if method == "request":
+                return await await_with_handlers(self._loop, work)
             # A publish in the caller's transaction runs in the caller's own loop, because it uses the caller's
             # connection.
             return await (work if self._joins_transaction else await_in_loop(self._loop, work))
@@ -406,6 +410,16 @@ class _Sandbox:
         if has_real_outbox and not self._may_reach_real_servers(app):
             raise BrokerRefused(f"{_REAL_OUTBOX_ERROR.format(app.settings.name)}; {_LIVE_ADVICE}")
         return has_real_outbox
+
+    def relays_instead_of(self, app: App) -> bool:
+        """Return whether a live test app relays the outbox of `app`, which has no handlers and so need not run.
+
+        A second relay would take rows for which the test app waits.
+        """
+        if not any(host.is_live and host.takes_publishes_of(app) for host in self.test_app_hosts[-1:]):
+            return False
+        subscribers = list(app.build().declared())
+        return bool(subscribers) and all(subscriber.internal for subscriber in subscribers)
 
     def copy_for(self, app: App, publishes_only: bool) -> App | None:
         """Return the running copy of `app` on which a blocking call is made, or None to make the call on
@@ -512,7 +526,7 @@ class _Sandbox:
             return None
         owners = [
             app
-            for app in list(SandboxState.apps_with_publishers.values())
+            for app in list(SandboxState.indirectly_used_apps.values())
             if isinstance(app, App) and publisher in app._definition.publishers
         ]
         # Several apps may list the publisher. It publishes through the one that has bound it last.
@@ -619,6 +633,7 @@ def _start_loop_in_thread() -> asyncio.AbstractEventLoop:
 def _sandbox_of(pid: int) -> _Sandbox:
     new_sandbox = _Sandbox()
     Publisher._path_in_tests = new_sandbox.path_of_publisher
+    Jobs._redirect_in_tests = partial(redirect_job_call, partial(new_sandbox._host_for, publishes_only=False))
     return new_sandbox
 
 

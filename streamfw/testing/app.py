@@ -225,7 +225,7 @@ class TestApp(Observations):
         self._expected = ExpectedMessages(self._recorders)  # what live brokers have yet to deliver
         dead_letter_targets: set[tuple[str, str | None]] = set()  # the (broker, name) of each subscriber's dead letters
         # Records all publishes.
-        self._publishes = PublishRecorder(self._on_sending, self._on_refused, dead_letter_targets)
+        self._publishes = PublishRecorder(self._on_sending, self._on_refused, dead_letter_targets, built.brokers)
         # Waits until no work is left.
         self._work = WorkTracker(
             self._recorders, self._publishes, self._describe_ready, self._require_running, self._clock
@@ -236,7 +236,7 @@ class TestApp(Observations):
             subscriber.make_plan = self._with_recording(recorder, subscriber.make_plan)
             dead_letter_targets.add((subscriber.broker, subscriber.subscription.dead_letter))
             self._recorders.append(recorder)
-            self._expected.add(recorder, self._publishes.messages if self._live else ())
+            self._expected.add(recorder, self._publishes.arrived() if self._live else ())
 
         built.on_added = add_recorder  # for subscribers that are added while the app runs
         for subscriber in built.declared():
@@ -440,6 +440,9 @@ class TestApp(Observations):
     async def _send_pending_publishes(self) -> bool:
         """Send what waits for the end of an ``atomic()`` in a ``TestCase`` of Django. Return whether there was any."""
         return any([await broker.uncommitted.send_pending() for broker in self._fake_brokers.values()])
+
+    def _find_commits(self) -> None:
+        self._caller_publishes.find_committed_now()
 
     def _sent(self) -> list[SentMessage]:
         return list(self._publishes.messages)

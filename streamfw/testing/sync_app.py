@@ -24,7 +24,7 @@ from streamfw.app import App
 from streamfw.brokerkit.store.sync_test_thread import SYNC_TEST_THREAD
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.engine.publishing.sync_publisher import with_thread_connection
-from streamfw.errors import NotRunning, ReplyTimeout, Unsupported
+from streamfw.errors import NotRunning, Unsupported
 from streamfw.jobs import Jobs
 from streamfw.util.lazy_text import with_active_language
 from streamfw.util.refusal import UnsupportedMethod
@@ -43,6 +43,7 @@ from streamfw.vocabulary.publish_options import PublishOptions
 from ._app_overrides import StateGiven
 from ._call_queue import ThreadOfTest
 from ._clock import real_time
+from ._fetch_gate import OTHER_THREAD_NOTE
 from ._hosted_app import AnyTransactionFactory, HostedTestApp
 from ._observations import Observations
 from ._records import SentMessage
@@ -204,6 +205,9 @@ class SyncTestApp(Observations):
         """Expect errors of these types from handlers within the block. See `TestApp.expect`."""
         return self._hosted.expect(kinds, match=match)
 
+    def _find_commits(self) -> None:
+        self._hosted._find_commits()
+
     def _sent(self) -> list[SentMessage]:
         return self._hosted._sent()
 
@@ -238,9 +242,9 @@ class SyncTestApp(Observations):
             return self._run_in_loop(
                 loop, work, run_handlers=getattr(work, "cr_code", None) in _CALLS_THAT_NEED_HANDLERS
             )
-        except ReplyTimeout as error:
+        except TimeoutError as error:
             if not self._thread.is_current:
-                error.add_note("a SyncTestApp runs `def` handlers only while the test's own thread waits for them")
+                error.add_note(OTHER_THREAD_NOTE)
             raise
 
     def _run_in_loop(self, loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T], run_handlers: bool) -> T:
