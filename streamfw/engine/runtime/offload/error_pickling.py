@@ -64,7 +64,8 @@ class _ErrorPickler(pickle.Pickler):
         self.dump(value)
         return self._buffer.getvalue()
 
-    def reducer_override(self, obj: object) -> tuple[object, ...]:
+    # The stubs lack the documented sixth item of the result, which is the function that sets the state.
+    def reducer_override(self, obj: object) -> tuple[object, ...]:  # type: ignore[override]
         if not isinstance(obj, BaseException):
             return cast("tuple[object, ...]", NotImplemented)
         self._error_count += 1

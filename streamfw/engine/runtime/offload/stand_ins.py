@@ -52,8 +52,10 @@ class StandIn:
 class _TrialPickler(pickle.Pickler):
     """Skips exceptions, because `error_pickling` can pickle each of them."""
 
-    def reducer_override(self, obj: object) -> tuple[object, ...]:
-        return (Exception, ()) if isinstance(obj, BaseException) else cast("tuple[object, ...]", NotImplemented)
+    def reducer_override(self, obj: object) -> tuple[type[Exception], tuple[()]]:
+        if isinstance(obj, BaseException):
+            return Exception, ()
+        return cast("tuple[type[Exception], tuple[()]]", NotImplemented)
 
 
 def can_pickle(value: object) -> bool:
