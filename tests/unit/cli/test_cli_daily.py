@@ -131,8 +131,7 @@ async def test_status_shows_the_version_of_each_process(monkeypatch):
     monkeypatch.setenv("STREAMFW_VERSION", "release-0")  # of the image
     monkeypatch.setenv("STREAMFW_APP_VERSION", "release-1")
     old = App(ship, name="shop", broker=NEW)
-    new = App(ship, name="shop", broker=NEW)
-    new.settings.app_version = "release-2"
+    new = App(ship, name="shop", broker=NEW, version="release-2")
     async with old.running(), new.running():
         await eventually(lambda: _equals(versions(), ["release-1", "release-2"]))
 
