@@ -1,5 +1,5 @@
 """Counted, not timed: what the code of the framework does for one message, on the memory broker, for a record of Kafka
-that is at hand, and on RabbitMQ's fast lane with a server that answers from memory.
+that is at hand, and on RabbitMQ with a server that answers from memory.
 
 Every count is a slope: the difference between a run of 2,000 messages and one of 1,000, a message. So neither the start
 nor the end of an app is in it. The pump's clock stands still, for it decides by time when to let the loop turn: the

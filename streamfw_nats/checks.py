@@ -105,7 +105,8 @@ def inactivity_refusals(stream: StreamConfig) -> Iterator[str]:
     if stream.consumer_limits.inactive_threshold > 0:
         yield (
             f"the stream {stream.name!r} gives its consumers an inactive_threshold, so the server deletes a stopped "
-            f"group: set it to 0 in consumer_limits with `nats stream edit {stream.name} --interactive`"
+            f"group: set it to 0 in consumer_limits with `nats stream edit {stream.name} --interactive`. NATS 2.10 "
+            "refuses that while the stream has consumers, so upgrade such a server first"
         )
 
 

@@ -155,14 +155,14 @@ class Topology:
             except NoCluster:
                 pass
             except (NoPlacement, NoTier) as error:
-                text = (
-                    f"{error}. On a cluster, a new stream gets {_CLUSTER_REPLICAS} replicas. If this one cannot have "
-                    "them, set replicas= lower; with 1, the loss of a node loses its messages"
-                )
+                text = f"{error}. On a cluster, a new stream gets {_CLUSTER_REPLICAS} replicas"
                 if "offline" in str(error):  # ``selectPeerError`` in the source of nats-server
-                    raise NoPlacement(text) from None
+                    raise NoPlacement(f"{text}, so it is created when the missing node is back") from None
                 if not served_replicas:  # otherwise the owner of the existing streams has chosen already
-                    raise BrokerRefused(text) from None
+                    raise BrokerRefused(
+                        f"{text}. If this one cannot have them, set replicas= lower; with 1, the loss of a node loses "
+                        "its messages"
+                    ) from None
         return await self._create_with_limit(config, max(replicas or 1, served_replicas), max_bytes)
 
     async def _create_with_limit(self, config: dict[str, object], replicas: int, max_bytes: int) -> dict[str, object]:

@@ -1,4 +1,4 @@
-"""A RabbitMQ server that answers from memory: no socket, no library at work; the fast lane and all above is the
+"""A RabbitMQ server that answers from memory: no socket, no library at work; the frames and all above is the
 broker's own.
 
 It knows the little that is asked of it: it delivers what is prepared, within the prefetch, and reads from what is

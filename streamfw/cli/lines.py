@@ -75,6 +75,8 @@ def _line_problem(body: bytes, max_line_bytes: int) -> str | None:
     except RecursionError:
         return "is nested too deeply"
     except msgspec.DecodeError as error:
+        if b"\0" in body:
+            return f"has NUL bytes, as UTF-16 does; {UTF8_REMEDY}"
         if body.endswith((b"[", b"{", b",")):
             return "is a part of a JSON value; `jq -c .` writes a value in one line, `jq -c '.[]'` each of an array"
         return f"is not one JSON value ({error})"

@@ -36,8 +36,9 @@ def resolve_url(url: str, file: Path) -> ResolvedUrl:
     path = unquote(match["path"]) if match["sqlite"] else match["path"]
     if path.startswith(_NO_PLAIN_PATH) or os.path.isabs(path):
         return ResolvedUrl(url)
-    # Links are not followed: Kubernetes, for one, keeps the real file in a directory that changes.
-    beside_file = os.path.abspath(file.parent / path)
+    # A link to the directory is followed, because `..` counts from the real one. A link to the file is not: Kubernetes,
+    # for one, keeps the real file in a directory that changes.
+    beside_file = os.path.abspath(file.parent.resolve() / path)
     in_working_directory = os.path.abspath(path)
     if beside_file == in_working_directory:
         return ResolvedUrl(url)

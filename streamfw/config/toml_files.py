@@ -47,6 +47,8 @@ def read_toml(path: Path, required: bool) -> dict[str, Any]:
         line = data.count(b"\n", 0, error.start) + 1
         raise ConfigError(str(path), f"is not TOML: line {line} is not UTF-8; {UTF8_REMEDY}") from None
     except ValueError as error:
+        if b"\0" in data:
+            raise ConfigError(str(path), f"is not TOML: it has NUL bytes, as UTF-16 does; {UTF8_REMEDY}") from None
         raise ConfigError(str(path), f"is not TOML: {error}") from error
     raise ConfigError(str(path), f"is nested more than {MAX_DEPTH} levels deep, the limit of a configuration file")
 

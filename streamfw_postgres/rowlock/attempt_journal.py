@@ -22,8 +22,9 @@ tokens:
 - From `_ONE_ROW_TOKENS`: entries with one row. A claim reads the tokens from its lowest to its highest id. These
   entries have their own range, because priorities and fair queues take rows out of the order of their ids.
 - From `_MANY_ROW_TOKENS`: entries with several rows. A claim reads the tokens from its lowest id on.
-- Positive and random: entries of releases up to 0.9. A claim reads all of them. Those releases read every entry,
-  whatever its token, and so does each periodic scan of the queue.
+- Positive and random: entries in the format without ranges. A claim reads all of them.
+
+Each periodic scan of the queue reads every entry, whatever its token.
 
 Not every abandoned entry means a crash. A process remembers three exceptions until it folds:
 - *cut*: claims of this process whose connection was lost. They count as a delivery, but not as a crash.

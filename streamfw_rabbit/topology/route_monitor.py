@@ -206,14 +206,15 @@ class RouteMonitor:
 
     async def _restore_all(self, due: list[RouteRestorer]) -> None:
         """Run the restorers one after another, on a connection that is opened for this round."""
-        separate = self._consuming.side_connection(self._options)
         try:
-            for restorer in due:
-                await separate.open()
-                await restorer.restore(separate)
+            separate = self._consuming.side_connection(self._options)
+            try:
+                for restorer in due:
+                    await separate.open()
+                    await restorer.restore(separate)
+            finally:
+                await separate.close()
         except BrokerError as error:
             self._trouble.failed(error)
         else:
             self._trouble.worked()
-        finally:
-            await separate.close()

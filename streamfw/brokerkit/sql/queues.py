@@ -128,10 +128,9 @@ class StandardTable:
         # The group exists already, or it takes over the row of the empty group.
         if (consumer := groups.get(group, groups.get(""))) is not None:
             await session.run("update streamfw_consumer set grp = ?, seen = ? where id = ?", [group, now, consumer])
+            # A queue can lack the marker, because 0.10.0 deletes it together with its group.
             if self.dialect.read_latest and not await session.rows(_MARKED, [name]):
-                await self._move_marker(
-                    session, name, max(groups.values())
-                )  # earlier releases remove it with its group
+                await self._move_marker(session, name, max(groups.values()))
             return consumer
         await session.run("insert into streamfw_consumer (queue, grp, seen) values (?, ?, ?)", [name, group, now])
         consumer = (await self.groups(session, name))[group]

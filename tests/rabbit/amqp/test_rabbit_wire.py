@@ -1,4 +1,4 @@
-"""The frames that the fast lane reads and writes, compared with what the library makes of the same bytes."""
+"""The frames that streamfw reads and writes, compared with what the library makes of the same bytes."""
 
 from __future__ import annotations
 

@@ -53,10 +53,11 @@ def test_one_message_for_each_line(url, monkeypatch, encoding, end, chunk):
         (b'"\xe9"', "is not UTF-8"),
         (gzip.compress(b"1", mtime=0), "is not UTF-8"),
         ("1".encode("utf-16"), "is not UTF-8"),
+        ("1".encode("utf-16-le"), "has NUL bytes, as UTF-16 does"),
         (b"[" * 2_000_000, "is nested too deeply"),  # since Python 3.14, the size of the stack is the limit
         (b"1" * (17 << 20), "is longer than 16,777,216 bytes"),
     ],
-    ids=range(8),
+    ids=range(9),
 )
 def test_a_bad_line_is_named_and_can_be_passed(url, bad, said):
     data = b"1\r\n\r\n" + bad + b"\r\n4"

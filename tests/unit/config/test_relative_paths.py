@@ -35,6 +35,15 @@ def test_apps_and_commands_use_the_database_beside_the_file(service):
     assert not list(Path().iterdir())
 
 
+def test_a_path_leaves_a_linked_directory_as_it_does_from_inside(tmp_path):
+    release = tmp_path / "releases/5"
+    release.mkdir(parents=True)
+    (release / "streamfw.toml").write_text('[target]\nurl = "sqlite:///../shop.db"')
+    (tmp_path / "current").symlink_to(release)
+    options, _ = read_options(tmp_path / "current/streamfw.toml", {}, ["target"], {})
+    assert options["target"]["url"] == f"sqlite:///{tmp_path}/releases/shop.db"
+
+
 def test_another_database_in_the_working_directory_is_refused_with_both_paths(service):
     assert run("publish", "orders", "1", "--broker", "sqlite:///shop.db").exit_code == 0
     with pytest.raises(ExceptionGroup) as refusal:
@@ -80,7 +89,8 @@ def test_each_url_of_a_file(tmp_path, url, expected):
     assert read_options(file, {}, ["target"], {}) == ({"target": {"url": expected}}, [])
 
 
-def test_a_file_in_utf16_is_refused_with_the_cause(tmp_path):
-    (file := tmp_path / "app.toml").write_text('name = "shop"', "utf-16")
-    with pytest.raises(ConfigError, match="is not UTF-8; save the file as UTF-8"):
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le"])
+def test_a_file_in_utf16_is_refused_with_the_cause(encoding, tmp_path):
+    (file := tmp_path / "app.toml").write_text('name = "shop"', encoding)
+    with pytest.raises(ConfigError, match="; save the file as UTF-8"):
         load(file, {})
