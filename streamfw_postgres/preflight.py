@@ -127,6 +127,8 @@ class PostgresPreflight:
             raise BrokerRefused(f"Postgres: there is no table {source.table!r}, and no database yet: create the table")
         if isinstance(source, QueueTable):
             await self._own_tables.open_rows(subscription, source)
+            if "queues" not in self._missing_series:
+                await self._own_tables.require_no_queue(subscription, source)
         elif isinstance(source, LogSource):
             await self._check_wal(subscription, source)
         elif isinstance(source, Shared) and isinstance(source.log, Log):

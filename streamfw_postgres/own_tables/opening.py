@@ -20,6 +20,7 @@ from streamfw.brokerkit.leases.rows import Claim
 from streamfw.brokerkit.leases.table import DEAD, DONE, RETRY, RowUpdate
 from streamfw.brokerkit.leases.term import term_of
 from streamfw.brokerkit.own_tables import QueueTable
+from streamfw.brokerkit.own_tables.names import former_queue
 from streamfw.brokerkit.own_tables.rows import TableRow
 from streamfw.brokerkit.own_tables.validation import body_columns, check_lost_columns, warn_of_missing_index
 from streamfw.errors import BrokerRefused
@@ -31,7 +32,7 @@ from streamfw_postgres.sessions.shared import SessionPool, SharedConnection
 
 from .catalog import TableInfo, read_table_info
 from .checks import check_subscriber, claim_index_sql, refuse
-from .names import record_name
+from .names import has_standard_queue, record_name
 from .sql import TableSql, embeddable
 
 if TYPE_CHECKING:
@@ -135,9 +136,16 @@ class OwnTables:
         await _check_statements(claim_connection, own_rows, subscription)
         return own_rows
 
+    async def require_no_queue(self, subscription: Subscription, table: QueueTable) -> None:
+        """Raise `BrokerRefused` if the subscription's group has a queue in the standard table."""
+        connection = self._host.shared(f"looking for the queue {subscription.name!r}")
+        if await has_standard_queue(connection, self._host.settings.schema, subscription.name, subscription.group):
+            raise former_queue(subscription.name, subscription.group, table.table)
+
     async def register(self, subscription: Subscription, table: QueueTable) -> OwnRows:
         """Like `open_rows`, and record the table at the subscription's name."""
         own_rows = await self.open_rows(subscription, table)
+        await self.require_no_queue(subscription, table)
         connection = self._host.shared(f"recording the name {subscription.name!r}")
         await record_name(connection, self._host.settings.schema, subscription.name, table.table)
         return own_rows

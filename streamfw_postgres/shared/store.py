@@ -235,7 +235,8 @@ class PostgresLogs(JournalStore):
         if group in groups and not await self.is_sqs_queue(table, group):
             raise BrokerRefused(
                 f"Postgres: group {group!r} of {table.name!r} reads a log table, whose messages a queue would never "
-                f"get. {_steps_of_change(table.name, group)}"
+                f"get. {_steps_of_change(table.name, group)}. If no group reads the log then, drop it with "
+                f"{_forget_command(table.name, INTAKE)}"
             )
         # Like a queue, a log without groups keeps its messages for the group that returns.
         if not groups and (count := await self._count_since_forgotten(table, group)):

@@ -15,7 +15,7 @@ from streamfw_postgres.schema.identifiers import quoted
 
 from .change import Wal
 from .slot_records import RECORD_TABLE
-from .tables import check_readable, describe_table
+from .tables import describe_table
 
 # $1 schema, $2 table. Returns the role and the table if the table exists and the role cannot keep records in it.
 _WITHOUT_RECORD_RIGHTS: Final = """
@@ -31,12 +31,18 @@ from pg_class c join pg_namespace n on n.oid = c.relnamespace
 where n.nspname = $1 and c.relname = $2 and c.relkind in ('r', 'p') and (c.relreplident <> 'f' or exists (
   select from pg_partition_tree(c.oid) t join pg_class p on p.oid = t.relid
   where t.isleaf and p.relreplident <> 'f'))"""
-# $1 table. Returns each column, whether it can be large, and whether the role may read it. A character has at most 4
-# bytes, and a row is shortened only from about 2 kB on.
+# $1 table. Returns each column, whether it can be large, and whether the role may read it. From about 2 kB on, Postgres
+# moves values out of a row, the largest first. So a value can be moved if the row can still have that size when no
+# other value is larger. A character has at most 4 bytes.
 _COLUMN_RIGHTS: Final = """
-select attname::text, attstorage in ('x', 'e') and not (atttypid in (1042, 1043) and atttypmod between 0 and 504),
-  has_column_privilege(attrelid, attnum, 'select')
-from pg_attribute where attrelid = $1 and attnum > 0 and not attisdropped"""
+with columns as (
+  select attname, attnum, attstorage, case when attlen > 0 then attlen
+    when atttypid in (1042, 1043) and atttypmod >= 4 then 4 * (atttypmod - 4) else 10000 end as max_bytes
+  from pg_attribute where attrelid = $1 and attnum > 0 and not attisdropped)
+select c.attname::text,
+  c.attstorage in ('x', 'e') and (select sum(least(o.max_bytes, c.max_bytes)) from columns o) > 1900,
+  has_column_privilege($1, c.attnum, 'select')
+from columns c"""
 
 
 async def check_may_record(session: asyncpg.Connection, schema: str) -> None:
@@ -78,4 +84,9 @@ async def check_may_reselect(
             f"Postgres: the log omits a large value of {name}.{quoted(column)} that an update leaves unchanged, and "
             f"the user may not read it from the table: execute `{remedy}`, or set reselect=False to go without it"
         )
-    await check_readable(session, oid, None)
+    if has_row_security:
+        raise BrokerRefused(
+            f"Postgres: the log omits a large value of {name}.{quoted(large[0])} that an update leaves unchanged, and "
+            f"row-level security can hide its row from the user: execute `alter table {name} replica identity full` or "
+            f"`alter role {role} bypassrls`, or set reselect=False to go without it"
+        )

@@ -379,6 +379,9 @@ async def _declare_all(declarer: Declarer, plan: TopologyPlan, server: Version) 
 
 async def _declare_queue(declarer: Declarer, plan: TopologyPlan) -> None:
     """Declare the queue. A delivery limit cannot change, so an existing queue keeps the default that it has."""
+    relies_on_attempt_log = plan.takes_either_limit and plan.delivery_limit == HIGH_DELIVERY_LIMIT
+    if relies_on_attempt_log and not await _may_declare_ladder(declarer, queue_ladder(plan.queue)):
+        plan.arguments[_LIMIT_ARGUMENT] = MIN_DELIVERY_LIMIT  # only that limit then ends a crash loop
     try:
         await _declare_queue_as_planned(declarer, plan)
     except TopologyMismatch as error:
@@ -387,6 +390,19 @@ async def _declare_queue(declarer: Declarer, plan: TopologyPlan) -> None:
             raise
         plan.arguments[_LIMIT_ARGUMENT] = actual_limit
         await _declare_queue_as_planned(declarer, plan)
+
+
+async def _may_declare_ladder(declarer: Declarer, ladder: RetryLadder) -> bool:
+    """Return whether the user has the right to configure the queues of a ladder, and so its attempt log.
+
+    Deleting a queue that does not exist needs that right, and changes nothing.
+    """
+    try:
+        async with declarer.declarations(f"checking the right for the retry queues {ladder.name!r}") as channel:
+            await channel.queue_delete(ladder.new_follower_queue())
+    except AccessRefused:
+        return False
+    return True
 
 
 def _default_limit_in(error: TopologyMismatch) -> int | None:

@@ -7,7 +7,7 @@ import pytest
 
 from streamfw import App, subscriber
 from streamfw.broker import Subscription
-from streamfw.errors import Unroutable
+from streamfw.errors import BrokerRefused, Unroutable
 from streamfw.jobs import Jobs
 from streamfw.outcome import ACK
 from streamfw.testing.conformance._kit import outgoing
@@ -104,3 +104,24 @@ async def test_a_group_of_the_standard_table_still_gets_its_messages(db):
     async with web(db, handle) as app:
         await app.publish("mail", 1)
         await eventually(lambda: seen == [1])
+
+
+async def test_a_group_that_moves_to_a_table_must_first_leave_its_queue(db, tmp_path, monkeypatch):
+    @subscriber("mail")
+    async def handle(number: int) -> None: ...
+
+    await App(handle, broker=db.broker(), name="shop").create_groups()
+    moved = App(handler_of(TABLE), broker=db.broker(), name="shop")
+    advice = "streamfw forget mail --group shop"
+    with pytest.raises(BrokerRefused, match=advice):
+        async with moved.running():
+            pass
+    async with db.broker().connect() as connection:
+        with pytest.raises(BrokerRefused, match=advice):
+            await connection.check_subscription(Subscription("mail", "shop", source=TABLE))
+
+    command = commands_on(db.url, tmp_path, monkeypatch, columns=200, secret=getattr(db.place, "password", ""))
+    assert (await asyncio.to_thread(command, *advice.split()[1:], "--yes"))[0] == 0
+    async with moved.running(), web(db) as app:
+        with pytest.raises(Unroutable, match=ROUTE):
+            await app.publish("mail", 1)

@@ -39,7 +39,7 @@ async def run_a_job_in(release, url, *waiting):
 @pytest.mark.cases("repetition", kind="mysql")  # another database
 @only("2c68d70f")
 @pytest.mark.parametrize("kind", ["sqlite", "mysql", "postgres"])
-async def test_the_migration_is_needed_only_for_details(release, kind, request):
+async def test_details_need_their_migration(release, kind, request):
     url, unmigrated, connect = database_of(kind, request)
     old, plain, jobs = await run_a_job_in(release, url), Jobs("work"), Detailed("work")
     web = App(broker=unmigrated or url, components=[jobs])
@@ -47,14 +47,14 @@ async def test_the_migration_is_needed_only_for_details(release, kind, request):
     with closing(connect()) as using, pytest.raises(BrokerRefused, match=r"`history` and `input`.*manage.py migrate"):
         await jobs.details(old, using=using)
     if unmigrated is not None:
-        async with App(broker=unmigrated, components=[plain]).running() as app:
-            assert await plain.cancel(await app.publish("work", 2))
-            assert (await look_up_job(app.connection(), old)).result == b"2"
+        async with web.build().brokers["default"].connect() as connection:  # as a command does
+            assert (await look_up_job(connection, old)).result == b"2"
         with closing(connect()) as using, pytest.raises(BrokerRefused, match=f"streamfw {kind} migrate"):
             await web.publish("work", 3, using=using)
-        with pytest.raises(BrokerRefused, match=f"streamfw {kind} migrate"):
-            async with web.running():
-                pass
+        for app in (web, App(broker=unmigrated, components=[plain])):
+            with pytest.raises(BrokerRefused, match=f"streamfw {kind} migrate"):
+                async with app.running():
+                    pass
 
     async with App(broker=url, components=[jobs]).running():
         found = await jobs.details(old)

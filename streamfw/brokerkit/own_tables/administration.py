@@ -181,7 +181,8 @@ class DatabaseAdministration(Administration, Retrying, Discarding):
 
     async def withdraw(self, name: str, group: str) -> int:
         """Remove a group's queue from the standard table. The back end may refuse that for the reader of a table."""
-        if (reader := self._routes.reader_of(name)) is not None and reader.group == group:
+        reader = self._routes.reader_of(name)
+        if reader is not None and reader.group == group and (name, group) not in await self.registered_groups():
             self._tables.check_withdrawal(reader)
         return await self._standard.withdraw(name, _stored_group(group))
 

@@ -2,12 +2,15 @@
 
 Such a message would go into the standard table, where the table's subscriber never looks. So the subscriber *records*
 its table at the name, in the column ``own_table`` of the name's groups. A recorded name keeps no messages for a later
-group. If it has a group in the standard table too, that group gets them as usual.
+group. If it has another group in the standard table, that group gets them as usual. The subscriber's own group must not
+be there, because nothing would read it.
 """
 
 from __future__ import annotations
 
-from streamfw.errors import Unroutable
+import shlex
+
+from streamfw.errors import BrokerRefused, Unroutable
 from streamfw.message import Outgoing
 
 
@@ -23,3 +26,13 @@ def unrouted(message: Outgoing, table: str) -> Unroutable:
     )
     error.lacks_subscriber = False  # so `allow_unroutable=` does not discard it
     return error
+
+
+def former_queue(name: str, group: str, table: str) -> BrokerRefused:
+    """Return the error for a group that is to read `table`, and still has a queue in the standard table."""
+    return BrokerRefused(
+        f"group {group!r} of {name!r} still has an ordinary queue, whose messages the subscriber of the table "
+        f"{table!r} would never get. To change over, give each publisher a route to the table, and let the old "
+        "subscribers run until `streamfw status` shows no message of that queue. Then stop them, and run "
+        f"`streamfw forget {shlex.quote(name)} --group {shlex.quote(group)}`"
+    )

@@ -106,12 +106,16 @@ async def test_the_start_asks_only_for_the_rights_that_are_needed(server, sql, p
     counter, views = await updated(app(Counter))
     assert counter == Counter(1, views, "a")
     assert (await updated(app(Page, reselect=False)))[0] == Page(1, None)
+    short_columns = [f"short_{number}" for number in range(30)]  # together, they can make Postgres move `code` out
+    await sql.execute("alter table pages " + ", ".join(f"add {name} varchar(20)" for name in short_columns))
+    assert '"code"' in await refusal(app(Counter))
+    await sql.execute("alter table pages " + ", ".join(f"drop {name}" for name in short_columns))
     assert f"`grant select on public.pages to {role}`" in await refusal(app(Page))
     await sql.execute(f"grant select (id, body) on pages to {role}")
     assert (await updated(app(Page)))[0] == Page(1, TEXT)
     assert '"scan"' in await refusal(app(dict))
 
     await sql.execute("alter table pages enable row level security")
-    assert "bypassrls" in await refusal(app(Page))
+    assert "replica identity full" in await refusal(app(Page))
     await sql.execute("alter table pages replica identity full")
     assert (await updated(app(Page)))[0] == Page(1, TEXT)

@@ -49,6 +49,13 @@ async def test_an_existing_queue_opens_with_either_default(rabbit, other, existi
             assert source_of(one)._plan.delivery_limit == opened
 
 
+@pytest.mark.parametrize(("configure", "limit"), [(".*", 1_000_000), ("^orders$", 20)])
+async def test_a_new_queue_gets_the_high_limit_only_if_its_crashes_can_be_counted(rabbit, configure, limit):
+    rabbit.permit(configure=configure)
+    async with connected(rabbit) as connection, member(connection, "orders", source=RabbitQueue("orders")) as one:
+        assert source_of(one)._plan.delivery_limit == limit
+
+
 @pytest.mark.parametrize("source", ["orders", RabbitQueue("orders", retry=False)], ids=["usual", "no retry queues"])
 async def test_the_warning_comes_in_time_and_its_remedy_saves_the_others(rabbit, caplog, source):
     shipped = []
