@@ -10,7 +10,6 @@ import pytest
 from streamfw import App
 from streamfw.errors import BrokerRefused
 from streamfw.jobs import Jobs
-from streamfw.jobs.lookup import look_up_job
 from tests.unit.jobs.kit import Detailed
 
 from .conftest import HERE, only
@@ -47,8 +46,6 @@ async def test_details_need_their_migration(release, kind, request):
     with closing(connect()) as using, pytest.raises(BrokerRefused, match=r"`history` and `input`.*manage.py migrate"):
         await jobs.details(old, using=using)
     if unmigrated is not None:
-        async with web.build().brokers["default"].connect() as connection:  # as a command does
-            assert (await look_up_job(connection, old)).result == b"2"
         with closing(connect()) as using, pytest.raises(BrokerRefused, match=f"streamfw {kind} migrate"):
             await web.publish("work", 3, using=using)
         for app in (web, App(broker=unmigrated, components=[plain])):

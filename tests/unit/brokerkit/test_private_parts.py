@@ -319,7 +319,8 @@ def test_each_name_is_missed_in_a_copy_without_it(tmp_path):
         for owner, names in parts.names.items():
             package = re.split(r"[.:]", owner)[0]
             for name in re.findall(r"(?<![\w|])_\w+(?![\w|])", names):
-                if (owner, name) in tried or parts.library == "asyncmy" or "Protocol" in owner:  # compiled
+                is_compiled = package in ("asyncmy", "pydantic_core") or "Protocol" in owner
+                if (owner, name) in tried or is_compiled:
                     continue
                 tried.add((owner, name))
                 renamed(tmp_path, package, re.sub(r"^_[A-Z]\w+?(?=__)", "", name))
