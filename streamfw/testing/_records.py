@@ -25,6 +25,7 @@ from streamfw.broker import Connection, Delivery, Source, Subscription, UnitOfWo
 from streamfw.codec import decoded
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.contracts.store.outbox import Emitting
+from streamfw.contracts.store.schedules import ScheduleStore
 from streamfw.contracts.store.transactions import Transactions
 from streamfw.contracts.worker_state import CURRENT_WORKER
 from streamfw.engine.assembly.built_app import BuiltSubscriber
@@ -327,6 +328,29 @@ class PublishRecorder:
             connection.uncommitted.on_rollback = partial(self._forget, broker)
         else:
             self._watch_transactions(broker, connection)
+        # A `MemoryConnection` fires with `connection.publish` too.
+        if isinstance(connection, ScheduleStore) and not isinstance(connection, MemoryConnection):
+            vars(connection)["fire"] = partial(self._fire_recorded, broker, connection.fire)
+
+    async def _fire_recorded(
+        self,
+        broker: str,
+        fire: Callable[[str, float, float, Sequence[Outgoing]], Awaitable[bool]],
+        schedule: str,
+        last: float,
+        at: float,
+        firings: Sequence[Outgoing],
+    ) -> bool:
+        """Call `ScheduleStore.fire`, and record the firings, which a database stores without its `publish`."""
+        for firing in firings:
+            self._on_sending(broker, firing)
+        has_fired = False
+        try:
+            has_fired = await fire(schedule, last, at, firings)
+            return has_fired
+        finally:
+            for firing in firings:
+                self._record_result(broker, firing, has_fired)
 
     def _watch_transactions(self, broker: str, connection: Connection) -> None:
         """Record what transactions of `connection` publish, after the commit, because it is invisible before."""
