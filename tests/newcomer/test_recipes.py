@@ -167,5 +167,6 @@ def test_the_invoice_of_the_guide_for_celery_is_sent_after_a_minute():
         billing.bill()
         tb.settle()
         assert not tb.received(billing.send_invoice)
+        tb.assert_acked(billing.send_reminders, times=1)
         tb.advance(60)
         tb.assert_acked(billing.send_invoice, times=1)
