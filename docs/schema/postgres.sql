@@ -157,6 +157,15 @@ comment on table streamfw.job is
   'One row per job or set. A member has its set as its tag, and neither expires until the set is closed.
 A row whose id begins with a space reports the handler that runs for a job.';
 
+-- The jobs that a process waits for, so that only their changes send a notification.
+create unlogged table streamfw.job_waiter (
+  id text collate "C" not null,
+  pid integer not null,
+  PRIMARY KEY (id, pid)
+);
+comment on table streamfw.job_waiter is
+  'The session pid is notified when the job id or the report of its handler changes.';
+
 -- The groups of shared readers. Each has a journal of who has taken and finished which message.
 create table streamfw.journal (
   id integer not null generated always as identity,
@@ -707,6 +716,23 @@ create table streamfw.unique_migration (
 grant select on table streamfw.unique_migration to public;
 
 -- Functions and procedures
+
+CREATE OR REPLACE FUNCTION streamfw.await_jobs(added_ text[], removed_ text[], is_first_ boolean)
+ RETURNS void
+ LANGUAGE plpgsql
+ SECURITY DEFINER
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS $function$
+begin
+  if is_first_ then
+    delete from "streamfw".job_waiter where (id, pid) in (
+      select w.id, w.pid from "streamfw".job_waiter w
+      where w.pid = pg_backend_pid() or w.pid not in (select a.pid from pg_stat_activity a)
+      for update skip locked);
+  end if;
+  delete from "streamfw".job_waiter where id = any(removed_) and pid = pg_backend_pid();
+  insert into "streamfw".job_waiter select unnest(added_), pg_backend_pid() on conflict do nothing;
+end $function$;
 
 CREATE OR REPLACE FUNCTION streamfw.ensure_queue(queue_ text)
  RETURNS void
@@ -1415,6 +1441,20 @@ revoke execute on routine streamfw.merge_unique() from public;
 create function streamfw.must_wake(consumer int) returns boolean language sql return
   (nextval('streamfw.wake_state') # ((date_part('epoch', clock_timestamp()) * 20)::bigint << 40)
     # 1099511562240) & ((65536::bigint << consumer % 24) | 4611684918915760128) <> 0;
+
+CREATE OR REPLACE FUNCTION streamfw.notify_job_waiters(ids_ text[])
+ RETURNS void
+ LANGUAGE plpgsql
+ SECURITY DEFINER
+ SET search_path TO 'pg_catalog', 'pg_temp'
+ SET enable_seqscan TO 'off'
+ SET plan_cache_mode TO 'force_generic_plan'
+AS $function$
+begin
+  perform pg_notify('streamfw_jobs_' || w.pid, w.id) from "streamfw".job_waiter w
+  where w.id = any(array(select case when starts_with(i, ' run ') then substr(i, 6) else i end from unnest(ids_) i))
+    and pg_notification_queue_usage() < 0.5;
+end $function$;
 
 CREATE OR REPLACE FUNCTION streamfw.owner_of(consumer_ integer, key_ text)
  RETURNS text

@@ -329,7 +329,7 @@ class PublishRecorder:
         else:
             self._watch_transactions(broker, connection)
         # A `MemoryConnection` fires with `connection.publish` too.
-        if isinstance(connection, ScheduleStore) and not isinstance(connection, MemoryConnection):
+        if not isinstance(connection, MemoryConnection) and isinstance(connection, ScheduleStore):
             vars(connection)["fire"] = partial(self._fire_recorded, broker, connection.fire)
 
     async def _fire_recorded(

@@ -240,12 +240,12 @@ class OutboxSetup:
             if store_name not in self._with_url:
                 raise MissingUrl(self._with_url)
             unit = self._simulated_handler_unit(store_name, connection) if is_simulated else None
-            try:
-                unit = unit or _caller_transaction(caller_store or store, connection)
-            except Unsupported as error:
-                if caller_store is not None or self._store.name is not None:
-                    raise
-                raise Unsupported(f"{error}{SET_STORE_HINT}") from None
+            if unit is None:
+                if caller_store is None:
+                    kind = type(connection).__name__
+                    hint = SET_STORE_HINT if self._store.name is None else ""
+                    raise Unsupported(f"using=: {store.describe()} cannot publish in a transaction of {kind}{hint}")
+                unit = caller_store.caller_transaction(connection)
             if has_several and isinstance(unit, CallerUnit):
                 unit.among_several = has_several
             if outbox is None:
@@ -300,10 +300,3 @@ class OutboxSetup:
             if name not in self._with_url:
                 self.handlers_without_url += [declaration.handler for declaration in subscribers]
         return declarations
-
-
-def _caller_transaction(store: Broker | CallerTransactions, connection: object) -> UnitOfWork:
-    """Return the caller's transaction for ``using=``. Raises what `CallerTransactions.caller_transaction` does."""
-    if not isinstance(store, CallerTransactions):
-        raise Unsupported(f"using=: {store.describe()} cannot publish in a transaction of {type(connection).__name__}")
-    return store.caller_transaction(connection)
