@@ -30,6 +30,7 @@ from streamfw.broker import Broker
 from streamfw.config.command_urls import naming_broker_in_errors
 from streamfw.config.reading import read
 from streamfw.contracts.broadcasts import is_broadcast
+from streamfw.contracts.preflight import Preflight
 from streamfw.contracts.store.jobs import JobStore
 from streamfw.engine.assembly.built_app import Built
 from streamfw.engine.publishing.unroutable import resolve_all_unroutable
@@ -222,8 +223,13 @@ def _choose_broker(
 
 @asynccontextmanager
 async def _open_publisher(broker: Broker, delay_outbox: WaitingMessages | None) -> AsyncIterator[Publish]:
-    """Connect, and yield a function that publishes a batch: directly, or into the store if `delay_outbox` is given."""
+    """Connect, and yield a function that publishes a batch: directly, or into the store if `delay_outbox` is given.
+
+    A server is refused as it is for an app that only publishes.
+    """
     async with broker.connect() as connection:
+        if isinstance(connection, Preflight):
+            await connection.check_server([])
 
         async def publish(messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
             results = await connection.publish(messages)

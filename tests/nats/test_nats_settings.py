@@ -8,6 +8,7 @@ from streamfw.contracts.preflight import connect_read_only
 from streamfw.errors import BrokerRefused
 from streamfw_nats import NatsConsumer
 from streamfw_nats.wire import Wire
+from tests.commands.cli_kit import commands_on
 from tests.helpers import eventually
 
 from .kit import app_of, bodies, broker_of, existing, has_counted, member_of, other_client
@@ -70,6 +71,15 @@ async def test_an_old_server_is_refused_also_for_an_app_that_only_publishes(own_
     assert not own_nats.api("STREAM.NAMES")["streams"]
     monkeypatch.setattr(Wire, "version", (2, 10, 25))
     assert await start(own_nats, plain()) == []
+
+
+def test_an_old_server_is_refused_for_the_command_publish(own_nats, tmp_path, monkeypatch):
+    monkeypatch.setattr(Wire, "version", (2, 10, 24))
+    run = commands_on(own_nats.url, tmp_path, monkeypatch, columns=2000)
+    code, _, errors = run("publish", "orders", "1")
+    assert (code, "upgrade the server" in errors) == (1, True)
+    assert not own_nats.api("STREAM.NAMES")["streams"]
+    assert run("status")[0] == 0
 
 
 @pytest.mark.parametrize(

@@ -248,6 +248,8 @@ async def test_a_missing_migration_is_refused_although_the_app_does_not_use_it(s
     assert (code, f"streamfw {server} migrate" in errors) == (1, True)
     assert await refusal_of_start(shop.app(shop.source, brokers={"default": url})) in errors
     assert f"streamfw {server} migrate" in await refusal_of_start(App(broker=url))  # it only publishes
+    published = await command("publish", "orders", "1")
+    assert (published.exit_code, "migrate" in published.stderr) == (1, True)
     assert (await command("status")).exit_code == 0
     assert (await command(server, "migrate")).exit_code == 0
     async with shop.app(shop.source, brokers={"default": url}).running() as app:
