@@ -223,7 +223,7 @@ class RedisConnection(Administration, Retrying, Discarding, Preflight, Connectio
 
     async def queues(self, subscriptions: Sequence[Subscription] = ()) -> Sequence[QueueStatus]:
         """See `Administration.queues`."""
-        return await queues.queues(self._client, subscriptions)
+        return await queues.queues(self._client, subscriptions, self._settings.trim)
 
     async def peek(self, subscription: Subscription, limit: int = 100) -> Sequence[Message]:
         """See `Administration.peek`."""

@@ -100,7 +100,8 @@ end
 # 1. Delayed entries count as waiting if they are due, and else as delayed.
 # 2. Unread entries (the group's lag) count as waiting. ``exact`` is false if there may be more.
 # 3. Pending entries count as in work, except the free ones, which count as waiting if they still exist.
-# 4. In a stream without any group, all entries count as waiting.
+# 4. In a stream without any group, all entries count as waiting, unless they are another program's.
+# Argument: the trim mode.
 _COUNTS_LUA: Final = (
     _FREE_LUA
     + _REMAINING_LUA
@@ -134,7 +135,7 @@ for _, stream in ipairs(streams) do
         end
       end
     end
-  elseif call('TYPE', stream).ok == 'stream' and #groups_of(stream) == 0 then
+  elseif call('TYPE', stream).ok == 'stream' and #groups_of(stream) == 0 and may_empty(ARGV[3]) then
     waiting = waiting + call('XLEN', stream)
     since(call('XRANGE', stream, '-', '+', 'COUNT', 1)[1])
   end
@@ -195,9 +196,9 @@ if others > 0 then
 end
 if call('SISMEMBER', CHANNELS, STREAM) == 1 then waiting = 0  -- a stream of its name may be another client's
 elseif not known and group ~= '' then return 0
-elseif may_trim(ARGV[3]) or not known and is_ours(STREAM) then
+elseif may_trim(ARGV[3]) or not known and may_empty(ARGV[3]) then
   if call('TYPE', STREAM).ok == 'stream' then call('UNLINK', STREAM) end
-elseif not known then waiting = 0 end  -- its entries stay
+end
 call('UNLINK', LATER[STREAM])
 call('HDEL', LARGE, STREAM)
 call('SREM', NAMES, STREAM)
@@ -247,10 +248,10 @@ async def scan_entries(
         limit = limit - len(page) if page else 0
 
 
-async def status_of(client: RedisClient, name: str, group: str) -> QueueStatus:
+async def status_of(client: RedisClient, name: str, group: str, trim: bool | None) -> QueueStatus:
     """Return the status of one group."""
     waiting, delayed, in_work, oldest, consumers, since_last_consumer, crashes, suspect = await client.run(
-        _STATUS, script_keys(name, group), to_bytes(group), ""
+        _STATUS, script_keys(name, group), to_bytes(group), "", trim_mode(trim)
     )
     return QueueStatus(
         name=name, group=group, waiting=waiting, delayed=delayed, in_work=in_work, oldest=oldest / 1000,
@@ -260,10 +261,12 @@ async def status_of(client: RedisClient, name: str, group: str) -> QueueStatus:
     )  # fmt: skip
 
 
-async def queues(client: RedisClient, subscriptions: Sequence[Subscription]) -> list[QueueStatus]:
+async def queues(client: RedisClient, subscriptions: Sequence[Subscription], trim: bool | None) -> list[QueueStatus]:
     """Return the status of all groups and channels that streamfw knows on the server; see `Administration.queues`."""
     statuses = []
     keys = await client.call("SMEMBERS", client.key(b"streamfw:names"))
+    foreign_keys = await client.call("SMEMBERS", client.key(b"streamfw:foreign"))
+    foreign = {to_text(client.layout_key(key)) for key in foreign_keys}
     # The set has the names in use, except those of replies. `withdraw` removes a name with its last group.
     for name in sorted(to_text(client.layout_key(key)) for key in keys):
         channel = to_bytes(name) + client.channel_suffix
@@ -275,9 +278,15 @@ async def queues(client: RedisClient, subscriptions: Sequence[Subscription]) -> 
                 (subscription.group for subscription in subscriptions if subscription.name == name), CHANNEL_GROUP
             )
             statuses.append(QueueStatus(name=name, group=group, consumers=groups))
+        elif groups:
+            statuses += [await status_of(client, name, to_text(group), trim) for group in groups]
         else:
-            # A stream without groups is shown with the empty group.
-            statuses += [await status_of(client, name, to_text(group)) for group in groups or [b""]]
+            # A stream without groups is shown with the empty group. Another program may read its own without one, so
+            # nothing waits there, except dead letters.
+            has_letters = name.endswith(".dead") or any(name == other.listed_at for other in subscriptions)
+            status = await status_of(client, name, "", has_letters or trim)
+            if name not in foreign or status.waiting or status.delayed:
+                statuses.append(status)
     return statuses
 
 

@@ -176,6 +176,8 @@ end
 return gone
 """
 )
+# Returns 1 if the entries of a stream without groups may be deleted.
+_MAY_EMPTY: Final = Script(_REMOVAL_LUA + "return may_empty(ARGV[3])", flags="no-writes")
 # Arguments: ids. Deletes entries of a stream that still has no group. Returns 1 for each that was there.
 _DELETE_ENTRIES: Final = Script(
     _REMOVAL_LUA
@@ -354,10 +356,17 @@ class GroupRemoval:
 
     async def _remove_without_group(self) -> AsyncIterator[Portion]:
         """Delete entries from a stream that has no group yet."""
+        if await self._client.call("TYPE", self._client.key(self._keys[0])) not in (b"stream", "stream"):
+            return
+        if not await self._run_script(_MAY_EMPTY):
+            yield Portion(
+                note="The entries stay, because another program has created the stream. To delete them, add "
+                "trim=true to the URL."
+            )
+            return
         matches: list[_Match] = []
-        if await self._client.call("TYPE", self._client.key(self._keys[0])) in (b"stream", "stream"):
-            async for entry_id, fields in scan_entries(self._client, self._keys[0], b"0-0", float("inf")):
-                matches += self._match(entry_id, entry_id, fields)
+        async for entry_id, fields in scan_entries(self._client, self._keys[0], b"0-0", float("inf")):
+            matches += self._match(entry_id, entry_id, fields)
         for batch in self._batches(matches):
             removed = await self._run_script(_DELETE_ENTRIES, *[match.place for match in batch])
             yield Portion([match.message_id for match, was_there in zip(batch, removed, strict=True) if was_there])

@@ -47,6 +47,7 @@ It also adds these helpers:
 - ``recently_lost``: whether the server has lost the stream's groups, and some may not be back yet.
 - ``trim``: deletes the entries that all groups have finished.
 - ``may_trim(mode)``: whether a `layout.trim_mode` allows that for the shared stream.
+- ``may_empty(mode)``: whether an operator may delete the entries of the shared stream while it has no group.
 - ``pause_of``: the remaining delay of a pending retry, or of the key that it holds.
 - ``key_waits``, ``was_waiting``: whether an entry waits for its key's delay, or for that or its own.
 """
@@ -105,6 +106,7 @@ local function trim(stream)  -- up to the first entry that some group has not fi
   if first then call('XTRIM', stream, 'MINID', first) end
 end
 local function may_trim(mode) return mode == 'any' or mode == 'ours' and is_ours(STREAM) end
+local function may_empty(mode) return mode == 'any' or is_ours(STREAM) end
 local function pause_of(id) return math.max((call('ZSCORE', DUE, id) or 0) - now, 0) end
 local function key_waits(fields)
   for at = 1, #fields, 2 do if fields[at] == 'key' then return pause_of('k' .. fields[at + 1]) > 0 end end

@@ -10,6 +10,7 @@ from streamfw.broker import Subscription
 from streamfw.outcome import RELEASE
 from streamfw.testing.conformance._kit import numbered, outgoing
 from streamfw_redis import Channel, RedisBroker
+from tests.commands.cli_kit import commands_on
 from tests.helpers import eventually
 from tests.services.redis_cluster import own_cluster
 
@@ -64,6 +65,49 @@ async def test_a_stream_is_trimmed_if_it_is_listed_or_the_option_says_so(own_red
     async with member(own_redis, settings={"trim": True} if reason == "trim" else {}) as one:
         await one.acknowledge(await one.take(3))
     assert client.xlen("orders") == 0
+
+
+@pytest.mark.parametrize("way_out", [None, "forget", "trim"])
+async def test_a_name_stays_ours_when_another_program_creates_its_stream_again(own_redis, client, way_out):
+    async with broker_of(own_redis).connect() as connection:
+        await connection.create_group(Subscription("orders"), [])
+        if way_out == "forget":
+            await connection.withdraw("orders", "default")
+    client.delete("orders")
+    add(client, 3)
+    async with member(own_redis, settings={"trim": False} if way_out == "trim" else {}) as one:
+        await one.acknowledge(await one.take(3))
+    assert client.xlen("orders") == (0 if way_out is None else 3)
+
+
+def test_no_command_empties_a_stream_that_another_program_reads_without_a_group(
+    own_redis, client, tmp_path, monkeypatch
+):
+    run = commands_on(own_redis.url, tmp_path, monkeypatch, columns=2000)
+    add(client, 3, "events")
+    assert run("publish", "events", "1")[0] == 0
+    assert "events" not in "".join(run("status")[1:])
+    run("purge", "events", "--yes")
+    run("discard", "events", "1", "--yes")
+    assert client.xlen("events") == 4
+
+    assert run("publish", "events", "1", "--delay", "600")[0] == 0  # this one is still ours
+    assert "events" in run("status")[1]
+    assert "another program has created the stream" in "".join(run("purge", "events", "--yes")[1:])
+    assert (client.xlen("events"), client.zcard("streamfw:later:events")) == (4, 0)
+
+    assert run("purge", "events", "--yes", "--broker", f"{own_redis.url}?trim=true")[0] == 0
+    assert client.xlen("events") == 0
+
+
+@pytest.mark.parametrize("name", ["mails.dead", "errors"])
+async def test_dead_letters_in_a_stream_of_another_program_are_counted(own_redis, client, name):
+    client.xdel(name, *add(client, 1, name))
+    async with member(own_redis, name="mails", dead_letter=name) as one:
+        await one.send("mails", b"1")
+        await one.settle(await one.take(1), DeadLetter("no"))
+        statuses = await one.connection.queues([Subscription("mails", dead_letter="errors")])
+    assert [status.waiting for status in statuses if status.name == name] == [1]
 
 
 async def counts(connection):

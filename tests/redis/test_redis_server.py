@@ -309,7 +309,7 @@ async def test_handlers_cannot_fill_a_full_server_without_end(own_redis, client)
 
     client.xadd("orders", {"body": 1})
     client.config_set("maxmemory", 1)
-    async with App(multiply, name="default", broker=broker_of(own_redis)).running():
+    async with App(multiply, name="default", broker=broker_of(own_redis, trim=True)).running():
         await eventually(lambda: client.xlen("orders") == 0)
     assert refused and 1 <= len(accepted) <= 17
 
