@@ -57,7 +57,8 @@ class RedisBroker(Broker):
     - `poll` (1.0): time between two checks for messages that other processes have delayed or left behind.
     - `trim` (none): whether entries that every group has finished are removed. By default, they are removed only from
       streams that streamfw has created. Switch it off if clients without a group read those.
-    - `accept_data_loss` (false): uses streams even on a server that has no append-only file, or that may evict any key.
+    - `accept_data_loss` (false): uses streams even on a server that has no append-only file, that may evict any key, or
+      that does not let a publish wait for its replicas.
     - `max_body` (16777216): largest body that can be published.
 
     Raises `ValueError`, which names the option, for a wrong value.

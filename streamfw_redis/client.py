@@ -18,7 +18,7 @@ import hashlib
 import logging
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import cached_property
 from typing import Any, Final
@@ -119,6 +119,8 @@ class RedisClient:
         self._safe_size = math.inf
         # A connection that was idle for longer is tested before its use.
         self._max_idle_seconds = settings.health_check_interval or math.inf
+        # Runs before the first command of each new connection, which may lead to a restarted or another server.
+        self.inspect_server: Callable[[Socket], Awaitable[None]] | None = None
         self.closed = False  # by `close`
         # Tracks whether the server refuses our logins, for health. While it does, `_try_login` is repeated.
         self.admission = Admission(logging.getLogger("streamfw.redis"), self._try_login)
@@ -172,6 +174,11 @@ class RedisClient:
             return await self._call(("EVALSHA", script.sha, *eval_arguments), self._call_and_confirm)
         except _NoScript:
             return await self._call(("EVAL", script.text, *eval_arguments), self._call_and_confirm)
+
+    async def check_replication(self) -> None:
+        """Raise `BrokerRefused` if `run_replicated` cannot wait for the replicas."""
+        if self._replicas is not None:
+            await self._replicas.check(await self.socket())
 
     async def _call_and_confirm(self, socket: Socket, packed: bytes) -> Any:
         assert self._replicas is not None
@@ -354,12 +361,36 @@ class RedisClient:
         """
         try:
             if not await self._is_alive(self._sockets.get(index)):
-                self._sockets[index] = await self.connect()
+                self._sockets[index] = await self._connect_and_inspect()
             return self._sockets[index]
         except BrokerError as error:
             return error
         finally:
             del self._opening[index]
+
+    async def _connect_and_inspect(self) -> Socket:
+        socket = await self.connect()
+        try:
+            if self.inspect_server is not None:
+                await self.inspect_server(socket)
+        except BaseException:
+            socket.drop()
+            raise
+        return socket
+
+    async def call_before_use(self, socket: Socket, *command: Argument) -> Any:
+        """Send a reading command for `inspect_server`. No error reply closes the connection. Raises `BrokerError`."""
+        try:
+            return await socket.execute(pack_command(command), self._settings.connect_timeout)
+        except ReplyError as error:
+            failure = translate_error(error, self.server)
+            if not isinstance(failure, Cut):
+                raise failure from None
+            reason = str(error)
+        except OSError as error:
+            reason = str(error)
+        # It is no `Cut`, because the caller's own command has not been sent.
+        raise BrokerUnavailable(f"{self.server} cannot be reached: {reason}")
 
     async def _is_alive(self, socket: Socket | None) -> bool:
         """Return whether an idle connection replies. If it does not, the timeout of the test has closed it."""

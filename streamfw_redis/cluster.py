@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import time
 from collections.abc import Sequence
 from typing import Any, Final
@@ -41,6 +42,9 @@ _log = logging.getLogger("streamfw.redis")
 _POLL_SECONDS = 1.0  # between two reads of the map of slots
 _GRACE_SECONDS: Final = 1.0  # for the last replies of a node that has left the map by giving away its last slot
 _NODES_PER_TIMEOUT: Final = 4  # nodes that can be queried within ``connect_timeout``
+# A line of ``CLUSTER NODES`` begins with an id, ``ip:port@bus_port``, and flags. "fail?" is the verdict of the asked
+# node alone. It counts too, because Redis 7.0 never gets further in a cluster with one shard.
+_FAILED_NODE: Final = re.compile(r"^\S+ (\S*):(\d+)@\S+ (?:\S+,)?fail[?, ]", re.MULTILINE)
 _MIGRATING_TEXT: Final = "is migrating; if no migration is running, finish it with `redis-cli --cluster fix`"
 _REDIRECTION_TEXTS: Final = {
     "MOVED": "has moved, and the nodes do not agree where to",
@@ -108,10 +112,23 @@ class ClusterDiscovery(PrimaryDiscovery):
             raise BrokerUnavailable(
                 f"{format_address(node)} knows no node with that slot; see `redis-cli --cluster check`"
             )
+        self.down = await self._read_failed(socket, node)
         self._slot_map = [
             (range(first, last + 1), [_parse_node(entry, node) for entry in nodes]) for first, last, *nodes in ranges
         ]
         return self._apply_map()
+
+    async def _read_failed(self, socket: Socket, node: Address) -> set[Address]:
+        """Return the nodes that this node counts as failed, or none if it does not tell. Raises `BrokerError`.
+
+        To be missing from the map proves nothing: the map also lacks a new replica, and may have host names.
+        """
+        try:
+            reply = await self._call_on(socket, node, ("CLUSTER", "NODES"))
+        except BrokerRefused:
+            return set()
+        failed = _FAILED_NODE.findall(reply.decode(errors="replace"))
+        return {(host, int(port)) for host, port in failed}
 
     def _apply_map(self) -> Address:
         """Act on a new map: update the nodes to query, log a move of the slot, and return its primary."""

@@ -206,6 +206,9 @@ class RedisConnection(Administration, Retrying, Discarding, Preflight, Connectio
             results = await self._publisher.retry_beyond_maxmemory(messages, results)
         for name in {message.name for message in messages if message.delay}:
             self.notify_available(name)  # so that the sources learn when the delayed message is due
+        if self._durability.loss is not None:  # a new connection may have found that since the check in `publish`
+            doubts = await self._durability.refusals(messages, are_sent=True)
+            return [result or doubts.get(index) for index, result in enumerate(results)]
         return results
 
     async def check(self) -> Health:

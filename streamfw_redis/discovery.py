@@ -41,6 +41,7 @@ class PrimaryDiscovery(ABC):
         self._outage: BrokerError | None = None  # the error of the last round, if it has failed
         self._primary: Address | None = None  # as the last successful round has found it
         self.replicas: list[Address] = []  # those that could replace the primary, by the last successful round
+        self.down: set[Address] = set()  # replicas that the last round has found to be down, which are not promoted
         self._tasks = owner.child()
         self._trouble = Trouble(_log, "watching for a failover")
 
@@ -90,6 +91,7 @@ class PrimaryDiscovery(ABC):
                     self._primary = await self._query_node(node)
                     return node, self._primary
                 except BrokerError as error:
+                    self.down = set()  # they may be back
                     failures.append(error)
                     self._move_to_back(node)
             error_type = BrokerUnavailable if all(failure.transient for failure in failures) else BrokerRefused

@@ -1,18 +1,22 @@
 """`Durability`: refuses to entrust messages to a server whose settings lose whole streams.
 
 A subscriber of a stream is refused at the start. A publisher knows only a name, which may be a channel, so its messages
-are refused at the call. Only an app reads the settings, so commands that inspect or move messages are never refused.
+are refused at the call. Only `check` begins the readings, so commands that inspect or move messages are never refused.
+From then on, each new connection reads the settings again, because a restart or a failover can change them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
+from typing import Any
 
 from streamfw.broker import REPLY_PREFIX, Subscription
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.contracts.store.tracked import TRACKED
-from streamfw.errors import Blocked, BrokerClosed, BrokerError, BrokerRefused, PublishError, Unavailable
+from streamfw.errors import Blocked, BrokerClosed, BrokerError, BrokerRefused, OutcomeUnknown, PublishError, Unavailable
 from streamfw.message import Outgoing
 
 from .client import RedisClient
@@ -20,10 +24,12 @@ from .consume.channel import Channel
 from .layout import name_mistake, to_text
 from .name_kinds import is_channel
 from .publish.publisher import publish_error
-from .wire import parse_info
+from .wire import Socket, parse_info
+
+_log = logging.getLogger("streamfw.redis")
 
 
-async def _read_settings(client: RedisClient) -> dict[str, str]:
+async def _read_settings(call: Callable[..., Awaitable[Any]]) -> dict[str, str]:
     """Return the server's settings for persistence and eviction, as far as it shows them.
 
     Hosted servers often forbid ``CONFIG``, or show only some settings. ``INFO`` has all but ``appendfsync``, and may be
@@ -32,12 +38,12 @@ async def _read_settings(client: RedisClient) -> dict[str, str]:
     names = "appendonly", "appendfsync", "maxmemory", "maxmemory-policy"
     from_config: dict[str, str] = {}
     with suppress(BrokerRefused):
-        pairs = await client.call("CONFIG", "GET", *names) or ()
+        pairs = await call("CONFIG", "GET", *names) or ()
         from_config = dict(zip(map(to_text, pairs[::2]), map(to_text, pairs[1::2]), strict=True))
     if len(from_config) == len(names):
         return from_config
     with suppress(BrokerRefused):
-        info = parse_info(await client.call("INFO"))
+        info = parse_info(await call("INFO"))
         from_info = {"maxmemory": info.get("maxmemory", ""), "maxmemory-policy": info.get("maxmemory_policy", "")}
         return from_info | {"appendonly": "no" if info.get("aof_enabled") == "0" else ""} | from_config
     return from_config
@@ -87,6 +93,14 @@ def _subscription_needs_storage(subscription: Subscription) -> bool:
     return not subscription.tracked and subscription.letters_of is None
 
 
+def _dead_letter_warnings(subscriptions: Sequence[Subscription], loss: str) -> list[str]:
+    """Return the warning that `Tracked`, which lets a subscriber pass, does not protect its dead letters."""
+    names = {subscription.name for subscription in subscriptions if subscription.tracked and subscription.dead_letter}
+    if not names:
+        return []
+    return [f"Tracked keeps no copy of the dead letters of {', '.join(map(repr, sorted(names)))}: {loss}"]
+
+
 def _message_needs_storage(message: Outgoing) -> bool:
     only_moves = message.stored or message.original is not None
     return not (only_moves or message.is_reply or _is_fleeting(message.name) or TRACKED in message.headers)
@@ -102,28 +116,39 @@ class Durability:
         self._channels: set[str] = set()  # the names that are known to be channels
 
     async def _read(self) -> dict[str, str]:
-        settings = await _read_settings(self._client)
+        settings = await _read_settings(self._client.call)
         self.loss = _describe_loss(settings, self._client.server)
         return settings
+
+    async def _read_on_new_connection(self, socket: Socket) -> None:
+        settings = await _read_settings(partial(self._client.call_before_use, socket))
+        loss = _describe_loss(settings, self._client.server)
+        if loss is not None and self.loss is None:
+            _log.error("publishes to streams are refused from now on: %s", loss)
+        self.loss = loss
 
     async def check(self, subscriptions: Sequence[Subscription]) -> list[str]:
         """Read the settings, and return warnings. Raises `BrokerRefused` if a subscription could lose messages."""
         if self._accepts_loss:
             return []
+        await self._client.check_replication()
         settings = await self._read()
+        self._client.inspect_server = self._read_on_new_connection
         if self.loss is not None and any(map(_subscription_needs_storage, subscriptions)):
             raise BrokerRefused(self.loss)
         channels = [subscription.name for subscription in subscriptions if isinstance(subscription.source, Channel)]
         self._channels.update(channels)
         if subscriptions and len(channels) == len(subscriptions):
             return []
+        if self.loss is not None:
+            return _dead_letter_warnings(subscriptions, self.loss) + _sync_warnings(settings)
         return _sync_warnings(settings)
 
-    async def refusals(self, messages: Sequence[Outgoing]) -> dict[int, PublishError]:
+    async def refusals(self, messages: Sequence[Outgoing], *, are_sent: bool = False) -> dict[int, PublishError]:
         """Return the errors of the messages that the server could lose, by their position.
 
         The error is transient, and the settings are read again first. So an outbox keeps its messages, and publishing
-        resumes as soon as the server is mended.
+        resumes as soon as the server is mended. `are_sent`: the server has the messages already.
         """
         at_risk = {index: message for index, message in enumerate(messages) if _message_needs_storage(message)}
         try:
@@ -133,12 +158,13 @@ class Durability:
         except BrokerClosed:
             raise
         except BrokerError as error:
-            return {index: publish_error(Unavailable, error, message) for index, message in at_risk.items()}
+            error_type = OutcomeUnknown if are_sent else Unavailable
+            return {index: publish_error(error_type, error, message) for index, message in at_risk.items()}
         if self.loss is None:
             return {}
         reason = f"{self.loss}. If this name is a Channel, start its subscriber first"
         return {
-            index: publish_error(Blocked, reason, message)
+            index: publish_error(OutcomeUnknown if are_sent else Blocked, reason, message)
             for index, message in at_risk.items()
             if message.name in streams
         }

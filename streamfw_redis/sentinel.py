@@ -50,7 +50,7 @@ class SentinelDiscovery(PrimaryDiscovery):
         if socket.hello.get(b"mode") != b"sentinel":
             raise BrokerRefused(f"{format_address(node)} is no sentinel; sentinels usually have the port 26379")
         try:
-            self.replicas = await self._read_replicas(socket, timeout)
+            await self._read_replicas(socket, timeout)
             reply = await socket.execute(
                 pack_command(("SENTINEL", "GET-MASTER-ADDR-BY-NAME", settings.master_name or "")), timeout
             )
@@ -62,19 +62,22 @@ class SentinelDiscovery(PrimaryDiscovery):
             raise BrokerRefused(f"{server} does not know that name; master_name is the one in its `sentinel monitor`")
         return self._apply_primary((reply[0].decode(errors="replace"), int(reply[1])))
 
-    async def _read_replicas(self, socket: Socket, timeout: float) -> list[Address]:
-        """Return the replicas that a sentinel does not count as down, or none if it does not tell. Raises `OSError`."""
+    async def _read_replicas(self, socket: Socket, timeout: float) -> None:
+        """Set `replicas` and `down`. Both are empty if the sentinel does not tell. Raises `OSError`."""
         command = pack_command(("SENTINEL", "REPLICAS", self._settings.master_name or ""))
         try:
-            reply = await socket.execute(command, timeout)
+            reply: list[list[bytes]] = await socket.execute(command, timeout)
         except hiredis.ReplyError:
-            return []
-        replicas = [dict(zip(fields[::2], fields[1::2], strict=True)) for fields in reply]
-        return [
-            (replica[b"ip"].decode(errors="replace"), int(replica[b"port"]))
-            for replica in replicas
-            if b"s_down" not in replica[b"flags"]
-        ]
+            reply = []
+        self.replicas = []
+        self.down = set()
+        for fields in reply:
+            replica = dict(zip(fields[::2], fields[1::2], strict=True))
+            address = replica[b"ip"].decode(errors="replace"), int(replica[b"port"])
+            if b"s_down" in replica[b"flags"]:
+                self.down.add(address)
+            else:
+                self.replicas.append(address)
 
     def _apply_primary(self, primary: Address) -> Address:
         """Close all connections to the former primary if the address has changed. Return the address."""

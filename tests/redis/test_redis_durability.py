@@ -1,5 +1,6 @@
 """A server whose settings lose whole streams is refused, unless nothing depends on it."""
 
+import asyncio
 import re
 import sqlite3
 from contextlib import closing
@@ -8,11 +9,12 @@ import pytest
 
 from streamfw import App, Broadcast, Template, subscriber
 from streamfw.broker import Subscription
-from streamfw.errors import Blocked, BrokerRefused
+from streamfw.errors import Blocked, BrokerRefused, OutcomeUnknown
 from streamfw.outbox import Outbox, Tracked
 from streamfw.testing.conformance._kit import outgoing
 from streamfw_redis import Channel, RedisBroker
 from streamfw_redis.client import RedisClient
+from tests.commands.cli_kit import commands_on
 from tests.helpers import eventually
 from tests.services import redis
 
@@ -81,6 +83,40 @@ async def test_a_publisher_is_refused_until_the_server_is_mended(own_redis, clie
         await eventually(lambda: client.xlen("mails") == 1)  # the outbox has kept it
 
 
+def test_the_command_publish_is_refused_like_an_app(own_redis, client, tmp_path, monkeypatch):
+    run = commands_on(own_redis.url, tmp_path, monkeypatch, columns=2000, secret=own_redis.password)
+    (tmp_path / "lines").write_text("1\n2\n")
+    assert run("publish", "orders", "0")[0] == 0
+    client.config_set(*NO_FILE)
+    for words in (["1"], ["1", "--delay", "60"], ["@lines", "--lines"]):
+        code, _, errors = run("publish", "orders", *words)
+        assert (code, "CONFIG SET appendonly yes" in errors) == (1, True)
+    assert (client.xlen("orders"), client.zcard("streamfw:later:orders")) == (1, 0)
+    assert run("publish", "streamfw.broadcast.news", "1")[0] == 0
+    assert [run("status")[0], run("peek", "orders")[0], run("purge", "orders", "--yes")[0]] == [0, 0, 0]
+
+
+async def test_a_restart_that_forgets_the_settings_is_noticed(services_directory, caplog):
+    with redis.own(services_directory, appendonly="no") as server, server.client() as client:
+        client.config_set("appendonly", "yes")
+        async with App(name="shop", broker=server.url).running() as app:
+            await app.publish("orders", 0)
+            await eventually(lambda: not client.info("persistence")["aof_rewrite_in_progress"])
+            server.kill()
+            await asyncio.to_thread(server.start)
+            with pytest.raises((Blocked, OutcomeUnknown)):  # it may be the one that connects
+                await app.publish("orders", 1)
+            for _ in range(2):
+                with pytest.raises((Blocked, OutcomeUnknown), match="appendonly is off") as refusal:
+                    await app.publish("orders", 2)
+            assert refusal.type is Blocked
+            assert caplog.text.count("refused from now on") == 1
+            await app.publish(Broadcast("news"), 3)
+            with server.client() as operator:
+                operator.config_set("appendonly", "yes")
+            await app.publish("orders", 4)
+
+
 async def test_a_template_is_refused_when_it_subscribes(own_redis, client):
     client.config_set(*NO_FILE)
     template = Template("orders.{tenant}")
@@ -90,7 +126,7 @@ async def test_a_template_is_refused_when_it_subscribes(own_redis, client):
             await app.subscribe(ship, tenant="acme")
 
 
-async def test_tracked_names_channels_and_broadcasts_pass(own_redis, client, tmp_path):
+async def test_tracked_names_channels_and_broadcasts_pass(own_redis, client, tmp_path, caplog):
     client.config_set(*NO_FILE, *EVICTION)
     brokers = {"default": own_redis.url, "db": f"sqlite:///{tmp_path}/shop.db"}
     handled = []
@@ -106,6 +142,7 @@ async def test_tracked_names_channels_and_broadcasts_pass(own_redis, client, tmp
         await eventually(lambda: sorted(handled) == [0, 1, 2])
         with pytest.raises(Blocked):
             await publisher.publish("mails", 3)
+    assert caplog.text.count("Tracked keeps no copy of the dead letters of 'orders': ") == 1
 
     with pytest.raises(BrokerRefused, match="appendonly is off"):
         async with App(
@@ -141,3 +178,9 @@ async def test_a_server_that_shows_only_some_settings(own_redis, client, monkeyp
 async def test_a_server_without_the_command_config(services_directory):
     with redis.own(services_directory, rename_command='CONFIG ""', appendonly="no") as server:
         assert "appendonly is off" in await refusal_of(server.url)
+        with server.client() as client:  # a new connection is refused that command too, and still works
+            async with App(name="shop", broker=server.url).running() as app:
+                client.client_kill_filter(_type="normal")
+                await eventually(lambda: app.connection()._client._idle_sockets == [])
+                with pytest.raises(Blocked, match="appendonly is off"):
+                    await app.publish("orders", 1)
