@@ -160,7 +160,7 @@ async def test_without_its_table(database):
         await eventually(lambda: seen and pumps_of(app)[0].health().ok)
     await sql.execute("drop table streamfw.rate, streamfw.rates_migration")
     await sql.close()
-    with pytest.raises(BrokerRefused, match=r"(?s)postgres migrate.*each_process=True"):
+    with pytest.raises(BrokerRefused, match=r"the part 'rates' .* `streamfw postgres migrate"):
         async with App(work, broker=broker, name="default").running():
             pass
 

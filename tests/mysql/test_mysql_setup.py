@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from streamfw import App, subscriber
 from streamfw.app import pausing
-from streamfw.errors import StreamError
+from streamfw.errors import BrokerRefused, StreamError
 from streamfw.integrations.sync import SyncApp
 from streamfw_mysql import MySqlBroker
 from streamfw_mysql.dialect import sql_literal
@@ -30,7 +30,7 @@ def test_migrate_shows_its_plan_and_creates_the_tables_once(mysql, url):
     assert migrate().endswith("the tables are up to date\n")
 
 
-async def test_an_app_runs_before_the_migration_and_can_be_paused_after_it(mysql_server, mysql, url, monkeypatch):
+async def test_an_app_starts_and_can_be_paused_only_after_the_migration(mysql_server, mysql, url, monkeypatch):
     monkeypatch.setattr(pausing, "PAUSE_POLL_SECONDS", 0.02)
     shipped = []
 
@@ -44,14 +44,15 @@ async def test_an_app_runs_before_the_migration_and_can_be_paused_after_it(mysql
     await run("mysql", "migrate")
     mysql.sql("drop table streamfw_pause")
     mysql_server.sql(f"revoke create on {mysql.database}.* from {mysql.user}")
+    with pytest.raises(BrokerRefused, match="streamfw mysql migrate"):
+        async with App(ship, name="default", broker=url).running():
+            pass
+
+    mysql_server.sql(f"grant create on {mysql.database}.* to {mysql.user}")
+    await run("mysql", "migrate")
     async with App(ship, name="default", broker=url).running() as app:
-        code, said, error = await run("pause", "orders")
-        assert (code, said, "streamfw mysql migrate" in error) == (1, "", True), error
         await app.publish("orders", 1)
         await eventually(lambda: shipped)
-
-        mysql_server.sql(f"grant create on {mysql.database}.* to {mysql.user}")
-        await run("mysql", "migrate")
         assert (await run("pause", "orders"))[0] == 0
         await eventually(lambda: app.snapshot().subscribers[0].paused)
 

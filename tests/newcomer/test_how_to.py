@@ -323,7 +323,7 @@ def test_the_pod_starts_answers_its_probes_and_drains(database: Postgres) -> Non
 def test_troubleshooting_quotes_texts_of_the_product() -> None:
     rows = re.findall(r"^\| (.*?) \|", (ROOT / "docs/troubleshooting.md").read_text(), re.MULTILINE)
     quoted = {text for row in rows for text in re.findall(r"`(.*?)`", row)}
-    source = "".join(file.read_text() for file in (ROOT / "streamfw").rglob("*.py"))
+    source = "".join(file.read_text() for file in ROOT.glob("streamfw*/**/*.py"))
     assert len(quoted) > 20
     with pytest.raises(TypeError) as called:
         App()("the web application")

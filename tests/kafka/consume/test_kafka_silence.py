@@ -32,13 +32,13 @@ async def test_silent_connections_are_replaced(kafka, partitions):
 
 
 async def test_the_server_may_wait_with_a_join_and_a_fetch(kafka):
-    async with desk(kafka.url, request_timeout=10, rebalance_timeout=600) as it:
+    async with desk(kafka.url, request_timeout=10) as it:
         await it.cluster.topic_names()
         link = await it.cluster.nodes._any_connection("asking")
         requests = [
             HeartbeatRequest_v1("g", 1, "m"),
             FetchRequest(30_000, 1, 1000, 0, []).prepare(link._versions),
-            JoinGroupRequest_v5("g", 1, 1, "m", None, "consumer", []),
+            JoinGroupRequest_v5("g", 1, 600_000, "m", None, "consumer", []),
             SyncGroupRequest_v3("g", 1, "m", None, []),
         ]
-        assert [link._allowed_server_wait(one) for one in requests] == [0, 30, 605, 605]
+        assert [link._allowed_server_wait(one) for one in requests] == [0, 30, 605, 65]

@@ -10,7 +10,7 @@ import pytest
 
 from streamfw import App, Retry, subscriber
 from streamfw.broker import Subscription
-from streamfw.errors import BrokerRefused, Rejected, Unavailable
+from streamfw.errors import BrokerRefused, Rejected
 from streamfw_postgres import PostgresBroker, migrate
 from streamfw_postgres.unique import keys as unique_keys
 from tests.helpers import eventually
@@ -120,26 +120,22 @@ async def test_keys_of_finished_messages_are_removed(
             await connection.close()
 
 
-async def test_without_its_migration_only_unique_messages_are_refused(database: Postgres) -> None:
+async def test_without_its_migration_the_start_and_a_callers_transaction_are_refused(database: Postgres) -> None:
     broker = PostgresBroker(database.dsn)
     await migrate(broker)
     connection = await database.connect()
     await connection.execute("drop table streamfw.unique_migration; drop function streamfw.place_unique")
     await connection.execute("drop table streamfw.unique_key")
     await connection.close()
-    async with App(broker=broker).running() as app:
-        await app.publish("q", 1)
-        with pytest.raises((Unavailable, BrokerRefused), match="'unique' of schema 'streamfw' does not exist"):
-            await app.publish_unique("q", 1, "key")
-        for change, delay in ((app.cancel, ()), (app.reschedule, (1,))):
-            with pytest.raises((Unavailable, BrokerRefused), match="'unique' of schema 'streamfw' does not exist"):
-                await change("q", *delay, unique_key="key")
-        assert not await app.connection().open_windows("q")
-        connection = await database.connect()
-        await connection.execute("begin")
-        with pytest.raises(BrokerRefused, match="streamfw postgres migrate"):
-            await app.publish_unique("q", 1, "key", using=connection)
-        await connection.close()
+    app = App(broker=broker)
+    with pytest.raises(BrokerRefused, match="'unique' of schema 'streamfw' does not exist"):
+        async with app.running():
+            pass
+    connection = await database.connect()
+    await connection.execute("begin")
+    with pytest.raises(BrokerRefused, match="streamfw postgres migrate"):
+        await app.publish_unique("q", 1, "key", using=connection)
+    await connection.close()
 
 
 async def test_a_message_behind_a_retry_does_not_move_its_hold(broker: PostgresBroker, database: Postgres) -> None:
