@@ -202,11 +202,18 @@ class KafkaPublisher:
 
     # -- too large
 
-    def _on_too_large(self, target: TargetTopic, entry: PendingMessage, error: BrokerError) -> None:
-        self._lookups.spawn("asking for a topic's limit", self._fail_too_large(target, entry, error))
+    def _on_too_large(self, target: TargetTopic, entry: PendingMessage, size: int, error: BrokerError) -> None:
+        call, index, message = entry
+        if message.stored and self._settings.max_batch is not None and size > self._settings.max_batch:
+            call.set_error(index, _beyond_max_request(message, size, self._settings.max_batch, self._settings))
+        else:
+            self._lookups.spawn("asking for a topic's limit", self._fail_too_large(target, entry, size, error))
 
-    async def _fail_too_large(self, target: TargetTopic, entry: PendingMessage, error: BrokerError) -> None:
-        """Fail a message with `TooLarge`, which names the topic's limit if that can be queried."""
+    async def _fail_too_large(self, target: TargetTopic, entry: PendingMessage, size: int, error: BrokerError) -> None:
+        """Fail a message with `TooLarge`, which names the topic's limit if that can be queried.
+
+        `size` is that of the refused batch, which may have been compressed.
+        """
         call, index, message = entry
         limit = None
         try:
@@ -218,7 +225,9 @@ class KafkaPublisher:
             text = (
                 f"its record, with a body of {len(message.body or b'')} bytes, is {comparison} of topic {target.name!r}"
             )
-            excess = _headers_over(message, limit)
+            if message.stored:
+                text += f", even when compressed; raise the topic's {MAX_MESSAGE_BYTES_KEY} above {size}"
+            excess = _headers_over(message, size, limit)
             failure = TooLarge(text, name=message.name, message_id=message.message_id, headers_over=excess)
             failure.__cause__ = error
             call.set_error(index, failure)
@@ -281,20 +290,19 @@ def record_of(
         key, headers = encode_key_and_headers(message)
     except ValueError as error:
         raise Rejected(str(error), name=message.name, message_id=message.message_id) from None
-    if settings.max_batch is not None:
+    if settings.max_batch is not None and not is_exempt:  # the sender checks a stored one, which it may compress
         size = _BATCH_OVERHEAD_BYTES + len(key or b"") + len(body or b"")
         # 10 bytes are for the two lengths of a header.
         size += sum(len(name.encode()) + len(value or b"") + 10 for name, value in headers)
-        if (excess := size - settings.max_batch) > 0:
-            text = f"its record of {size} bytes does not fit into a request of max_request={settings.max_request}"
-            raise TooLarge(
-                text,
-                # How much the headers must shrink, if that can be enough.
-                headers_over=excess if excess <= _headers_size(message) else 0,
-                name=message.name,
-                message_id=message.message_id,
-            )
+        if size > settings.max_batch:
+            raise _beyond_max_request(message, size, settings.max_batch, settings)
     return key, body, headers
+
+
+def _beyond_max_request(message: Outgoing, size: int, max_batch: int, settings: Settings) -> TooLarge:
+    text = f"its record of {size} bytes does not fit into a request of max_request={settings.max_request}"
+    excess = _headers_over(message, size, max_batch)
+    return TooLarge(text, name=message.name, message_id=message.message_id, headers_over=excess)
 
 
 _BATCH_OVERHEAD_BYTES: Final = 100  # what a batch with one record has besides key, value and headers, at most
@@ -311,13 +319,13 @@ def _headers_size(message: Message | Outgoing) -> int:
     return sum(len(name) * 4 + len(value or b"") + 10 for name, value in message.headers.pairs)
 
 
-def _headers_over(message: Outgoing, limit: int | None) -> int:
-    """Return by how many bytes the headers must shrink for the message to fit, or 0 if that cannot suffice.
+def _headers_over(message: Outgoing, size: int, limit: int | None) -> int:
+    """Return by how many bytes the headers must shrink for a batch of `size` to fit, or 0 if that cannot suffice.
 
     If the limit is unknown, return the lowest possible value. See `TooLarge`.
     """
     headers_size = _headers_size(message)
-    excess = 1 if limit is None else max(1, estimate_size(message) - limit)
+    excess = 1 if limit is None else max(1, size - limit)
     return excess if excess <= headers_size else 0
 
 

@@ -11,7 +11,7 @@ request, and continues when the response has arrived. Records that arrive meanwh
 partition never has more than one batch under way, so retries do not change the order.
 
 A queue with batches is *active*, and is in one of three places: in the `ready` list of its leader, in the request under
-way, or waiting for the timer of its backoff.
+way, or waiting for the timer of its backoff or for a compression.
 
 A batch carries the producer id and epoch (`ProducerIdentity`) and a sequence number, so the server recognises a batch
 that it has stored already. A batch without a response is sent again unchanged until it is answered or expires. From the
@@ -22,7 +22,8 @@ is uncertain, or the server has forgotten our numbers, everything continues from
 The server refuses batches of an older epoch. So a request that is still on its way, on a connection that we have
 closed, cannot be stored after later messages (KIP-360).
 
-If the server rejects a batch for its content, it is sent again in halves until the bad record is alone.
+If the server rejects a batch for its content, it is sent again in halves until the bad record is alone. If that
+record is too large and is the copy of a stored message, it is compressed while its queue waits; see `packing`.
 """
 
 from __future__ import annotations
@@ -58,6 +59,7 @@ from streamfw_kafka.protocol.requests import InitProducerIdRequest, ProduceReque
 from streamfw_kafka.settings import Compression, Settings
 
 from .batches import PendingMessage, ProducerIdentity, RecordBatch, SendQueue, TargetTopic
+from .packing import pack
 
 log = logging.getLogger("streamfw.kafka")
 
@@ -66,6 +68,7 @@ _CONNECTION_PURPOSE: Final = "publishing"
 _NO_TRANSACTION_TIMEOUT: Final = 2**31 - 1
 _NO_LIMIT: Final = 2**31 - 1
 _CODECS: Final[dict[Compression, int]] = {"none": 0, "gzip": 1, "snappy": 2, "lz4": 3, "zstd": 4}
+_PLAIN_BUILDER_ARGUMENTS: Final = (2, _CODECS["none"], 0, -1, -1, 0)  # see `BatchSender.__init__`
 
 # Error codes of a produce response (protocol guide, "Error Codes").
 _STORED_CODES: Final = frozenset({0, 46})  # no error; DUPLICATE_SEQUENCE_NUMBER: an earlier attempt was stored
@@ -79,6 +82,11 @@ _IN_DOUBT_CODES: Final = frozenset({-1, 5, 6, 7, 8, 9, 13, 14, 15, 16, 20, 41, 5
 _SEQUENCE_LOST_CODES: Final = frozenset({45, 47, 49, 59, 90})
 _TOO_LARGE_CODES: Final = frozenset({10, 18})  # MESSAGE_TOO_LARGE, RECORD_LIST_TOO_LARGE
 _AUTHORIZATION_CODES: Final = frozenset({TopicAuthorizationFailedError.errno, ClusterAuthorizationFailedError.errno})
+
+
+def _is_one_copy(batch: RecordBatch) -> bool:
+    """Return whether a batch has only the copy of a stored message, such as a dead letter or a retry."""
+    return len(batch.entries) == 1 and batch.entries[0][2].stored
 
 
 class _LeaderNode:
@@ -96,7 +104,7 @@ class BatchSender:
     """Sends the batches of one connection.
 
     It calls `on_stale` with a topic whose leaders have to be looked up again, and `on_too_large` with a record that its
-    topic does not accept. `on_too_large` has to fail that record's message.
+    topic does not accept, and the size of its batch. `on_too_large` has to fail that record's message.
     """
 
     def __init__(
@@ -104,7 +112,7 @@ class BatchSender:
         nodes: Nodes,
         settings: Settings,
         on_stale: Callable[[TargetTopic], None],
-        on_too_large: Callable[[TargetTopic, PendingMessage, BrokerError], None],
+        on_too_large: Callable[[TargetTopic, PendingMessage, int, BrokerError], None],
         owner: Supervisor,
     ) -> None:
         self._nodes = nodes
@@ -117,6 +125,7 @@ class BatchSender:
         self._builder_arguments = (2, _CODECS[settings.compression], 0, -1, -1, 0)
         self._hash, self._mask = KEY_HASHES[settings.partitioner]
         self._max_request_bytes = min(_MAX_REQUEST_BYTES, settings.max_batch or _NO_LIMIT)
+        self._max_batch_bytes = settings.max_batch or _NO_LIMIT
         self._tasks = owner.child()
         self._leaders: dict[int, _LeaderNode] = {}  # by node number; each has a task
         self._identity: ProducerIdentity | None = None  # None until a node has given us a producer id
@@ -152,7 +161,7 @@ class BatchSender:
         batch = self._new_batch(target, now, now + self._settings.publish_timeout)
         # A new batch takes any record, unless a header name is not UTF-8. That needs the builder in Python.
         if not self._append(batch, entry, key, body, headers):
-            batch = self._rebuild(batch, [entry])
+            batch = self._rebuild(batch, [entry], self._builder_arguments)
         queue.batches.append(batch)
         if not queue.is_active:
             queue.is_active = True
@@ -280,7 +289,14 @@ class BatchSender:
                 queue.target.advance_sticky_partition()
             taken.append((queue, batch))
             # A batch that is sent again keeps its bytes, and so its sequence number.
-            size += len(batch.data or self._build_with_sequence(queue, batch, identity))
+            batch_size = len(batch.data or self._build_with_sequence(queue, batch, identity))
+            # The publisher has checked the other messages. The server would close the connection for such a request.
+            if batch_size > self._max_batch_bytes and _is_one_copy(batch):
+                taken.pop()
+                error = BrokerRefused(f"Kafka: a batch of {batch_size} bytes is too large for max_request")
+                self._handle_refusal(queue, batch, error, may_be_one_record=True, is_too_large=True)
+            else:
+                size += batch_size
 
     def _build_with_sequence(self, queue: SendQueue, batch: RecordBatch, identity: ProducerIdentity) -> bytearray:
         """Give a batch the next sequence number of its queue, and build and return its bytes."""
@@ -400,22 +416,39 @@ class BatchSender:
                 self._requeue(queue, batch, half)
         else:
             self._return_sequence(queue, batch)
+            if is_too_large and _is_one_copy(batch):
+                self._start_packing(queue, batch, error)
+                return
             if is_too_large and batch.entries:
-                self._on_too_large(queue.target, batch.entries[0], error)
+                self._on_too_large(queue.target, batch.entries[0], len(batch.data or b""), error)
             else:
                 self._fail_all(batch, Rejected, error)
         self._schedule_or_release(queue)
 
+    def _start_packing(self, queue: SendQueue, refused: RecordBatch, error: BrokerError) -> None:
+        """Put a batch that was too large back to the front, and compress it before its queue goes on."""
+        queue.batches.appendleft(self._rebuild(refused, refused.entries, _PLAIN_BUILDER_ARGUMENTS))
+        self._tasks.spawn("compressing a record", self._pack_first(queue, len(refused.data or b""), error))
+
+    async def _pack_first(self, queue: SendQueue, refused_size: int, error: BrokerError) -> None:
+        """Compress the first batch of a queue. Fail its message if that does not make it smaller."""
+        batch = queue.batches[0]
+        packed = await asyncio.to_thread(lambda: pack(bytes(batch.builder.build()), refused_size))
+        if packed is None:
+            queue.batches.popleft()
+            self._on_too_large(queue.target, batch.entries[0], refused_size, error)
+        else:
+            batch.builder = packed
+        self._schedule_or_release(queue)
+
     def _requeue(self, queue: SendQueue, batch: RecordBatch, entries: list[PendingMessage]) -> None:
         """Put records of a batch that was not stored back to the front."""
-        queue.batches.appendleft(self._rebuild(batch, entries))
+        queue.batches.appendleft(self._rebuild(batch, entries, self._builder_arguments))
 
-    def _rebuild(self, batch: RecordBatch, entries: list[PendingMessage]) -> RecordBatch:
+    def _rebuild(self, batch: RecordBatch, entries: list[PendingMessage], arguments: tuple[int, ...]) -> RecordBatch:
         """Build a new closed batch from these records, in place of `batch`. The builder in Python also accepts
         undecodable header names."""
-        rebuilt = RecordBatch(
-            default_records._DefaultRecordBatchBuilderPy(*self._builder_arguments, _NO_LIMIT), 0.0, batch.deadline
-        )
+        rebuilt = RecordBatch(default_records._DefaultRecordBatchBuilderPy(*arguments, _NO_LIMIT), 0.0, batch.deadline)
         rebuilt.open_until = 0.0
         rebuilt.entries = entries
         for index, (_, _, message) in enumerate(entries):

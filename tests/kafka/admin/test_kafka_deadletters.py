@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Collection, Sequence
@@ -225,7 +226,7 @@ async def test_a_crash_in_between_loses_nothing(
 async def test_what_cannot_be_published_again_is_not_taken_away(kafka: Kafka, on: KafkaConnection) -> None:
     name = await topic(kafka, 1, max_message_bytes=1000)  # since a while
     await kafka.create_topic(f"{name}.dead", 1)
-    ids = await bury(on, name, b"small", b"large" * 300)
+    ids = await bury(on, name, b"small", random.randbytes(1500))
     letters = await on.dead_letters(f"{name}.dead")
     said = r"1 of 2 letters of .* could not be published, so none .* larger than max\.message\.bytes=1000"
     with pytest.raises(BrokerRefused, match=said):

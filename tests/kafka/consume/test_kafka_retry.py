@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import time
 from typing import Any
 
@@ -531,7 +532,8 @@ async def test_a_dead_letter_that_cannot_be_published_keeps_the_original(kafka: 
     async def is_committed() -> bool:
         return await committed(kafka, name) == {0: 1}
 
-    await fill(kafka, name, [b"small", bytes(3000)])
+    noise = random.randbytes(3000)
+    await fill(kafka, name, [b"small", noise])
     app = app_of(kafka, handle)
     async with app.running():
         await eventually(lambda: "max.message.bytes=2000" in health_of(app))
@@ -539,7 +541,7 @@ async def test_a_dead_letter_that_cannot_be_published_keeps_the_original(kafka: 
         assert [record.value for record in await read(kafka, dead)] == [b"small"]
         await configure(kafka, dead, "max.message.bytes", "1000000")
         await all_committed(kafka, name)
-    assert [record.value for record in await read(kafka, dead)] == [b"small", bytes(3000)]
+    assert [record.value for record in await read(kafka, dead)] == [b"small", noise]
 
 
 async def configure(kafka: Kafka, name: str, key: str, value: str) -> None:

@@ -131,7 +131,7 @@ async def test_a_record_beyond_max_request_is_too_large(kafka):
     name = await topic(kafka)
     async with desk(kafka.url, max_request=50_000) as it:
         large, small = await it.publish(name, bytes(50_000), b"1")
-        (headers,) = await it.publish(name, b"1", headers={"a": bytes(50_000)}, stored=True)
+        (headers,) = await it.publish(name, b"1", headers={"a": random.randbytes(50_000)}, stored=True)
     assert type(large) is TooLarge and "max_request=50000" in str(large) and small is None
     assert not large.headers_over and headers.headers_over
 
