@@ -216,6 +216,8 @@ class ReadableLog(ABC):
     """Where a new group begins."""
     outlives_store: bool = False
     """True if a restore of the journal's store does not affect the log."""
+    has_large_headers: bool = False
+    """See `Source.has_large_headers`."""
     window: float = math.inf
     """For a log with expensive single reads: the number of records that it can cache."""
 

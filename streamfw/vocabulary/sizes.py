@@ -8,9 +8,9 @@ from __future__ import annotations
 from typing import Final
 
 from streamfw.errors import TooLarge
-from streamfw.message import Outgoing
+from streamfw.message import Message, Outgoing
 
-__all__ = ["LONGEST", "check_sizes"]
+__all__ = ["LONGEST", "check_sizes", "whole_size"]
 
 LONGEST: Final = 1024 * 1024
 """Characters of a name, an id or a key, and bytes of all headers together."""
@@ -30,3 +30,9 @@ def check_sizes(message: Outgoing) -> None:
             reason = f"the length of its {part} is {size:,}, and the limit is {LONGEST:,}; put large data into the body"
             excess = size - LONGEST if part == "headers" else 0
             raise TooLarge(reason, name=message.name[:255], message_id=message.message_id[:255], headers_over=excess)
+
+
+def whole_size(message: Message) -> int:
+    """Return the size of a received message with its key and its headers. It costs much more than the body's length."""
+    headers = sum([len(name) + len(value or b"") for name, value in message._unmarked_headers.pairs])
+    return len(message.body) + len(message.key or "") + len(message.message_id) + headers

@@ -11,6 +11,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate
 
+from streamfw.vocabulary.sizes import whole_size
+
 from .partition import KafkaDelivery
 from .polling import MAX_RECORDS_PER_POLL
 
@@ -27,6 +29,7 @@ class ReadAhead:
     def __init__(self) -> None:
         self.queue: deque[KafkaDelivery] = deque()
         self._average_bytes = 0.0  # average size of a body; 0 before the first read
+        self.counts_headers = False  # whether keys and headers count as a part of the body
 
     def add(self, deliveries: Iterable[KafkaDelivery]) -> None:
         """Queue deliveries behind the others."""
@@ -64,7 +67,7 @@ class ReadAhead:
         """
         deliveries: list[KafkaDelivery] = []
         while self.queue and len(deliveries) < limit:
-            max_bytes -= len(self.queue[0].body)
+            max_bytes -= whole_size(self.queue[0]) if self.counts_headers else len(self.queue[0].body)
             if max_bytes < 0 and deliveries:
                 break
             delivery = self.queue.popleft()
@@ -79,7 +82,10 @@ class ReadAhead:
         """
         if not deliveries:
             return deliveries
-        if self._is_ample(max_bytes):
+        if self.counts_headers:
+            sizes = [whole_size(delivery) for delivery in deliveries]
+            self._record_sizes(sizes)
+        elif self._is_ample(max_bytes):
             sample = (*deliveries[::_SAMPLE_STEP], deliveries[-1])
             self._record_sizes([len(delivery.body) for delivery in sample])
             if self._is_ample(max_bytes):

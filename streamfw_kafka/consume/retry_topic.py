@@ -32,6 +32,7 @@ from streamfw.errors import BrokerError, BrokerUnavailable, PublishError, Unsupp
 from streamfw.message import LAST_ERROR, ORIGIN_OFFSET, ORIGIN_PARTITION, Headers, Outgoing
 from streamfw.outcome import Ack, Drop, Retry
 from streamfw.util.printable import one_line
+from streamfw.vocabulary.sizes import whole_size
 from streamfw_kafka.protocol.records import NOT_BEFORE, number_in
 from streamfw_kafka.publish.publisher import estimate_size
 
@@ -63,8 +64,11 @@ MAX_REWRITES_PER_SECOND: Final = 500
 DUE_SOON_SECONDS: Final = 10.0
 """Retries whose delays end within this number of seconds are not written again."""
 _RETRY_HEADERS: Final = frozenset({ATTEMPT, LAST_ERROR, NOT_BEFORE, PUBLISHED, ORIGIN_PARTITION, ORIGIN_OFFSET})
-_HeapEntry: TypeAlias = "tuple[int, int, KafkaDelivery, int]"
-"""When a delivery may run, a serial number, the delivery, and when its record was written (milliseconds since 1970)."""
+_HeapEntry: TypeAlias = "tuple[int, int, KafkaDelivery, int, int]"
+"""When a delivery may run, a serial number, the delivery, when its record was written, and its size.
+
+The times are in milliseconds since 1970.
+"""
 
 
 def retry_copy(delivery: KafkaDelivery, topic: str, retry: Retry) -> Outgoing:
@@ -195,7 +199,7 @@ class RetryWriter:
 class WaitingRetries:
     """The deliveries of the retry topic that wait in memory for their time, in a heap by due time.
 
-    `name` is the topic that they were first published to, and `body_bytes` the total size of their bodies. Each
+    `name` is the topic that they were first published to, and `body_bytes` their size with keys and headers. Each
     partition has the due times of its own deliveries in a second heap, `due_times`, from which its commits report the
     earliest.
     """
@@ -203,7 +207,7 @@ class WaitingRetries:
     def __init__(self, name: str) -> None:
         self._name = name
         # The fields of an entry: [0] the due time, [1] a serial number that breaks ties, [2] the delivery, [3] when it
-        # was written.
+        # was written, [4] its size.
         self._heap: list[_HeapEntry] = []
         self._serial = 0
         self.body_bytes = 0
@@ -234,9 +238,9 @@ class WaitingRetries:
         """Remove and return the deliveries whose time has come."""
         deliveries: list[KafkaDelivery] = []
         while self._heap and self._heap[0][0] <= now * 1000:
-            delivery = heapq.heappop(self._heap)[2]
+            _, _, delivery, _, size = heapq.heappop(self._heap)
             heapq.heappop(delivery.owned_partition.due_times)  # the same one, because both heaps have the same order
-            self.body_bytes -= len(delivery.body)
+            self.body_bytes -= size
             if delivery.owned_partition.is_live:
                 deliveries.append(delivery)
         return deliveries
@@ -272,7 +276,7 @@ class WaitingRetries:
         self._replace_entries([entry for entry in self._heap if entry[1] not in serials])
         for partition in {entry[2].owned_partition for entry in taken}:
             partition.due_times = sorted(entry[0] for entry in self._heap if entry[2].owned_partition is partition)
-        return [(delivery, due_ms) for due_ms, _, delivery, _ in taken]
+        return [(delivery, due_ms) for due_ms, _, delivery, _, _ in taken]
 
     def restore(self, delivery: KafkaDelivery, due_ms: int) -> None:
         """Let a delivery wait again after a failed rewrite, if its partition is still ours.
@@ -293,14 +297,15 @@ class WaitingRetries:
     def _push(self, delivery: KafkaDelivery, due_ms: int, written_ms: int) -> None:
         self._oldest_written_ms = min(self._oldest_written_ms, written_ms)
         self._serial += 1
-        self.body_bytes += len(delivery.body)
-        heapq.heappush(self._heap, (due_ms, self._serial, delivery, written_ms))
+        size = whole_size(delivery)
+        self.body_bytes += size
+        heapq.heappush(self._heap, (due_ms, self._serial, delivery, written_ms, size))
         heapq.heappush(delivery.owned_partition.due_times, due_ms)
 
     def _replace_entries(self, entries: list[_HeapEntry]) -> None:
         self._heap = entries
         heapq.heapify(self._heap)
-        self.body_bytes = sum(len(delivery.body) for _, _, delivery, _ in entries)
+        self.body_bytes = sum(entry[4] for entry in entries)
         self._oldest_written_ms = min((entry[3] for entry in entries), default=math.inf)
 
 

@@ -167,6 +167,8 @@ class KafkaSource(Source):
         deliveries = self._read_ahead.take(limit, max_bytes)
         if not deliveries:
             new = await self._reader.read(member.membership, limit)
+            if member.membership.consumer.has_large_headers:
+                self._count_headers()
             deliveries = self._read_ahead.fit_into_budget(new, max_bytes)
 
         # A rebalance during the read may have brought a partition whose owner crashed.
@@ -182,12 +184,19 @@ class KafkaSource(Source):
         read_ahead.add(self._waiting_retries.pop_due(time.time()))
         if count := recovery.records_to_read(read_ahead, max_bytes):
             new = await self._reader.read(member.membership, count, wait=not read_ahead.queue)
+            if member.membership.consumer.has_large_headers:
+                self._count_headers()
             read_ahead.add(read_ahead.fit_into_budget(new, sys.maxsize))  # all fit, but their size is measured
 
         self._waits_for_recovery = bool(read_ahead.queue)  # so that the monitor takes no wait in `take` for a stall
         if not read_ahead.queue or recovery.must_wait():
             return []
         return await recovery.take(read_ahead.queue, limit)
+
+    def _count_headers(self) -> None:
+        """Count keys and headers towards ``max_bytes`` from now on, here and in the pump."""
+        self._read_ahead.counts_headers = True
+        self.has_large_headers = True
 
     def _postpone_delayed(self, membership: Membership, deliveries: list[KafkaDelivery]) -> None:
         """Let deliveries wait in the pump for the rest of the retry delays that started with a former owner."""

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import chain, islice
+from operator import attrgetter
 from typing import Any, Final, TypeAlias
 
 from aiokafka import TopicPartition
@@ -33,6 +34,13 @@ _FETCH_API_KEY: Final = 1
 # "magic" byte, and is 2 today.
 _LENGTH_AT = 8
 _FORMAT_AT = 16
+_COUNT_AT = 57  # the number of records, in 4 bytes; only in today's format
+LARGE_HEADER_BYTES: Final = 4096
+"""Keys and headers count towards ``max_bytes`` once the records of a batch average more than this beside their values.
+
+Smaller ones are not worth the cost of measuring: the 10,000 messages that may wait by default have at most 40 MB.
+"""
+_VALUE: Final = attrgetter("value")
 
 
 class UnpackBudget:
@@ -45,6 +53,7 @@ class UnpackBudget:
         self.limit = limit
         self.bytes_left = READ_BYTES
         self.spent = 0  # by all reads
+        self.has_large_headers = False  # see `LARGE_HEADER_BYTES`
         # The size of each batch above `READ_BYTES` that is partly read, the latest last.
         self.large: dict[TopicPartition, int] = {}
 
@@ -64,6 +73,11 @@ class FetchBuffers(dict[TopicPartition, Any]):
         self._convert = convert
         self._budget = UnpackBudget(MIN_UNPACK_LIMIT)
         self._response_data: dict[tuple[str, int], bytes] = {}  # of the response that aiokafka is storing
+
+    @property
+    def has_large_headers(self) -> bool:
+        """Whether a batch has had large keys or headers; see `LARGE_HEADER_BYTES`."""
+        return self._budget.has_large_headers
 
     def limit_unpacking(self, consumer: Any, limit: int) -> None:
         """Unpack the batches of a started consumer here, each up to `limit` bytes.
@@ -192,7 +206,15 @@ def readable_batches(tp: TopicPartition, response: Any, data: bytes, budget: Unp
         aborted = not old_format and response._isolation_level == READ_COMMITTED and _is_aborted(batch, response)
         if not (aborted or batch.is_control_batch):
             next_offset = response.next_fetch_offset
-            records = _unpacked_records(tp, batch, memoryview(data)[start:end], budget) if is_packed else batch
+            records = batch
+            size = end - start
+            if is_packed:
+                records, size = _unpacked_records(tp, batch, memoryview(data)[start:end], budget)
+            if size > LARGE_HEADER_BYTES and not old_format and not budget.has_large_headers:
+                allowance = LARGE_HEADER_BYTES * int.from_bytes(data[start + _COUNT_AT : start + _COUNT_AT + 4])
+                if size > allowance:
+                    records = [*records]
+                    budget.has_large_headers = size - sum(map(len, filter(None, map(_VALUE, records)))) > allowance
             # The server sends whole batches, so the first one may start before the requested offset.
             if old_format or batch.base_offset < next_offset:
                 yield (record for record in records if record.offset >= next_offset)
@@ -204,15 +226,16 @@ def readable_batches(tp: TopicPartition, response: Any, data: bytes, budget: Unp
         response.next_fetch_offset = batch.next_offset
 
 
-def _unpacked_records(tp: TopicPartition, batch: Any, raw: memoryview, budget: UnpackBudget) -> Iterable[Any]:
-    """Return the records of a compressed batch, or its stand-in."""
+def _unpacked_records(
+    tp: TopicPartition, batch: Any, raw: memoryview, budget: UnpackBudget
+) -> tuple[Iterable[Any], int]:
+    """Return the records of a compressed batch and their unpacked size, or its stand-in and 0."""
     unpacked = unpack_batch(batch, raw, budget.limit)
     if unpacked is None:
         budget.bytes_left = 0
-        return (stand_in(batch, raw),)
-    records: Iterable[Any] = unpacked[0]
+        return (stand_in(batch, raw),), 0
     budget.spend(tp, unpacked[1])
-    return records
+    return unpacked
 
 
 def _is_aborted(batch: Any, response: Any) -> bool:

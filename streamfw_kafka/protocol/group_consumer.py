@@ -356,6 +356,11 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
         """Return whether fetched records of this partition wait in the buffer."""
         return self._fetcher is not None and tp in self._fetcher._records
 
+    @property
+    def has_large_headers(self) -> bool:
+        """Whether a read has brought large keys or headers."""
+        return self._buffers.has_large_headers
+
     def pop_failed_partitions(self) -> list[TopicPartition]:
         """Remove and return the partitions whose records raised an error in ``getmany``. They are fetched again."""
         failed = self._buffers.failed_partitions()

@@ -57,6 +57,12 @@ class FetchedRecord(Protocol):
     headers: Sequence[tuple[str, bytes | None]]
 
 
+def record_size(record: FetchedRecord) -> int:
+    """Return the size of a record's value, key and headers."""
+    headers = sum([len(name) + len(value or b"") for name, value in record.headers])
+    return len(record.value or b"") + len(record.key or b"") + headers
+
+
 class Chunk(msgspec.Struct):
     """All readable records from address `first` to before `end`. `leader_epoch` is that of the last batch."""
 
@@ -78,6 +84,7 @@ class ChunkCache:
         self.unfinished_addresses: Callable[[], set[int]] = set  # set by the owner; these records survive an eviction
         self.unpack_limit = unpack_limit(cluster.nodes.settings)
         self.has_stand_ins = False  # a batch was too large to unpack; see `unpacking`
+        self.has_large_headers = False  # see `fetch_buffers.LARGE_HEADER_BYTES`
         self.average_record_bytes = 1000.0
         self.clear()
 
@@ -130,12 +137,7 @@ class ChunkCache:
         # Fill the second cache again, from the lowest address on, with the records that are still unfinished.
         for address in sorted(self.unfinished_addresses().intersection(records)):
             record = records[address]
-            bytes_left -= (
-                _RECORD_OVERHEAD_BYTES
-                + len(record.value or b"")
-                + len(record.key or b"")
-                + sum([len(value or b"") for _, value in record.headers])
-            )
+            bytes_left -= _RECORD_OVERHEAD_BYTES + record_size(record)
             if bytes_left < 0:
                 break
             self.evicted_unfinished[address] = record
@@ -205,6 +207,8 @@ class ChunkCache:
                 raise BrokerUnavailable(text) from error
         if records and type(records[-1].value) is PackedBatch:
             self.has_stand_ins = True
+        if budget.has_large_headers:
+            self.has_large_headers = True
         size = max(len(raw), budget.spent) + _RECORD_OVERHEAD_BYTES * (len(records) + 1)  # an estimate of its memory
         # Batches come whole, so the first record may be before `address`.
         first = min(address, base + records[0].offset) if records else address

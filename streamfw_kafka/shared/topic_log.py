@@ -61,7 +61,7 @@ from streamfw_kafka.protocol.requests import MetadataRequest
 from streamfw_kafka.protocol.unpacking import PackedBatch, packed_dead_letter
 from streamfw_kafka.topic import Topic
 
-from .chunk_cache import CACHE_BYTES, SEQUENTIAL_FETCH_BYTES, SINGLE_RECORD_FETCH_BYTES, Chunk, ChunkCache
+from .chunk_cache import CACHE_BYTES, SEQUENTIAL_FETCH_BYTES, SINGLE_RECORD_FETCH_BYTES, Chunk, ChunkCache, record_size
 
 log = logging.getLogger("streamfw.kafka")
 
@@ -496,7 +496,7 @@ class TopicLog(ReadableLog):
                 continue
             body = TOMBSTONE if record.value is None else record.value
             raw_headers = record.headers
-            max_bytes -= len(body)
+            max_bytes -= record_size(record) if self._chunks.has_large_headers else len(body)
             if max_bytes < 0 and deliveries:
                 break
             # `may_ask` tells the reader to search the headers for a reply address and for `ONLY_FOR`. It is false if
@@ -508,6 +508,7 @@ class TopicLog(ReadableLog):
                     may_ask=bool(raw_headers) and raw_headers[-1][0] != MESSAGE_ID, id=address, claim=claim, body=body,
                 )
             )  # fmt: skip
+        self.has_large_headers = self._chunks.has_large_headers
         return deliveries
 
     def refusals(self, deliveries: Sequence[SharedDelivery]) -> Sequence[tuple[SharedDelivery, DeadLetter]]:

@@ -22,6 +22,7 @@ from streamfw.broker import Delivery
 from streamfw.brokerkit.backoff import backoff
 from streamfw.brokerkit.signal import Signal
 from streamfw.errors import BrokerClosed, BrokerError
+from streamfw.vocabulary.sizes import whole_size
 
 from .crash_guard import CrashGuard
 from .key_handover import Handover
@@ -220,6 +221,9 @@ class Fetcher:
     def _measure_bodies(self, batch: Sequence[Delivery]) -> None:
         """Measure a sample of the bodies for the limit on bytes. A body that is no buffer counts as one byte."""
         prefetch = self._budget.prefetch
+        if self._lifecycle.source.has_large_headers:
+            prefetch.record_bodies(len(batch), sum(map(whole_size, batch)))
+            return
         sample = batch[:: prefetch.sample_step]
         size = 0
         for delivery in sample:

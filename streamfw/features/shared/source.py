@@ -220,6 +220,7 @@ class SharedSource(Source):
         if not batch and (followed := leases.followable_keys(self._run_length)):
             losses = leases.losses
             batch = await receive(follows=followed)
+        self.has_large_headers = self.reader.log.has_large_headers
         replica = self.reader.replica
         self._claimed_at = self._loop.time()
         self._is_caught_up = (

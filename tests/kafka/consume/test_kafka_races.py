@@ -32,6 +32,8 @@ class Consumer:
     `before_read` and `before_commit` are awaited once, within the next such call.
     """
 
+    has_large_headers = False
+
     is_coordinating = is_fetching = is_heartbeating = True
     throttled = heartbeat_count = 0
 

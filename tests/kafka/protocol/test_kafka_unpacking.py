@@ -16,7 +16,7 @@ from aiokafka.record.legacy_records import LegacyRecordBatchBuilder
 from aiokafka.record.memory_records import MemoryRecords
 from aiokafka.record.util import calc_crc32c
 
-from streamfw import App, Broadcast, Shared, subscriber
+from streamfw import App, Broadcast, Retry, Shared, subscriber
 from streamfw.errors import NotPutBack
 from streamfw_kafka import Topic
 from streamfw_kafka.protocol import fetch_buffers, unpacking
@@ -24,7 +24,7 @@ from streamfw_kafka.protocol.fetch_buffers import FetchBuffers, UnpackBudget, re
 from streamfw_kafka.protocol.unpacking import PACKED_BATCH, PackedBatch
 from streamfw_kafka.shared import chunk_cache
 from streamfw_postgres import PostgresBroker
-from tests.helpers import eventually
+from tests.helpers import eventually, pumps_of
 from tests.kafka.kafka_apps import all_committed, app_of, broker_of, fill, member, subscription, topic
 from tests.kafka.kafka_kit import desk, new_name, read
 from tests.kafka.protocol.test_kafka_wire import write
@@ -199,3 +199,45 @@ async def test_reads_unpack_no_more_than_they_need(kafka: Kafka, large, monkeypa
             assert len(buffers._budget.large) <= 2
     for partition in range(4):
         assert [offset for number, offset in positions if number == partition] == [*range(6)]
+
+
+@pytest.mark.parametrize("codec_number", [0, CODECS["zstd"]])
+@pytest.mark.parametrize("part", ["value", "key", "header", "header name"])
+def test_large_keys_and_headers_are_noticed_among_small_records(part: str, codec_number: int) -> None:
+    def sized(name: str) -> bytes:
+        return b"a" * (100_000 if name == part else 10)
+
+    builder = DefaultRecordBatchBuilder(2, codec_number, 0, -1, -1, -1, 1 << 30)
+    builder.append(0, None, None, None, [])
+    builder.append(1, None, sized("key"), sized("value"), [(sized("header name").decode(), sized("header"))])
+    builder.append(2, None, None, b"", [])
+    data, budget = bytes(builder.build()), UnpackBudget(MIB)
+    response = PartitionRecords(TP, MemoryRecords(data), None, 0, None, None, True, 0)
+    assert [record.offset for batch in readable_batches(TP, response, data, budget) for record in batch] == [0, 1, 2]
+    assert budget.has_large_headers == (part != "value")
+
+
+@pytest.mark.parametrize("form", ["header", "key", "uncompressed", pytest.param("shared", marks=pytest.mark.postgres)])
+async def test_large_keys_and_headers_count_towards_max_bytes(kafka: Kafka, form: str, request) -> None:
+    name, padding, handled = await topic(kafka, 1), b"a" * 100_000, []
+    parts: Any = {"key": padding} if form == "key" else {"key": b"k", "headers": [("padding", padding)]}
+    await fill(kafka, name, [b"1"] * 40, compression_type=None if form == "uncompressed" else "zstd", **parts)
+    brokers: Any = {"default": broker_of(kafka, partitions=1)}
+    source: Any = name
+    if form == "shared":
+        brokers["db"] = PostgresBroker(request.getfixturevalue("database").dsn, auto_migrate=True)
+        source = Shared(Topic(name), store="db")
+    most_in_flight = 0
+
+    @subscriber(source, ordered_by="key", max_bytes=5 * len(padding))
+    async def handle(number: int) -> None:
+        nonlocal most_in_flight
+        most_in_flight = max(most_in_flight, pumps_of(app)[0].in_flight)
+        handled.append(number)
+        if len(handled) == 1:
+            raise Retry(after=0.3)  # the others of its key are fetched meanwhile
+
+    app = App(handle, name=new_name("group"), brokers=brokers)
+    async with app.running():
+        await eventually(lambda: len(handled) == 41)
+    assert most_in_flight <= 5
