@@ -49,6 +49,9 @@ If the dead letter is requeued, the other groups skip it.
 # In a text that says where a group's position comes from, these words stand for a group that ``streamfw forget`` has
 # removed.
 WHERE_FORGOTTEN: Final = "the place at which it was forgotten"
+RECORD_DELETED: Final = "RecordDeleted"
+"""The error type of the dead letter of a message whose record the log has deleted."""
+RECORD_DELETED_REASON: Final = "the server deleted its record while it waited, as by the topic's retention"
 
 
 def key_hash(key: bytes | None, partition: int) -> int:
@@ -216,6 +219,8 @@ class ReadableLog(ABC):
     """Where a new group begins."""
     outlives_store: bool = False
     """True if a restore of the journal's store does not affect the log."""
+    keeps_copies: bool = False
+    """Whether `has_copy` can be true."""
     has_large_headers: bool = False
     """See `Source.has_large_headers`."""
     window: float = math.inf
@@ -243,6 +248,10 @@ class ReadableLog(ABC):
     @abstractmethod
     async def locate(self, to: Position) -> list[int]:
         """Return the addresses of a position. Raises `ValueError` if the log has no such partition."""
+
+    def has_copy(self, address: int) -> bool:
+        """Return whether `read` can return a record from memory, even if the log has deleted it."""
+        return False
 
     def refusals(self, deliveries: Sequence[SharedDelivery]) -> Sequence[tuple[SharedDelivery, DeadLetter]]:
         """Return those results of `read` that no handler may get, each with its outcome."""

@@ -19,6 +19,7 @@ from functools import partial
 from typing import Final
 
 from streamfw.broker import Delivery
+from streamfw.contracts.logs import RECORD_DELETED, RECORD_DELETED_REASON
 from streamfw.errors import BrokerError
 from streamfw.outcome import DeadLetter
 
@@ -113,7 +114,7 @@ def _is_deleted(delivery: Delivery) -> bool:
 
 
 def _dead_letter(last_error: str) -> DeadLetter:
-    reason = "the server deleted its record while it waited, as by the topic's retention"
+    reason = RECORD_DELETED_REASON
     outcome = DeadLetter(f"{reason}; its last error: {last_error}" if last_error else reason)
-    outcome.error_type = "RecordDeleted"
+    outcome.error_type = RECORD_DELETED
     return outcome

@@ -94,6 +94,7 @@ class TopicLog(ReadableLog):
     """
 
     outlives_store = True  # restoring the journal's database does not affect the topic
+    keeps_copies = True
 
     def __init__(self, connector: LinkConnector, topic: Topic, owner: Supervisor) -> None:
         settings = connector.settings
@@ -510,6 +511,12 @@ class TopicLog(ReadableLog):
             )  # fmt: skip
         self.has_large_headers = self._chunks.has_large_headers
         return deliveries
+
+    def has_copy(self, address: int) -> bool:
+        if address in self._chunks.evicted_unfinished:
+            return True
+        chunk = self._chunks.cached(address)
+        return chunk is not None and address in chunk.records
 
     def refusals(self, deliveries: Sequence[SharedDelivery]) -> Sequence[tuple[SharedDelivery, DeadLetter]]:
         """Return the batches that are too large to unpack, which become dead letters."""

@@ -190,6 +190,32 @@ class SharedReader:
                 return deliveries
         return []
 
+    async def claim_deleted_retry(self, lease: float) -> SharedDelivery | None:
+        """Claim a retry before its time, if the log has deleted its record and this process still has a copy.
+
+        Its next claim may go to a process without a copy, which could only drop it.
+        """
+        machine = self.replica.machine
+        starts = machine.backlog.log_starts
+        deleted = (
+            address
+            for address, tried in machine.tried.items()
+            if address < starts.get(address >> OFFSET_BITS, 0) and not tried.claim and self.log.has_copy(address)
+        )
+        address = next(deleted, None)
+        if address is None:
+            return None
+        claim = rows.Claim(rows.new_token(), self._loop.time() + lease)
+        # A late extension gives a message without a claim to this one. If several processes try, the first gets it.
+        await self.extend([((claim.token, address), lease)], late=True)
+        machine = self.replica.machine
+        tried = machine.tried.get(address)
+        if tried is None or tried.claim != claim.token:
+            return None
+        grant = ClaimResult([address], {address: (tried.attempts, tried.recovered, tried.first)}, machine.wall)
+        deliveries = await self._read_claimed(grant, claim, 1)
+        return deliveries[0] if deliveries else None
+
     @cached_property
     def _requeued(self) -> RequeuedMessages:
         return RequeuedMessages(self.replica)

@@ -2,7 +2,7 @@
 
 The shared reader lets many processes claim single messages from a log. Claims are leases in the group's state, which
 changes by requests to the group's *journal*. This source turns `fetch` into claims, and `settle` into `Finish` and
-`Return` requests. The *pump* is the runtime's loop that calls the source and runs the handlers. Three things go beyond
+`Return` requests. The *pump* is the runtime's loop that calls the source and runs the handlers. Four things go beyond
 that:
 
 *Retries.* The pump keeps the retry of an ordered message in its *lane*, the fetched deliveries of its key. Unless the
@@ -16,6 +16,9 @@ it releases the claim too. The new messages might otherwise overtake earlier one
 *Suspects.* A message whose lease has expired is a *suspect*: it may have crashed its process. `delivery.recovered`
 counts such expiries. Suspects run in smaller groups and finally alone, so that the guilty one is found and becomes a
 dead letter. `brokerkit.suspects` has the rules.
+
+*Deleted retries.* The journal has no bodies, so a retry would be lost when the log deletes its record. A process that
+still has the record in its cache makes a dead letter of it.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ from streamfw.brokerkit.leases.term import term_of
 from streamfw.brokerkit.signal import Signal
 from streamfw.brokerkit.suspects import PROCESS_DIED, cause_of_death, format_ids, must_bury
 from streamfw.brokerkit.trouble import Trouble
-from streamfw.contracts.logs import Logs, SharedDelivery
+from streamfw.contracts.logs import RECORD_DELETED, RECORD_DELETED_REASON, Logs, SharedDelivery
 from streamfw.contracts.store.journals import JournalStore
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.errors import BrokerError, LeaseLost, SettleError, Unsupported
@@ -54,6 +57,7 @@ log = logging.getLogger("streamfw.shared")
 
 MAX_MESSAGES_PER_KEY: Final = 100  # in one ordered claim, unless a batch is larger
 _OTHER_READERS_POLL_SECONDS: Final = 1.0
+_DELETED_RETRIES_SECONDS: Final = 1.0  # between two searches for them
 _SHORT_WAIT_SECONDS: Final = 0.02  # how long a retry stays in its lane, and a claim waits for a free key
 
 
@@ -156,6 +160,9 @@ class SharedSource(Source):
         self._closed = False  # `close` has been called
         self._settle_is_unconfirmed = False  # the last `settle` has not succeeded, but may have been stored
         self._release_for_capacity = False  # the pump is full, and has asked to release waiting deliveries
+        self._saving = supervisor_of(self).child()
+        if reader.log.keeps_copies and subscription.dead_letter is not None:
+            self._saving.repeat("saving deleted retries", self._save_deleted_retries, _DELETED_RETRIES_SECONDS)
         connection.shared_sources.append(self)
         subscription.pump.on_crowded = lambda: self._schedule_release(for_room=True)
 
@@ -282,7 +289,7 @@ class SharedSource(Source):
         }:
             self._release([delivery for delivery in batch if delivery.id not in condemned])
             for delivery in condemned.values():
-                await self._dead_letter(delivery)
+                await self._dead_letter(delivery, cause_of_death(self.subscription.attempts), PROCESS_DIED)
             return ()
         capacity = self._idle_capacity + len(batch)  # The batch already counts as in flight.
         count, has_suspects = count_deliverable(batch, self._worker_capacity, capacity)
@@ -293,14 +300,21 @@ class SharedSource(Source):
         self._isolation.recovered = max(delivery.recovered for delivery in batch[:count])
         return ()
 
-    async def _dead_letter(self, delivery: SharedDelivery) -> None:
-        """Dead-letter a message that has killed its process.
+    async def _save_deleted_retries(self) -> None:
+        """Make dead letters of the retries whose records the log has deleted."""
+        while not self._stopped and self._loop.time() >= self._dead_letter_trouble_until:
+            delivery = await self.reader.claim_deleted_retry(self._lease_seconds)
+            if delivery is None:
+                return
+            await self._dead_letter(delivery, RECORD_DELETED_REASON, RECORD_DELETED)
+
+    async def _dead_letter(self, delivery: SharedDelivery, reason: str, error_type: str) -> None:
+        """Dead-letter a claimed message without running its handler.
 
         If that is refused, the message is delayed and blocks its key.
         """
         target = self.subscription.dead_letter
         group = self.subscription.group
-        reason = cause_of_death(self.subscription.attempts)
         errors: list[Exception] = []
         outcome = DeadLetter(reason)
         try:
@@ -309,7 +323,7 @@ class SharedSource(Source):
             errors.append(error)
         if target is not None and not errors:
             origin = (self.name, group, delivery.attempt, delivery.origin_headers())
-            headers = dead_letter_headers(delivery.headers, reason, PROCESS_DIED, *origin, outcome.details, target)
+            headers = dead_letter_headers(delivery.headers, reason, error_type, *origin, outcome.details, target)
             dead_letter = Outgoing(
                 name=target,
                 body=delivery.body,
@@ -458,6 +472,7 @@ class SharedSource(Source):
             return
         self._closed = True
         await self.stop()
+        await self._saving.close()
         self._isolation.close()
         self._connection.shared_sources.remove(self)
         self._release(list(self._in_flight.rows.values()))

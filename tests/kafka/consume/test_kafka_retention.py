@@ -11,14 +11,14 @@ from typing import Any
 import pytest
 from aiokafka import TopicPartition
 
-from streamfw import Retry, Shared, subscriber
+from streamfw import App, Retry, Shared, subscriber
 from streamfw.broker import Subscription
 from streamfw.errors import BrokerRefused
 from streamfw_kafka import Topic
 from streamfw_kafka.consume.partition import OwnedPartition
 from streamfw_kafka.consume.retry_topic import ATTEMPT, NOT_BEFORE
 from streamfw_postgres import PostgresBroker
-from tests.helpers import eventually
+from tests.helpers import eventually, pumps_of
 from tests.kafka.consume.test_kafka_retry import configure
 from tests.kafka.kafka_apps import app_of, broker_of, committed, fill, filled, member, numbers, source_of, topic
 from tests.kafka.kafka_kit import desk, new_name, read
@@ -152,6 +152,39 @@ async def test_a_retry_whose_record_is_deleted_becomes_a_dead_letter(kafka: Kafk
     assert (letter.value, calls) == (b"0", [0, 1])
     assert b"RecordDeleted" in dict(letter.headers).values()
     assert await committed(kafka, waits_in, group) == {0: 1}
+
+
+@pytest.mark.postgres
+@pytest.mark.parametrize("ordered_by", [None, "key"])
+async def test_one_process_of_a_shared_group_saves_a_deleted_retry(kafka: Kafka, database, ordered_by) -> None:
+    name, group, calls = await topic(kafka, 1), new_name("group"), []
+
+    def new_app() -> App:
+        @subscriber(Shared(Topic(name), store="db"), ordered_by=ordered_by)
+        async def handle(number: int) -> None:
+            calls.append(number)
+            if number < 2:
+                raise Retry(after=3600)
+
+        brokers: Any = {
+            "default": broker_of(kafka, partitions=1),
+            "db": PostgresBroker(database.dsn, auto_migrate=True),
+        }
+        return App(handle, name=group, brokers=brokers)
+
+    async with new_app().running() as first, new_app().running() as second:
+        await fill(kafka, name, numbers([0]), key=b"deleted")
+        await fill(kafka, name, numbers([1]), key=b"stays")
+        readers = [pumps_of(app)[0].source.reader for app in (first, second)]
+        await eventually(lambda: [tried.claim for tried in readers[0].replica.machine.tried.values()] == [0, 0])
+        for reader in readers:  # both have a copy
+            await reader.log.rescan(0, 2)
+        await delete_before(kafka, name, 1)
+        await fill(kafka, name, numbers([2]), key=b"deleted")
+        await eventually(lambda: 2 in calls and all([*reader.replica.machine.tried] == [1] for reader in readers))
+    (letter,) = await read(kafka, f"{name}.dead")
+    assert (letter.key, letter.value, sorted(calls)) == (b"deleted", b"0", [0, 1, 2])
+    assert b"RecordDeleted" in dict(letter.headers).values()
 
 
 @pytest.mark.parametrize("event", ["stop", "handover"])
