@@ -71,6 +71,7 @@ class KafkaConnection(Administration, Details, Retrying, Discarding, Preflight, 
         self.cluster = Cluster(settings, owner=supervisor_of(self))
         self.publisher = KafkaPublisher(settings, self.cluster)
         self._sources: list[KafkaSource | ReplySource] = []
+        self._members_by_group: dict[str, dict[str, Subscription]] = {}  # each group's subscriptions, by their topics
         self.closed = False
 
     async def begin(self) -> None:
@@ -148,7 +149,9 @@ class KafkaConnection(Administration, Details, Retrying, Discarding, Preflight, 
         if _is_reply_subscription(subscription.name, subscription.group):
             return ReplySource(self.cluster, reply_topic_of(self.settings, subscription.app_name))
         transactions = self._create_transactions(subscription) if subscription.transactional else None
-        joiner = GroupJoiner(subscription, self.settings, self.cluster, self.publisher.publish, transactions)
+        members = self._members_by_group.setdefault(subscription.group, {})
+        members[subscription.name] = subscription
+        joiner = GroupJoiner(subscription, self.settings, self.cluster, self.publisher.publish, transactions, members)
         return KafkaSource(joiner)
 
     def _create_transactions(self, subscription: Subscription) -> TransactionalProducers:

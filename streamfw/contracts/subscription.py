@@ -180,6 +180,9 @@ class PumpControl(Protocol):
     def in_handler(self) -> bool:
         """Return whether the calling code runs for one of this pump's handlers."""
 
+    def awaited_replies(self) -> Sequence[set[str]]:
+        """Return, for each running handler, the names on this pump's broker from which it awaits a reply."""
+
     def fetch_failure(self) -> None:
         """Make the pump call `Source.fetch` once even without room, because the source has an error to raise there.
 
@@ -434,6 +437,9 @@ class NoPump:
 
     def in_handler(self) -> bool:
         return False
+
+    def awaited_replies(self) -> Sequence[set[str]]:
+        return ()
 
     def fetch_failure(self) -> None: ...
 

@@ -18,7 +18,7 @@ import math
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import Context, ContextVar
-from typing import Any, Final, Literal, Protocol, TypeAlias
+from typing import Any, Final, Literal, NamedTuple, Protocol, TypeAlias
 
 from streamfw.message import MessageBatch
 from streamfw.message.delivery import Delivery
@@ -35,6 +35,7 @@ __all__ = [
     "CANCELLED_BY_JOB",
     "CURRENT_WORKER",
     "AbandonedThread",
+    "OpenRequest",
     "WorkerPoolView",
     "WorkerState",
     "WorkerTask",
@@ -111,6 +112,14 @@ class AbandonedThread(Protocol):
         """Return the outcome that replaces the usual one."""
 
 
+class OpenRequest(NamedTuple):
+    """A request to `name` over `connection` that waits for its reply. `caller` is the worker's message at its start."""
+
+    caller: object
+    connection: object
+    name: str
+
+
 class WorkerState:
     """The visible state of one worker. Others read its fields, and only its own methods change them.
 
@@ -132,6 +141,7 @@ class WorkerState:
         # Why the task must be replaced, with the last time of each reason.
         self.stop_reasons: dict[StopReason, float] = {}
         self.reserved: list[Delivery] = []  # the messages that this worker will start next
+        self.open_requests: list[OpenRequest] = []  # also those of tasks that earlier calls have left running
         # The current call:
         self.message: object = None  # a `Delivery` or a `MessageBatch`; None between two calls
         self.current_of_group: Delivery | None = None  # of the messages that share a commit, the one whose handler runs

@@ -29,7 +29,6 @@ from aiokafka import TopicPartition
 from aiokafka.errors import KafkaError, RebalanceInProgressError, UnknownMemberIdError
 
 from streamfw.broker import Position, Subscription
-from streamfw.brokerkit.suspects import has_crash_limit
 from streamfw.config.command_urls import with_broker_url
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError, BrokerRefused, PublishError
@@ -52,6 +51,7 @@ from streamfw_kafka.topic import Topic, name_mistake, topic_of, whole_name_patte
 
 from .membership import GroupCommits, Membership
 from .new_topics import EarlierReaders, pattern_word
+from .paused_responders import PausedResponders, is_named_in_commits
 from .recreated_topics import restart_recreated
 from .retention import check_dead_letter_topic, check_retry_topic
 from .transactions import TransactionalProducers
@@ -68,7 +68,10 @@ _NO_POSITION_REASON = "the group has not read it before, or its position has exp
 
 
 class GroupJoiner:
-    """Joins the group of one subscription, at first and after each failure."""
+    """Joins the group of one subscription, at first and after each failure.
+
+    `group_members` has this process's subscriptions in the same group, by their topics. Later ones are added to it.
+    """
 
     def __init__(
         self,
@@ -77,6 +80,7 @@ class GroupJoiner:
         cluster: Cluster,
         publish: Publish,
         transactions: TransactionalProducers | None = None,
+        group_members: Mapping[str, Subscription] | None = None,
     ) -> None:
         self.subscription = subscription
         self.settings = settings
@@ -100,10 +104,9 @@ class GroupJoiner:
         self._skipped_topic_ids: dict[str, str] = {}
         self._started_at = time.time()
         self._expulsion_times: list[float] = []  # when the group has removed this member; shared by its memberships
-        # A random name in our commits. A partition's next owner that still finds it there knows of a crash. Crashes
-        # need no count if no number of them ends a message.
-        counts_crashes = subscription.attempts is not None or has_crash_limit(subscription)
-        self._holder = os.urandom(4).hex() if counts_crashes else ""
+        # A random name in our commits. A partition's next owner that still finds it there knows of a crash.
+        self._holder = os.urandom(4).hex() if is_named_in_commits(subscription) else ""
+        self._responders = None if group_members is None else PausedResponders(subscription, group_members, cluster)
 
     def partition_limits(self) -> tuple[int, int]:
         """Return `open_limit` and `window_limit`, at which a partition is not read further.
@@ -146,6 +149,7 @@ class GroupJoiner:
             is_manual=self.topic.partitions is not None,
             expulsion_times=self._expulsion_times,
             holder=self._holder,
+            responders=self._responders,
             pattern_word=lambda: self._pattern_word(consumer.subscription()),
             owner=owner,
         )

@@ -12,7 +12,7 @@ between, `is_assigned` is false and nothing is delivered:
   `rebalance_drain` seconds (by default the app's `drain_timeout`), while the whole group waits. Then the positions are
   committed under the old generation. All state is kept. For an ordered subscriber, handlers that still run are
   cancelled before that, because we do not know yet which partitions will move. A thread is waited for as long as the
-  group waits for us.
+  group waits for us. The wait ends early if the handlers need replies from the paused group; see `paused_responders`.
 - *assigned*: The committed offsets are read in one request. If a partition came back and its committed offset is the
   one that we committed, it keeps its state, its queued messages and its running handlers. Any other partition starts a
   new epoch, and what is left of an old epoch is dropped. Then every partition is seeked, the pump continues, and
@@ -59,12 +59,14 @@ from streamfw_kafka.topic import topic_of
 
 from .commits import Committer
 from .partition import UNKNOWN, DeliveryFactory, OwnedPartition, delivery_factory, holds_back, is_of_ended_epoch
+from .paused_responders import PausedResponders
 from .session import SAFE_FRACTION, GroupSession, has_limit_by_key
 
 log = logging.getLogger("streamfw.kafka")
 
 ERROR_CHECK_SECONDS = 0.2  # time between two checks for errors that prevent an assignment
 SHORT_WAIT_SECONDS = 1.0  # for work that is worth finishing, but no reason to pause a group for a whole drain
+REPLY_SECONDS = 0.5  # time for a reply that was published just before its responder stopped
 SETTLE_SECONDS = 0.2  # time to settle the messages of threads that a handover has waited for
 TAKE_OVER_TIMEOUT_SECONDS = 20.0  # no heartbeats are sent during a take-over, so this is well below the session timeout
 LAST_COMMIT_SECONDS = 1.5  # time for the last commit
@@ -110,6 +112,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
     - `is_manual`: the subscriber names its partitions itself, and the group assigns none.
     - `expulsion_times`: the times at which the group removed this member or its predecessors.
     - `holder`: the name under which commits say that this member has the partition; see `AttemptNotes`.
+    - `responders`: tells whether running handlers wait for other members of the group.
     - `pattern_word`: returns the word that commits store about a topic pattern; see `new_topics`.
     - `owner`: the supervisor that learns of the errors of this member's tasks.
     """
@@ -126,6 +129,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         is_manual: bool = False,
         expulsion_times: list[float] | None = None,
         holder: str = "",
+        responders: PausedResponders | None = None,
         pattern_word: Callable[[], str] = lambda: "",
         owner: Supervisor | None = None,
     ) -> None:
@@ -136,6 +140,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         self._inherit = inherit
         self._start_offsets = start_offsets
         self._holder = holder
+        self._responders = responders
         self._pattern_word = pattern_word
         self._make_deliveries = _delivery_factory_for(subscription)
         self.is_manual = is_manual
@@ -342,18 +347,40 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         # `quiesce` waits until no handler runs and everything is settled.
         is_idle = await pump.quiesce(min(seconds / 2, SHORT_WAIT_SECONDS), holds_back)
         if not is_idle:
-            is_idle = await pump.quiesce(started_at + seconds - time.monotonic())
-        if self._subscription.ordered_by is not None:
-            if not is_idle:
-                text = (
-                    "%r: ordered handlers outlast rebalance_drain=%g s, so a rebalance may cancel them; raise it, or "
-                    "the app's drain_timeout, which is its default"
-                )
-                log.warning(text, self._subscription, seconds)
-            await self._hand_over(started_at)
+            is_idle = await self._wait_for_handlers(started_at + seconds)
+        is_ordered = self._subscription.ordered_by is not None
+        # A limit by key also relies on one owner per key.
+        if not is_ordered and (is_idle or not has_limit_by_key(self._subscription)):
+            return
+        if self._responders is not None and (topics := self._responders.awaited_topics()):
+            text = (
+                "%r: a rebalance cancels handlers that wait for replies from %s, because it has paused those "
+                "subscribers too, which are in the same group. Call their functions directly, or give them another "
+                "group=, with Topic(.., start='latest') to skip the old requests"
+            )
+            log.warning(text, self._subscription, ", ".join(map(repr, sorted(topics))))
+            self.halt_handlers()  # `_hand_over` would wait for a handler that the last rebalance has cancelled too
+        elif is_ordered and not is_idle:
+            text = (
+                "%r: ordered handlers outlast rebalance_drain=%g s, so a rebalance may cancel them; raise it, or "
+                "the app's drain_timeout, which is its default"
+            )
+            log.warning(text, self._subscription, seconds)
+        await self._hand_over(started_at)
+        if is_ordered:
             await pump.quiesce(SETTLE_SECONDS)
-        elif has_limit_by_key(self._subscription) and not is_idle:  # such a limit also relies on one owner per key
-            await self._hand_over(started_at)
+
+    async def _wait_for_handlers(self, deadline: float) -> bool:
+        """Return whether the handlers end by this monotonic time. Give up if they wait for paused responders."""
+        was_blocked = False
+        while not await self._subscription.pump.quiesce(min(REPLY_SECONDS, deadline - time.monotonic())):
+            if time.monotonic() >= deadline:
+                return False
+            is_blocked = self._responders is not None and await self._responders.block_all_handlers(self.partitions)
+            if was_blocked and is_blocked:
+                return False
+            was_blocked = is_blocked
+        return True
 
     def _accept_removal(self) -> None:
         """Drop all partitions after the group has removed this member.

@@ -25,6 +25,7 @@ from streamfw.broker import REPLY_PREFIX, Capabilities, Connection, Order, Subsc
 from streamfw.contracts.administration import Administration
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.contracts.solo import Solo
+from streamfw.contracts.worker_state import CURRENT_WORKER, OpenRequest
 from streamfw.engine.runtime.pump import Pump
 from streamfw.engine.runtime.pump_plan import PumpPlan
 from streamfw.engine.runtime.reachability import Reachability
@@ -122,10 +123,16 @@ class ReplyInbox:
         reply: asyncio.Future[Message] = loop.create_future()
         self._pending_replies[correlation_id] = reply
         timer = loop.call_later(timeout, self._expire, reply, f"{where} was not answered within {timeout:g} s")
+        worker = CURRENT_WORKER.get(None)
+        if worker is not None:  # for `PumpControl.awaited_replies`
+            open_request = OpenRequest(worker.message, self._connection, message.name)
+            worker.open_requests.append(open_request)
         try:
             await send(message)
             return await reply
         finally:
+            if worker is not None:
+                worker.open_requests = [other for other in worker.open_requests if other is not open_request]
             timer.cancel()
             self._pending_replies.pop(correlation_id, None)
             if reply.done() and not reply.cancelled():

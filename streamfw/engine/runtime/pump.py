@@ -160,6 +160,7 @@ class Pump:
             self._parts.local_retries.on_retry = guard.record_retry
         self.source = await self._lifecycle.open(connection, self.plan.subscription)
         self.control.source = self.source
+        self.control.connection = connection
 
     @property
     def _needs_crash_guard(self) -> bool:

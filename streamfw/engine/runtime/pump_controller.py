@@ -50,6 +50,7 @@ class PumpController:
     ) -> None:
         self.solo = solo
         self.source: object = None  # set by `Pump.open`
+        self.connection: object = None  # the source's connection, also set there
         # For the diagnosis: the argument of the source's latest call of `crowded`.
         self.source_full_reason: str | None = None
         # For the diagnosis: the source has deferred its last claim, because this process has used its share of a limit.
@@ -140,6 +141,18 @@ class PumpController:
     def in_handler(self) -> bool:
         """Return whether the calling code runs for one of this pump's handlers."""
         return CURRENT_WORKER.get(None) in self._pool.workers
+
+    def awaited_replies(self) -> Sequence[set[str]]:
+        """See `PumpControl.awaited_replies`."""
+        return [
+            {
+                request.name
+                for request in worker.open_requests
+                if request.caller is worker.message and request.connection is self.connection
+            }
+            for worker in self._pool.workers
+            if worker.message is not None
+        ]
 
     def at_work(self) -> Sequence[Delivery]:
         """Return the deliveries whose handlers run, or whose outcomes have not reached the source yet."""

@@ -3,6 +3,8 @@
 import asyncio
 from contextlib import AsyncExitStack
 
+import pytest
+
 from streamfw import subscriber
 from streamfw.observe.diagnosis import diagnose_queue
 from tests.helpers import PATIENCE, eventually
@@ -81,3 +83,65 @@ async def test_a_handler_that_seeks_does_not_wait_for_itself(kafka):
     app = app_of(kafka, handle, name=new_name("group"), rebalance_drain=10 * PATIENCE)
     async with app.running():
         await eventually(moved.is_set)
+
+
+@pytest.mark.parametrize("ordered_by", ["partition", None])
+async def test_a_rebalance_does_not_wait_for_a_reply_from_its_own_group(kafka, caplog, ordered_by):
+    """Twice, because a handler that was cancelled once usually gets more time."""
+    orders, prices, gate = await filled(kafka, 1, 1), await topic(kafka, 1), asyncio.Semaphore(0)
+    begun, replies = [], []
+
+    @subscriber(orders, ordered_by=ordered_by)
+    async def order(number: int) -> None:
+        begun.append(number)
+        await gate.acquire()
+        replies.append(await app.request(prices, number, int, timeout=10 * PATIENCE))
+
+    @subscriber(prices)
+    async def price(number: int) -> int:
+        return number + 1
+
+    app = app_of(kafka, order, price, name=new_name("group"), drain_timeout=10 * PATIENCE)
+    async with app.running():
+        ordering, pricing = source_of(app, 0).membership, source_of(app, 1).membership
+        for run in (1, 2) if ordered_by else (1,):
+            await eventually(lambda run=run: len(begun) == run and ordering.is_assigned and pricing.is_assigned)
+            pricing.consumer.rejoin()
+            await eventually(lambda: ordering.is_rebalancing and pricing.is_rebalancing)
+            gate.release()
+            await eventually(lambda: ordering.is_assigned)
+        gate.release()
+        await eventually(lambda: replies)
+    assert (len(begun), replies) == (3 if ordered_by else 1, [1])
+    assert (f"wait for replies from {prices!r}" in caplog.text) == bool(ordered_by)
+    assert "raise it" not in caplog.text
+
+
+@pytest.mark.parametrize("responder", [{}, {"dead_letter": None}, {"group": new_name("other")}], ids=str)
+async def test_a_rebalance_waits_for_a_reply_that_is_being_worked_on(kafka, responder):
+    orders, prices, gate = await filled(kafka, 1, 1), await topic(kafka, 1), asyncio.Event()
+    begun, replies = [], []
+
+    @subscriber(orders, ordered_by="partition")
+    async def order(number: int) -> None:
+        begun.append("order")
+        replies.append(await app.request(prices, number, int, timeout=10 * PATIENCE))
+
+    @subscriber(prices, **responder)
+    async def price(number: int) -> int:
+        begun.append("price")
+        await gate.wait()
+        return number + 1
+
+    app = app_of(kafka, order, price, name=new_name("group"), drain_timeout=10 * PATIENCE)
+    async with app.running():
+        try:
+            membership = source_of(app).membership
+            await eventually(lambda: "price" in begun and membership.is_assigned)
+            membership.consumer.rejoin()
+            await eventually(lambda: membership.is_rebalancing)
+            await asyncio.sleep(2 * LONGER_THAN_A_SHORT_WAIT)
+        finally:
+            gate.set()
+        await eventually(lambda: replies and membership.is_assigned)
+    assert (begun, replies) == (["order", "price"], [1])
