@@ -7,13 +7,14 @@ messages back. This module is imported only if the program has imported SQLAlche
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction
 
 from streamfw.brokerkit.store.uncommitted import warn_if_connection_uncommitted, warn_if_session_uncommitted
 
+Caller = TypeVar("Caller", Session, Connection)
 _ATTRIBUTE: Final = "_streamfw_undo_log"  # where a session or connection keeps its `_UndoLog`
 
 
@@ -24,24 +25,29 @@ def on_rollback(using: Any, undo: Callable[[], None]) -> None:
     """
     caller = using() if hasattr(using, "session_factory") else using  # a scoped session
     caller = getattr(caller, "sync_session", None) or getattr(caller, "sync_connection", caller)
-    follow: Callable[[Any, _UndoLog], None]
     # `isinstance` is not used, because a mock may pass it.
     if issubclass(type(caller), Session):
         if not caller.in_transaction():
             caller.begin()
         warn_if_session_uncommitted(caller)
-        follow = _follow_session
+        log = _log_of(caller, _follow_session)
     elif issubclass(type(caller), Connection):
         if not caller.in_transaction():
             caller.begin()
             warn_if_connection_uncommitted(caller)
-        follow = _follow_connection
+        log = _log_of(caller, _follow_connection)
     else:
         return
+    log.add(undo)
+
+
+def _log_of(caller: Caller, follow: Callable[[Caller, _UndoLog], None]) -> _UndoLog:
+    """Return the log of a session or connection. `follow` lets a new one learn of the caller's transactions."""
     if _ATTRIBUTE not in vars(caller):
         vars(caller)[_ATTRIBUTE] = _UndoLog()
         follow(caller, vars(caller)[_ATTRIBUTE])
-    vars(caller)[_ATTRIBUTE].add(undo)
+    log: _UndoLog = vars(caller)[_ATTRIBUTE]
+    return log
 
 
 class _UndoLog:
@@ -72,6 +78,11 @@ class _UndoLog:
     def commit(self, *_: object) -> None:
         self._levels = [[]]
 
+    def hand_over(self, owner: _UndoLog) -> None:
+        for level in self._levels:
+            owner._levels[-1] += level
+        self._levels = [[]]
+
     def roll_back(self, *_: object) -> None:
         for _level in list(self._levels):
             self.roll_back_savepoint()
@@ -97,13 +108,14 @@ def _follow_session(session: Session, log: _UndoLog) -> None:
         if transaction.parent is not None and not transaction.nested:  # the inner transaction of a flush
             return
         outcome = outcomes.pop() if outcomes else "close"
-        if transaction.nested and outcome == "rollback":
-            log.roll_back_savepoint()
-        elif transaction.nested:
+        if transaction.nested and outcome == "commit":
             log.release_savepoint()
-        # Closing a session that is bound to a connection leaves the decision to the connection's owner.
-        elif outcome == "commit" or (outcome == "close" and isinstance(session.bind, Connection)):
+        elif transaction.nested:
+            log.roll_back_savepoint()
+        elif outcome == "commit":
             log.commit()
+        elif outcome == "close" and isinstance(session.bind, Connection) and _has_only_joined(session, session.bind):
+            log.hand_over(_log_of(session.bind, _follow_connection))
         else:
             log.roll_back()
 
@@ -111,3 +123,17 @@ def _follow_session(session: Session, log: _UndoLog) -> None:
     event.listen(session, "after_commit", lambda _: outcomes.append("commit"))
     event.listen(session, "after_rollback", lambda _: outcomes.append("rollback"))
     event.listen(session, "after_transaction_end", ended)
+    if isinstance(session.bind, Connection):  # Its owner may commit while the session is open.
+        event.listen(session.bind, "commit", log.commit)
+
+
+def _has_only_joined(session: Session, connection: Connection) -> bool:
+    """Return whether the close of `session` has left its work in the transaction of the connection's owner.
+
+    Otherwise the session had a transaction or a savepoint of its own, and has rolled that back.
+    """
+    if not connection.in_transaction():
+        return False
+    if session.join_transaction_mode == "conditional_savepoint":
+        return not connection.in_nested_transaction()
+    return session.join_transaction_mode == "rollback_only"
