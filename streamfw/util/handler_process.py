@@ -11,7 +11,7 @@ from typing import Any
 
 IN_CHILD = False
 """True in a child process. A child imports the app's modules, but must not run the app."""
-HANDLERS: list[object] = []
+HANDLERS: list[Callable[..., object]] = []
 """The handlers that this child process runs."""
 CURRENT_CALL: ContextVar[tuple[str, list[str]] | None] = ContextVar("streamfw_work", default=None)
 """The subscriber and the message ids of the handler call that this child process runs now. A thread that an earlier

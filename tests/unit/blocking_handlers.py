@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -118,6 +119,10 @@ def outcomes(order: Order, attempt: Annotated[int, Attempt]) -> object:
     if order.id == 6:
         return open(os.devnull)
     return None
+
+
+def returns_a_lock() -> object:
+    return threading.Lock()
 
 
 @subscriber("list", run_in="process")

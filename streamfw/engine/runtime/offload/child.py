@@ -41,7 +41,6 @@ from streamfw.codec import decoded, undecoded
 from streamfw.errors import NotRunning
 from streamfw.errors.task_method_hints import explain_task_method
 from streamfw.errors.tracebacks import summary_of
-from streamfw.errors.unawaited import refuse_coroutines
 from streamfw.observe.handler_logs import label_records
 from streamfw.observe.logs import configure_logging, logs_json
 from streamfw.util import handler_process
@@ -51,6 +50,7 @@ from streamfw.util.signatures import hints_of
 
 from .call_wrapper import around_call
 from .error_pickling import pickle_with_errors
+from .results import pickle_handler_result
 from .target import Target
 
 __all__ = ["HEADER_BYTES", "Setup", "main", "make_frame", "pickle_error", "pickle_result"]
@@ -263,27 +263,19 @@ def _run_job(functions: list[Callable[..., Any]], job: bytes) -> bytes:
         handler_process.CURRENT_ARGUMENTS.set((*args, *kwargs.values()))
         with around_call():
             result: object = functions[number](*args, **kwargs)
+        return pickle_handler_result(result, handler_process.HANDLERS[number])
     except BaseException as error:  # also SystemExit, which the parent raises
         return pickle_error(error)
     finally:
         handler_process.CURRENT_CALL.set(None)
         handler_process.CURRENT_ARGUMENTS.set(())
-    return pickle_result(result)
 
 
 def pickle_result(result: object) -> bytes:
-    """Return the pickled response for a result, or for the error that the result cannot be pickled."""
-    # A handler may return an outcome or an error, and a batch handler one for each element.
-    elements = typing.cast("Sequence[object]", result) if isinstance(result, list | tuple) else (result,)
+    """Return the pickled response for the result of a call in the parent, or for the error that pickling fails."""
     try:
-        if any(issubclass(cls, BaseException) for cls in set(map(type, elements))):
-            return pickle_with_errors((True, result))
-        return pickle.dumps((True, result), pickle.HIGHEST_PROTOCOL)
+        return pickle_with_errors((True, result))
     except Exception as error:  # pickling may raise anything
-        try:
-            refuse_coroutines(result)  # A missing `await` is the more helpful error.
-        except TypeError as unawaited:
-            return pickle_error(unawaited)
         return pickle_error(TypeError(f"the result, a {type(result).__name__}, cannot be pickled: {error}"))
 
 

@@ -16,9 +16,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from traceback import walk_tb
 from types import FrameType, FunctionType, GeneratorType, TracebackType
-from typing import NamedTuple, cast
+from typing import Final, NamedTuple, cast
 
+from .pydantic_errors import with_custom_types
 from .stand_ins import ClassPath, attributes_of, can_pickle, path_of, picklable, resolve_class, stand_in_class
+
+_ARGUMENT_DEPTH: Final = 5  # reaches the fields of the input of a mistake in pydantic's error
 
 
 class _Frame(NamedTuple):
@@ -54,10 +57,11 @@ def pickle_with_errors(value: object) -> bytes:
 class _ErrorPickler(pickle.Pickler):
     """A pickler for one value. It follows the causes and contexts of the first `max_causes` exceptions, or of all."""
 
-    def __init__(self, max_causes: int | None) -> None:
+    def __init__(self, max_causes: int | None, is_nested: bool = False) -> None:
         self._buffer = io.BytesIO()
         super().__init__(self._buffer, pickle.HIGHEST_PROTOCOL)
         self._max_causes = max_causes
+        self._is_nested = is_nested  # see `_own_pickle`
         self._error_count = 0
 
     def dumps(self, value: object) -> bytes:
@@ -71,21 +75,47 @@ class _ErrorPickler(pickle.Pickler):
         self._error_count += 1
         has_causes = self._max_causes is None or self._error_count <= self._max_causes
         group = (obj.message, obj.exceptions) if isinstance(obj, BaseExceptionGroup) else ()
-        arguments = path_of(type(obj)), _own_pickle(obj), group
+        arguments = path_of(type(obj)), _own_pickle(obj, self._is_nested), group, _text_of(obj)
         return _create_error, arguments, _state_of(obj, has_causes), None, None, _restore_state
 
 
-def _own_pickle(error: BaseException) -> bytes | None:
-    """Return the plain pickle of an error whose class has its own way to be pickled, if that way keeps the class."""
+class _Reduction:
+    """Is pickled as the result of `__reduce__` that it was given."""
+
+    def __init__(self, parts: tuple[object, ...]) -> None:
+        self._parts = parts
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return self._parts
+
+
+def _own_pickle(error: BaseException, is_nested: bool) -> bytes | None:
+    """Return the pickle of an error whose class has its own way to be pickled, if that way keeps the class.
+
+    The errors and other values in it are pickled as everywhere else. An error that `is_nested` in such a pickle gets
+    the plain one, which ends a cycle.
+    """
     cls = type(error)
     own_classes = [base for base in cls.__mro__ if base.__module__ != "builtins"]
     has_own_way = any({"__reduce__", "__reduce_ex__"} & vars(base).keys() for base in own_classes)
     if has_own_way or cls in copyreg.dispatch_table:
         with suppress(Exception):  # pickling may raise anything
-            pickled = pickle.dumps(error, pickle.HIGHEST_PROTOCOL)
+            if is_nested:
+                pickled = pickle.dumps(error, pickle.HIGHEST_PROTOCOL)
+            else:
+                pickled = _ErrorPickler(max_causes=0, is_nested=True).dumps(_own_reduction(error))
             if type(pickle.loads(pickled)) is cls:
                 return pickled
     return None
+
+
+def _own_reduction(error: BaseException) -> _Reduction:
+    """Return how the class of `error` creates it again, with stand-ins for what cannot be pickled."""
+    registered = copyreg.dispatch_table.get(type(error))
+    parts = error.__reduce_ex__(pickle.HIGHEST_PROTOCOL) if registered is None else registered(error)
+    create, arguments, *state = cast("tuple[object, ...]", parts)
+    arguments = with_custom_types(error, cast("tuple[object, ...]", picklable(arguments, _ARGUMENT_DEPTH)))
+    return _Reduction((create, arguments, *map(picklable, state)))
 
 
 def _state_of(error: BaseException, has_causes: bool) -> _ErrorState:
@@ -124,7 +154,9 @@ def _text_of(error: BaseException) -> str | None:
 # -- in the process that receives the error
 
 
-def _create_error(path: ClassPath, own_pickle: bytes | None, group: tuple[object, ...]) -> BaseException:
+def _create_error(
+    path: ClassPath, own_pickle: bytes | None, group: tuple[object, ...], text: str | None
+) -> BaseException:
     """Return an exception that still lacks its state. `group` has the text and the members of an exception group."""
     if own_pickle is not None:
         with suppress(Exception):  # This process may lack the class.
@@ -136,7 +168,10 @@ def _create_error(path: ClassPath, own_pickle: bytes | None, group: tuple[object
         if not isinstance(create, FunctionType):
             with suppress(TypeError):
                 return create(cls, *group)
-    return stand_in_class(cls, Exception)()  # A class of an extension cannot be created at all.
+    # A class of an extension cannot be created at all. Rules for its nearest built-in base still apply.
+    builtin_base = next(base for base in cls.__mro__ if base.__module__ == "builtins")
+    stand_in = stand_in_class(cls, builtin_base, __str__=lambda _: text or "")
+    return stand_in.__new__(stand_in, *group)
 
 
 def _restore_state(error: BaseException, state: _ErrorState) -> None:

@@ -161,7 +161,7 @@ class ProcessPool:
     async def call(self, target_index: int, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Run a target in a child process, and return its result or raise its error.
 
-        Raises `WorkerDied` if the process ends first, and `TypeError` for values that cannot be pickled. If it is
+        Raises `WorkerDied` if the process ends first, and `TypeError` for arguments that cannot be pickled. If it is
         cancelled, it kills the process.
         """
         worker = CURRENT_WORKER.get(None)

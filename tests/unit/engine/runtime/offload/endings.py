@@ -6,19 +6,22 @@ import asyncio
 import errno
 import json
 import os
+import sqlite3
 import subprocess
 import sys
 import tempfile
 import threading
 import urllib.error
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass
 from email.message import Message as Headers
 from types import MappingProxyType, SimpleNamespace
-from typing import NamedTuple, NoReturn
+from typing import Annotated, NamedTuple, NoReturn
 
 import httpx
 import pydantic
+import pydantic_core
 import sqlalchemy.exc
 
 from streamfw import Ack, DeadLetter, Drop, PartialFailure, Reject, Retry
@@ -97,6 +100,36 @@ class Refund(DeadLetter):
 
 class Order(pydantic.BaseModel):
     id: int
+
+
+class BadField(ValueError):
+    def __init__(self, field: str, why: str) -> None:
+        super().__init__(f"{field}: {why}")
+
+
+class BadStatus(Formats, ValueError): ...
+
+
+def validate(error: Exception, hides_input: bool = False) -> None:
+    """Raise the error of pydantic for a validator that raises `error`, and for a missing field."""
+
+    class Checked(pydantic.BaseModel, hide_input_in_errors=hides_input):
+        id: Annotated[int, pydantic.AfterValidator(lambda _: throw(error))]
+        city: str
+
+    Checked.model_validate({"id": 7})
+
+
+class Unloadable:
+    """Can be pickled, but not restored."""
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return int, ("x",)
+
+
+def unused_cursor() -> sqlite3.Cursor:
+    with closing(sqlite3.connect(":memory:")) as connection:
+        return connection.execute("select 1")
 
 
 def make_class(name: str) -> type[Exception]:
@@ -183,6 +216,11 @@ def caught(function: Callable[[], object]) -> Exception:
 ENDINGS: dict[str, Callable[[], object]] = {
     "nothing": lambda: None,
     "a value": lambda: {"id": 7},
+    "a value that cannot be pickled": unused_cursor,
+    "a list of such values": lambda: [threading.Lock()],
+    "a value that cannot be restored": Unloadable,
+    "a generator": lambda: (number for number in [1]),
+    "a local class of outcomes": lambda: type("Local", (Later,), {}),
     **{f"return {cls.__name__}": (lambda cls=cls: cls) for cls in (Ack, Drop, DeadLetter, Reject, Retry)},
     **{f"return {cls.__name__}()": cls for cls in (Ack, Drop, DeadLetter, Reject, Retry, Later)},
     **{f"raise {cls.__name__}": (lambda cls=cls: throw(cls())) for cls in (Ack, Drop, DeadLetter, Reject, Later)},
@@ -226,6 +264,10 @@ ENDINGS: dict[str, Callable[[], object]] = {
     "read-only headers": with_read_only_headers,
     "urllib": urllib_status,
     "pydantic": lambda: Order.model_validate({"id": "x"}),
+    "pydantic with an own error": lambda: validate(BadField("id", "is taken")),
+    "pydantic with a formatted text": lambda: validate(BadStatus(404)),
+    "pydantic with an own type": lambda: validate(pydantic_core.PydanticCustomError("taken", "{id} is", {"id": 7})),
+    "pydantic as for an email": lambda: validate(pydantic_core.PydanticCustomError("value_error", "no @"), True),
     "SQLAlchemy": lambda: throw(sqlalchemy.exc.IntegrityError("insert", (7,), Keywords(status=404))),
     "a refusal of streamfw": lambda: throw(BrokerRefused("no right"), of_rights=True),
     "a publish error": lambda: throw(TooLarge("big", name="orders", message_id="7", headers_over=3)),
@@ -239,6 +281,10 @@ ENDINGS: dict[str, Callable[[], object]] = {
     "a cancellation": lambda: throw(asyncio.CancelledError()),
     "the end of an iterator": lambda: next(iter(())),
 }
+
+
+def validates_a_view(name: str) -> None:
+    Order.model_validate({"id": memoryview(b"x")})  # as psycopg2 returns a bytea
 
 
 def blocking(name: str) -> object:

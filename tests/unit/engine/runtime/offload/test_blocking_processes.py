@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import pickle
 import signal
 import subprocess
 import sys
@@ -17,6 +18,7 @@ import psutil
 import pytest
 
 from streamfw import App, Batch, Message, Next, Router, subscriber
+from streamfw.codec import JsonCodec
 from streamfw.engine.runtime.offload.processes import ProcessPool
 from streamfw.errors import BuildError
 from streamfw.memory.broker import MemoryBroker
@@ -121,18 +123,38 @@ async def test_outcomes_and_errors_come_back_as_what_they_are() -> None:
             await app.publish("outcomes", Order(number))
         await app.publish("outcomes", b"{}")
         counters = pumps_of(app)[0].counters
-        await eventually(lambda: counters.dead == 5 and counters.acked == 2, PATIENCE)
+        await eventually(lambda: counters.dead == 4 and counters.acked == 3, PATIENCE)
         assert counters.dropped == 1
-        reasons = await letters(app, "outcomes.dead", 5)
+        reasons = await letters(app, "outcomes.dead", 4)
     expected = [
         "DecodeError: the body cannot be decoded: Object missing required field `id`",
         "for a reason",
         "Custom: mine",
         "Fussy: 1 and 2",
-        "TypeError: the result, a TextIOWrapper, cannot be pickled: cannot pickle",
     ]
     missing = [text for text in expected if not any(reason.startswith(text) for reason in reasons)]
     assert missing == [], reasons
+
+
+class PickleCodec(JsonCodec):
+    def encode(self, value: object) -> bytes:
+        return pickle.dumps(value)
+
+
+class TextCodec(JsonCodec):
+    def encode(self, value: object) -> bytes:
+        return str(value).encode()
+
+
+@pytest.mark.parametrize("codec", [JsonCodec, PickleCodec, TextCodec])
+async def test_a_result_that_cannot_be_pickled_fails_where_it_is_needed(codec: type[JsonCodec]) -> None:
+    router = Router()
+    router.subscriber("locks", run_in="process", attempts=1, publishes="results")(handlers.returns_a_lock)
+    async with App(router, broker="memory://", codec=codec()).running() as app:
+        await app.publish("locks", b"")
+        await eventually(lambda: pumps_of(app)[0].counters.dead == 1, PATIENCE)
+        [reason] = await letters(app, "locks.dead")
+    assert "lock (a result that cannot be pickled" in reason
 
 
 async def test_a_batch_a_bad_element_and_a_partial_failure() -> None:
@@ -298,6 +320,7 @@ async def test_a_child_that_ends_while_it_starts_fails_the_start(monkeypatch: py
 
 HEAD = """
 import os
+import pickle
 from streamfw import App, subscriber
 
 @subscriber("orders", run_in="process", publishes="done")

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import pickle
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 import httpx
+import pydantic
 import pytest
 
 from streamfw import Ack, App, Batch, DeadLetter, Router
+from streamfw.engine.runtime.offload import error_pickling
 from streamfw.errors.tracebacks import error_location
 from streamfw.outcome.policy import Policy
 from tests.helpers import PATIENCE, eventually, pumps_of
@@ -25,6 +28,7 @@ FACTS = """
     error.reason  error.error_type  error.response.status_code  error.response.json()  error.request.url
     error.headers["Retry-After"]  error.request_info.method  error.orig.status
     error.errors()[0]["loc"]  error.errors[0].response.status_code  error.original.status  error.of_rights
+    error.errors()[0]["type"]  error.errors()[0]["msg"]  error.errors()[1]
     error.headers_over  error.message_id  str(error)
 """.split()  # noqa: SIM905
 
@@ -100,6 +104,22 @@ async def test_each_outcome_error_and_exit(monkeypatch):
     assert in_child["httpx"]["reason"] == "the rule has seen 404"
     assert list(differences(in_child, in_thread)) == []
     assert list(differences(in_thread, in_loop)) == []
+
+
+async def test_an_error_of_pydantic_whose_input_cannot_be_pickled(monkeypatch):
+    error = (await ends_of(endings.validates_a_view, ["view"], monkeypatch, run_in="process"))["view"]["error"]
+    assert error["classes"][:2] == ["ValidationError", "ValueError"]
+    assert error['error.errors()[0]["loc"]'] == "('id',)"
+    assert "Input should be a valid integer" in error["str(error)"]
+
+
+def test_an_error_that_cannot_be_created_keeps_its_bases_and_its_text(monkeypatch):
+    monkeypatch.setattr(error_pickling, "_own_pickle", lambda *_: None)
+    with pytest.raises(pydantic.ValidationError) as raised:
+        endings.Order.model_validate({})
+    restored = pickle.loads(error_pickling.pickle_with_errors(raised.value))
+    assert isinstance(restored, ValueError)
+    assert (type(restored).__name__, str(restored)) == ("ValidationError", str(raised.value))
 
 
 async def test_the_errors_in_the_result_of_a_batch(monkeypatch):
