@@ -2,7 +2,8 @@
 
 `@subscriber` stores its declaration on the function, so any app can read it. A router's handler gets its prefix and its
 broker from all routers around it, and only an app knows the outermost one. So some app of this process must have that
-router. The publishing app decides if it has the handler itself.
+router. The publishing app decides if it has the handler itself. A handler's child process may never import the module
+that includes the router, so it asks its parent.
 """
 
 from __future__ import annotations
@@ -10,12 +11,15 @@ from __future__ import annotations
 import inspect
 from collections.abc import Iterable, Sequence
 from types import FunctionType
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.engine.assembly.built_app import Built
 from streamfw.engine.assembly.handler_queues import single_queue, unreachable_handler
+from streamfw.engine.assembly.placement import import_mistake
+from streamfw.util import handler_process
 from streamfw.util.functions import name_of
 from streamfw.vocabulary.cases import IN_SWITCHES
 from streamfw.vocabulary.declaration import MARKED, Declaration, declarations
@@ -26,6 +30,9 @@ from streamfw.vocabulary.router import Router
 from .definition import AppDefinition
 from .missing_handlers import handlers_of_all_apps
 
+if TYPE_CHECKING:
+    from .application import App
+
 
 def find_queue(definition: AppDefinition, handler: AnyHandler) -> HandlerQueue:
     """Return the queue of a handler, for a publish of the app with this definition. See `FindQueue`."""
@@ -33,6 +40,9 @@ def find_queue(definition: AppDefinition, handler: AnyHandler) -> HandlerQueue:
         raise ValueError(f"{handler.__name__} is a class: publish to a handler or to the name of a queue")
     own = _declarations_among(definition.handlers)
     declared = _declarations_of(handler, own) or _foreign_declarations(handler)
+    if not declared and handler_process.CALL_PARENT is not None and import_mistake(handler) is None:
+        queue_in_parent: HandlerQueue = handler_process.CALL_PARENT(_find_queue_for_child, handler)
+        return queue_in_parent
     if not declared:
         raise unreachable_handler(handler, _why_unknown(handler))
     queue = single_queue(handler, declared, definition.codec, definition.components)
@@ -42,6 +52,10 @@ def find_queue(definition: AppDefinition, handler: AnyHandler) -> HandlerQueue:
             reason = f"it reads the dead letters of a table: publish to {queue.name!r} by name, with its broker="
             raise unreachable_handler(handler, reason)
     return queue
+
+
+async def _find_queue_for_child(app: App, handler: AnyHandler) -> HandlerQueue:
+    return find_queue(app._definition, handler)
 
 
 def require_table(built: Built, queue: HandlerQueue) -> None:
@@ -83,7 +97,7 @@ def _why_unknown(handler: AnyHandler) -> str:
         return "it is a case of a Switch: publish to the switch's queue by name, with the type of this case"
     if isinstance(function, FunctionType) and function in MARKED:
         return (
-            "no app of this process has its router, and an outer router may add a prefix: publish with the worker's "
-            "app, started with subscribe=False, or import the module of that app"
+            "no app of this process has its router, and an outer router may add a prefix: import the module that "
+            "gives the router to an app, and start that app with subscribe=False if this process only publishes"
         )
     return "it has no queue: mark it with @subscriber, or give the name of a queue instead"

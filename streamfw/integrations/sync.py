@@ -14,11 +14,13 @@ from __future__ import annotations
 import asyncio
 import atexit
 import os
+import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from concurrent.futures import CancelledError
 from datetime import timedelta
 from functools import partial
+from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, Unpack, cast, overload
 from uuid import UUID
 from weakref import WeakKeyDictionary
@@ -85,6 +87,8 @@ _SQLITE_LOCK_HINT: Final = (
 _inherited_runs: Final[list[AppRun]] = []
 # By app, because several `SyncApp` objects may share one.
 _setup_locks: Final[WeakKeyDictionary[App, SetupLock]] = WeakKeyDictionary()
+# In a handler's child process: the parent's answers to `_is_in_variables`.
+_is_parents_app: Final[WeakKeyDictionary[App, bool]] = WeakKeyDictionary()
 
 
 class SyncApp:
@@ -506,7 +510,8 @@ class SyncApp:
     def _is_copy_of_parents_app(self) -> bool:
         """Return whether the app is this child process's copy of the app that runs its handlers in the parent.
 
-        That is so if the app has one of the handlers that this child has imported.
+        That is so if the app has one of the handlers that this child has imported. But a module that the child never
+        imports may add those. So it is also the case if both apps are in the same global variable.
         """
         # The app is not built here, because the command line may have given it brokers.
         handlers = self.app._definition.handlers
@@ -514,7 +519,11 @@ class SyncApp:
             declaration for router in handlers if isinstance(router, Router) for declaration in router.declarations()
         ]
         routed = [of_handler.handler for declaration in declared for of_handler in declaration.per_handler()]
-        return any(handler in handler_process.HANDLERS for handler in (*handlers, *routed))
+        if any(handler in handler_process.HANDLERS for handler in (*handlers, *routed)):
+            return True
+        if self.app not in _is_parents_app and handler_process.CALL_PARENT is not None:
+            _is_parents_app[self.app] = handler_process.CALL_PARENT(_is_in_variables, _variables_with(self.app))
+        return _is_parents_app[self.app]
 
     def _ensure_running(self) -> asyncio.AbstractEventLoop:
         """Return the loop in which the app runs. Start the app if there is none."""
@@ -620,6 +629,31 @@ class SyncApp:
 def _method_owners(app: App) -> list[object]:
     """Return the app and its components. A child process names one to its parent by its index in this list."""
     return [app, *app._definition.components]
+
+
+def _holds_app(value: object, app: App) -> bool:
+    """Return whether `value` is `app`, the original of which `app` is a test's copy, or a `SyncApp` of these."""
+    if type(value) is SyncApp:
+        value = value.app
+    if type(value) is not type(app):  # not `isinstance`, which would evaluate a lazy object
+        return False
+    return value._definition.registered_handlers is app._definition.registered_handlers
+
+
+def _variables_with(app: App) -> list[tuple[str, str]]:
+    """Return the module and the name of each global variable that holds `app`."""
+    modules = [(name, module) for name, module in sys.modules.copy().items() if type(module) is ModuleType]
+    return [
+        (module_name, name)
+        for module_name, module in modules
+        for name, value in vars(module).copy().items()
+        if _holds_app(value, app)
+    ]
+
+
+async def _is_in_variables(app: App, variables: Sequence[tuple[str, str]]) -> bool:
+    """Return whether the parent has its running app in one of a child's `variables`."""
+    return any(_holds_app(getattr(sys.modules.get(module), name, None), app) for module, name in variables)
 
 
 async def _call_in_parent(

@@ -21,6 +21,9 @@ class _NotGiven:
     def __repr__(self) -> str:
         return "..."
 
+    def __reduce__(self) -> str:
+        return "NOT_GIVEN"  # A child process gets its own one.
+
 
 NOT_GIVEN: Final[object] = _NotGiven()
 """The default of a payload and of a reply's type, for which None is a value."""
