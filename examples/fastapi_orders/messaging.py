@@ -1,4 +1,5 @@
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 from db import engine, new_session
 from httpx import AsyncClient
@@ -18,6 +19,7 @@ class OrderShipped(BaseModel):
     parcel: str
 
 
+@asynccontextmanager
 async def resources() -> AsyncIterator[AsyncClient]:
     async with AsyncClient(base_url=settings.carrier_url, timeout=10) as carrier:
         yield carrier

@@ -13,6 +13,11 @@ async def notify(event: OrderShipped) -> None:
     print(f"order {event.order_id} is in {event.parcel}")
 
 
+@router.subscriber("orders.reminders")
+async def remind(order_id: int) -> None:
+    print(f"a reminder of order {order_id}")
+
+
 @router.every(hours=1, transactional=True)
 async def report(session: AsyncSession) -> None:
     waiting = await session.scalar(select(func.count()).where(Order.parcel.is_(None)))

@@ -8,7 +8,7 @@ from db import Base, engine, new_session
 from httpx import ASGITransport, AsyncClient
 from messaging import OrderShipped
 from sqlalchemy import text
-from web import api
+from web import api, get_carrier
 from worker import app, ship
 
 from streamfw.testing import TestApp
@@ -21,6 +21,7 @@ async def tb() -> AsyncIterator[TestApp]:
         await connection.run_sync(Base.metadata.drop_all)
         await connection.run_sync(Base.metadata.create_all)
     carrier = AsyncClient(transport=ASGITransport(fake_carrier.api), base_url="http://carrier")
+    api.dependency_overrides[get_carrier] = lambda: carrier
     async with carrier, TestApp(app, live=True, state=[carrier]) as tb:
         yield tb
     await engine.dispose()

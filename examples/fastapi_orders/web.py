@@ -1,22 +1,34 @@
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Annotated
 
+import notices
 import service
 from db import new_session
-from fastapi import Depends, FastAPI
+from fastapi import Depends, FastAPI, Request
 from httpx import AsyncClient
-from messaging import app
+from messaging import resources
+from worker import app
 
 from streamfw.integrations.asgi import lifespan, liveness, readiness
 from streamfw.observe import configure_logging
 
+
+@asynccontextmanager
+async def web_resources(api: FastAPI) -> AsyncIterator[dict[str, AsyncClient]]:
+    async with resources() as carrier:
+        yield {"carrier": carrier}
+
+
 configure_logging()
-api = FastAPI(lifespan=lifespan(app))
+api = FastAPI(lifespan=lifespan(app, web_resources, subscribe=False))
 api.add_route("/health/live", liveness(app))
 api.add_route("/health/ready", readiness(app))
 
 
-async def get_carrier() -> AsyncClient:
-    return next(value for value in app.state if type(value) is AsyncClient)  # not a subclass
+async def get_carrier(request: Request) -> AsyncClient:
+    carrier: AsyncClient = request.state.carrier
+    return carrier
 
 
 @api.get("/shipping-cost/{city}")
@@ -29,3 +41,8 @@ async def place_order(city: str) -> int:
     async with new_session.begin() as session:
         order = await service.place_order(session, city)
     return order.id
+
+
+@api.post("/reminders/{order_id}", status_code=202)
+async def remind(order_id: int) -> None:
+    await app.publish(notices.remind, order_id)

@@ -46,6 +46,7 @@ def own_words(database, database_of_its_tests):
         "shop runs": f"shop_{suffix} runs",
         "orders.placed": f"orders_{suffix}.placed",
         "orders.shipped": f"orders_{suffix}.shipped",
+        "orders.reminders": f"orders_{suffix}.reminders",
     }
 
 
