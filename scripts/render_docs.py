@@ -514,11 +514,11 @@ Most commands use the broker of the [configuration](configuration.md). Two optio
 - `--broker URL` replaces the configured broker.
 - `--app MODULE:APP` uses the brokers and queues of an app.
 
-`STREAMFW_APP=shop:app` stands for `--app`, and for the argument `MODULE:APP`. The command line overrides it, and
-`--app ""` names no app.
+If you give both, the command works on the app's queues at that URL. `fire`, `jobs`, `pause` and `resume` still use the
+app's store.
 
-If you give both, the command works on the app's queues at that URL. `fire`, `pause` and `resume` still use the app's
-store.
+`STREAMFW_APP=shop:app` stands for `--app`, and for the argument `MODULE:APP`. It does not count if the command line
+names an app or has `--broker`. `--app ""` names no app.
 
 The usage lines below leave out these two options, but a line with `MODULE:APP` is complete.
 {neither} take neither option.

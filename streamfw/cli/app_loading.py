@@ -49,11 +49,18 @@ def django_tasks_app() -> str | None:
     return DJANGO_TASKS_APP if has_tasks() else None
 
 
-def app_name_or_default(target: str | None, option: str = "") -> str:
+def app_name_or_default(target: str | None, option: str = "", *, url: str | None = None) -> str:
     """Return `target`, or else `django_tasks_app`. Raises `typer.BadParameter` if there is neither.
 
-    `option` is the option that names the app, if the command does not take the app as an argument.
+    `option` is the option that names the app, if the command does not take the app as an argument. `url` is
+    the value of ``--broker``. Raises `CommandError` if that has overridden ``STREAMFW_APP``.
     """
+    if target is None and url is not None and (overridden := strip_quotes(os.environ.get(APP_VARIABLE, ""))):
+        words = f"{option} {overridden}".strip()
+        raise CommandError(
+            f"{APP_VARIABLE} does not count beside --broker, because the app may have further databases. To use them "
+            f"with that broker, add {words}"
+        )
     if target is None:
         _prepare_imports()  # shows an error in Django's settings
     if (app_name := target or django_tasks_app()) is None:

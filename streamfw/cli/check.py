@@ -119,7 +119,7 @@ def check(
     With --connect, also list what a start would refuse, such as a missing migration or topic, and warn of messages
     that the app would leave behind. It changes nothing.
     """
-    app = app_name_or_default(app)
+    app = app_name_or_default(app, url=broker)
     loaded_app = load_app(app, config)
     as_configured = _build_or_errors(loaded_app)
     built = as_configured

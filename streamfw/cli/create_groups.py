@@ -21,7 +21,7 @@ def create_groups(app: AppName = None, broker: BrokerUrl = None) -> None:
     Handles no message, and runs no lifespan, schedule or relay. Groups that exist stay as they are, so it can be
     repeated, also while workers run.
     """
-    app = app_name_or_default(app)
+    app = app_name_or_default(app, url=broker)
     loaded_app = load_app(app)
     if broker is not None:
         use_broker(loaded_app, broker)

@@ -28,7 +28,7 @@ def fire(
 
     Exits with 1 if the run is skipped because of overlap="skip".
     """
-    loaded_app = load_app(app_name_or_default(app, "--app"))
+    loaded_app = load_app(app_name_or_default(app, "--app", url=broker))
     if broker is not None:
         loaded_app.use(broker)
     try:

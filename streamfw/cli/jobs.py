@@ -18,13 +18,22 @@ from typing import Annotated
 import msgspec
 import typer
 
+from streamfw.app.suggested_commands import suggest_command
 from streamfw.broker import Broker, Connection
 from streamfw.contracts.administration import Administration
 from streamfw.discarding.cancelled_jobs import find_job_queue, remove_cancelled
 from streamfw.engine.assembly.built_app import Built
 from streamfw.errors import StreamError
 from streamfw.jobs import Job, JobStore, Ledger
-from streamfw.jobs.actions import can_retry, read_jobs, requeue_jobs, retry_jobs_now
+from streamfw.jobs.actions import (
+    MAX_SEARCHED_LETTERS,
+    can_retry,
+    is_dead_letter_of,
+    read_jobs,
+    requeue_jobs,
+    retry_jobs_now,
+)
+from streamfw.jobs.dead_letters import find_dead_letters
 from streamfw.jobs.filters import STATES
 from streamfw.jobs.keys import FINAL_SUFFIX
 from streamfw.jobs.listing import MOST, JobPage, list_jobs
@@ -196,7 +205,7 @@ def retry(id: IdArgument, broker: BrokerUrl = None, app: AppOption = None, as_js
         key = await Ledger.of(connection).key_of(view.job.then or id)  # only a set has `then`
         for record, job in await read_jobs(connection, [key]):
             if can_retry(job, record.is_letter):
-                return await _retry_message(connection, record, built)
+                return await _retry_message(store, connection, record, built)
         if view.job.then is not None:
             return f"the set is {view.job.state}. Retry its members by their own ids, which `streamfw jobs show` lists"
         return f"it is {view.job.state}, and has neither a dead letter nor a next attempt"
@@ -208,7 +217,7 @@ def retry(id: IdArgument, broker: BrokerUrl = None, app: AppOption = None, as_js
     say(f"{one_line(id)} is retried.")
 
 
-async def _retry_message(store: Connection, record: JobRecord, built: Built | None) -> str | None:
+async def _retry_message(store_broker: Broker, store: Connection, record: JobRecord, built: Built | None) -> str | None:
     """Requeue a job's dead letter, or end the delay of its retry. Return the reason if that was not done."""
     queue = await find_job_queue(store, record.name, record.owner, built)
     if queue is None:
@@ -219,13 +228,23 @@ async def _retry_message(store: Connection, record: JobRecord, built: Built | No
         if built is not None and queue.broker is not None:
             connection = await stack.enter_async_context(built.brokers[queue.broker].connect())
         if record.is_letter:
-            letters = await Administration.of(connection).dead_letters(subscription.listed_at or f"{record.name}.dead")
-            reasons = await requeue_jobs(store, letters, [record])
+            name = subscription.listed_at or f"{record.name}.dead"
+            reasons = await requeue_jobs(store, await Administration.of(connection).dead_letters(name), [record])
+            if reasons and connection is not store and await _has_dead_letter(store, name, record):
+                command = suggest_command(store_broker, "dlq", "list", name)
+                return f"its dead letter is in the store, and its queue has moved to another broker since: `{command}`"
         else:
             reasons = await retry_jobs_now(connection, subscription, [record.key])
     if reasons and built is None:
         return f"{reasons[record.key]}. If it is on another broker or under another name, give --app MODULE:APP"
     return reasons.get(record.key)
+
+
+async def _has_dead_letter(connection: Connection, name: str, record: JobRecord) -> bool:
+    """Return whether the job's dead letter is among those at `name`."""
+    letters = await Administration.of(connection).dead_letters(name)
+    candidates, _ = await find_dead_letters(letters, [record.key], max_count=MAX_SEARCHED_LETTERS)
+    return any(is_dead_letter_of(letter, record) for letter in candidates)
 
 
 def _app_with_queues(url: str | None, app: str | None) -> Built | None:

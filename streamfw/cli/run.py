@@ -84,7 +84,7 @@ def run(
 
     With --reload, running handlers finish before the new code starts. After an error, the next change restarts the app.
     """
-    app = app_name_or_default(app)
+    app = app_name_or_default(app, url=broker)
     if lifeline is not None:  # this process is a worker
         worker_lifeline = Lifeline(lifeline)
         loaded_app = _load_and_check(app, config, broker, only, until_empty)

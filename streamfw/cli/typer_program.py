@@ -2,6 +2,7 @@
 
 - The help shows no type beside a flag.
 - An option of a group, as in ``streamfw dlq --broker URL list``, is passed on to its command.
+- ``--broker`` overrides ``STREAMFW_APP``.
 - NaN is refused as a number.
 - Usage errors show no passwords.
 """
@@ -59,6 +60,15 @@ def _is_from_variable(context: typer.Context, option: str) -> bool:
     return source is not None and source.name == "ENVIRONMENT"
 
 
+def _let_broker_override_variable(context: typer.Context) -> None:
+    """Drop an app that only the environment names, if the command line names a broker.
+
+    The command would otherwise also use the app's store and its other brokers, which the command line does not show.
+    """
+    if context.params.get("broker") is not None and _is_from_variable(context, "app"):
+        context.params["app"] = None
+
+
 class _Command(TyperCommand):
     """A command with the corrections that the module lists."""
 
@@ -87,6 +97,8 @@ class _Command(TyperCommand):
                 if ctx.params[name] not in (None, False, value) and not _is_from_variable(ctx, name):
                     ctx.fail(f"--{name} is given twice, with different values; give it once")
                 ctx.params[name] = value
+                ctx.set_parameter_source(name, ctx.parent.get_parameter_source(name))
+        _let_broker_override_variable(ctx)
         for parameter in self.params:
             value = ctx.params.get(parameter.name)
             if isinstance(value, float) and math.isnan(value):  # before 0.29, typer's ranges let it pass
@@ -96,6 +108,10 @@ class _Command(TyperCommand):
 
 class _Group(TyperGroup):
     """A group of commands whose usage errors show no passwords, and whose flags show no type."""
+
+    def invoke(self, ctx: Any) -> Any:
+        _let_broker_override_variable(ctx)
+        return super().invoke(ctx)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         with _safe_usage_errors():

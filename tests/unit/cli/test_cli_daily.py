@@ -12,7 +12,9 @@ import typer
 
 from streamfw import App, DeadLetter, subscriber
 from streamfw.cli.commands import make_program
+from streamfw.jobs import Jobs
 from tests.helpers import eventually, pumps_of
+from tests.unit.jobs.kit import reaches
 from tests.unit.kept_broker import kept_url, runner
 
 OLD = "sqlite:///old.db"
@@ -35,6 +37,7 @@ def run(*words):
 def write_app(arguments, options=""):
     Path("daily.py").write_text(
         "from streamfw import App, subscriber\n"
+        "from streamfw.jobs import Jobs\n"
         f"@subscriber('orders', {options})\n"
         "async def ship(order: int) -> None: ...\n"
         f"app = App(ship, name='shop', {arguments})\n"
@@ -85,6 +88,53 @@ def test_the_command_line_overrides_the_variable(monkeypatch, variable, words):
     assert run("create-groups")[0] == 0
     monkeypatch.setenv("STREAMFW_APP", variable)
     assert run(*words.split()) == (0, "orders.dead is empty.\n", "")
+
+
+def test_each_command_leaves_the_variable_out_beside_a_broker(monkeypatch):
+    monkeypatch.setenv("STREAMFW_APP", "daily:app")
+    apps = {}
+    for words, command in commands_with_an_app(typer.main.get_command(make_program())):
+        if any(parameter.name == "broker" for parameter in command.params):
+            command.callback = lambda app, words=words, **options: apps.update({words: app})
+            with command.make_context(words[-1], ["--broker", NEW], resilient_parsing=True) as context:
+                command.invoke(context)
+    assert apps.keys() >= {("run",), ("fire",), ("dlq",), ("jobs", "cancel"), ("postgres", "migrate"), ("pause",)}
+    assert apps == dict.fromkeys(apps)
+
+
+def test_a_job_is_cancelled_on_the_typed_broker_and_not_in_the_store_of_the_variable(monkeypatch):
+    async def publish(url):
+        async with App(name="shop", broker=url, components=[Jobs("orders")]).running() as app:
+            await app.publish("orders", 1, message_id="a")
+
+    def state(url):
+        return json.loads(run("jobs", "show", "a", "--broker", url, "--json")[1])["state"]
+
+    for url in (OLD, NEW):
+        asyncio.run(publish(url))
+    write_app(f"brokers={{'db': {OLD!r}}}, store='db', components=[Jobs('orders')]")
+    monkeypatch.setenv("STREAMFW_APP", "daily:app")
+    assert run("jobs", "cancel", "a", "--broker", NEW)[0] == 0
+    monkeypatch.delenv("STREAMFW_APP")
+    assert (state(OLD), state(NEW)) == ("waiting", "cancelled")
+
+
+@pytest.mark.parametrize("words", ["dlq --broker URL list orders.dead", "dlq list orders.dead --broker URL"])
+def test_a_broker_overrides_the_variable_in_a_group_too(monkeypatch, words):
+    bury(NEW, 1)
+    monkeypatch.setenv("STREAMFW_APP", "missing:app")
+    assert f"refused on {NEW}" in run(*words.replace("URL", NEW).split())[1]
+
+
+@pytest.mark.parametrize("words", ["run --until-empty", "check", "create-groups", "fire clean"])
+@pytest.mark.parametrize("django_app", [None, "tasks:app"])
+def test_a_command_that_needs_an_app_asks_for_it_beside_a_broker(monkeypatch, words, django_app):
+    write_app(f"brokers={{'db': {OLD!r}}}, store='db'")
+    monkeypatch.setattr("streamfw.cli.app_loading.django_tasks_app", lambda: django_app)
+    monkeypatch.setenv("STREAMFW_APP", "daily:app")
+    code, _, error = run(*words.split(), "--broker", NEW)
+    assert (code, "STREAMFW_APP does not count beside --broker" in error, "daily:app" in error) == (1, True, True)
+    assert not list(Path().glob("*.db"))
 
 
 @pytest.mark.parametrize("target", ["dayly:app", "daily:ap", "daily"])
@@ -182,3 +232,28 @@ def test_dlq_and_status_agree_on_the_letters_in_the_store(name, is_forgotten, ne
     # A command for the app's own broker does not hide the others.
     (command,) = re.findall("`streamfw (.*)`", run("dlq", "list", name, *app)[2])
     assert run(*shlex.split(command))[1].count(f"refused on {OLD}") == 3
+
+
+@pytest.mark.parametrize("name", ["orders.dead", "failed"])
+def test_jobs_retry_names_the_letter_that_a_move_has_left_in_the_store(name):
+    @subscriber("orders", dead_letter=name)
+    async def ship(order: int) -> DeadLetter:
+        return DeadLetter("refused before the move")
+
+    async def fail():
+        jobs = Jobs("orders")
+        async with App(ship, name="shop", broker=OLD, components=[jobs]).running() as app:
+            for id in ("left", "purged"):
+                await reaches(jobs, await app.publish("orders", 1, message_id=id), "dead")
+
+    asyncio.run(fail())
+    assert run("dlq", "purge", name, "--id", "purged", "--broker", OLD, "--yes")[0] == 0
+    options = f"broker={NEW!r}, brokers={{'db': {OLD!r}}}, store='db', components=[Jobs('orders')]"
+    write_app(options, f"dead_letter={name!r}")
+    assert run("create-groups", "daily:app")[0] == 0
+
+    code, _, error = run("jobs", "retry", "left", "--app", "daily:app")
+    assert (code, "its dead letter is in the store" in error) == (1, True)
+    (command,) = re.findall("`streamfw (.*)`", error)
+    assert "refused before the move" in run(*shlex.split(command))[1]
+    assert "in the store" not in run("jobs", "retry", "purged", "--app", "daily:app")[2]
