@@ -102,7 +102,7 @@ class Declaration(msgspec.Struct, kw_only=True):
     - `superseded_at`: for periodic work, returns when the retries of the run at a given time end. None: they do not.
     - `publishes_on`: the broker of its publishers, if the build has moved the subscriber to the store.
     - `states_broker`: the code has the option `broker`, even if with its default.
-    - `inherits_publishes`: the option `publishes` is its router's, and not its own.
+    - `inherits_publishes`, `inherits_attempts`: that option is its router's, and not its own.
     - `unknown`: options that do not exist, which the build reports.
     - `switch`: set for a `Switch`, whose `handler` only gives it a name and a line. See `per_handler` for `case`.
     - `letters_of`: set in the declaration that the build makes for the function in ``on_dead_letter=``. It is the
@@ -148,6 +148,7 @@ class Declaration(msgspec.Struct, kw_only=True):
     superseded_at: Callable[[float], float] | None = None
     publishes_on: str | None = None
     inherits_publishes: bool = False
+    inherits_attempts: bool = False
     unknown: Mapping[str, object] = {}
     switch: Cases | None = None
     case: Case | None = None

@@ -71,7 +71,7 @@ def outgoing(codec: Codec, name: str, payload: object, **options: Unpack[Publish
     """Encode one message. Raises `Rejected` if the payload cannot be encoded, and `ValueError` or `TypeError` for
     malformed options."""
     if not isinstance(name, str) or not name:
-        raise ValueError(_wrong_name_text(name, payload))
+        raise ValueError(wrong_name_text(name, payload))
     # The same dict, whose values `_check_and_normalize` replaces in place.
     normalized: dict[str, Any] = options  # type: ignore[assignment]
     if normalized:
@@ -116,13 +116,15 @@ def _evaluate_lazy_text(value: Any) -> Any:
     return translate_lazy_text(value) if is_lazy_text(value) else value
 
 
-def _wrong_name_text(name: object, payload: object) -> str:
+def wrong_name_text(name: object, payload: object) -> str:
     """Return the text of the error for a wrong name.
 
     A value that is no text is not shown, because it may be the payload.
     """
     shown = repr(name) if name is None or isinstance(name, str) else type(name).__name__
-    text = f"the name to publish to is text and not empty, not {shown}"
+    text = f"the name to publish to is text and not empty, or a handler, not {shown}"
+    if hasattr(name, "enqueue"):
+        return f"{text}: for a task of Django, call task.enqueue(..)"
     if isinstance(payload, str) and not isinstance(name, str):
         return f'{text}: the queue comes first and the payload second, as in publish("orders", order)'
     if isinstance(name, PathLike | bytes) or hasattr(name, "get_secret_value"):

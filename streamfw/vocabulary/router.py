@@ -33,6 +33,7 @@ from .declaration import (
     refuse_bare_decorator,
     refuse_extra_sources,
 )
+from .schedule import Schedule
 from .schedule_decorators import ScheduleDecorators
 
 __all__ = ["Router", "joined_options", "prefixed"]
@@ -48,7 +49,7 @@ class Router(ScheduleDecorators):
     `subscriber`, and are the defaults for the router's subscribers.
 
     Names to publish to (``publishes=``, `Publisher`) get no prefix, because they belong to other subscribers.
-    Neither do schedules, so one that moves into a router keeps its times.
+    A schedule gets neither the prefix nor the `group`, so one that moves into a router keeps its name and its times.
     """
 
     def __init__(self, prefix: str = "", **options: Unpack[SubscriberOptions]) -> None:
@@ -125,8 +126,16 @@ class Router(ScheduleDecorators):
         defaults = joined_options(options or {}, self._options)
         collected = []
         for handler, source, own_options in self._marked:
-            declaration = declare(handler, prefixed(source, prefix), joined_options(defaults, own_options))
-            collected.append(msgspec.structs.replace(declaration, inherits_publishes="publishes" not in own_options))
+            joined = joined_options(defaults, own_options)
+            if isinstance(source, Schedule) and "group" not in own_options:
+                joined.pop("group", None)  # The group is a part of the schedule's stored name.
+            collected.append(
+                msgspec.structs.replace(
+                    declare(handler, prefixed(source, prefix), joined),
+                    inherits_publishes="publishes" not in own_options,
+                    inherits_attempts="attempts" not in own_options,
+                )
+            )
         for router in self._included:
             collected.extend(router.declarations(prefix, defaults))
         return collected

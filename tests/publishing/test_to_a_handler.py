@@ -412,7 +412,8 @@ async def test_a_handler_without_a_single_queue_is_refused_on_each_way(case):
                 await call()
     with_jobs = App(components=[Jobs(handler)])
     for app in (App(publishers=[Publisher(handler)]), App(billing("sales", publishes=handler)), with_jobs):
-        assert "cannot publish to the handler" in mistakes_of(app)
+        lists_a_schedule = app is with_jobs and case == "schedule"
+        assert ("list its queue" if lists_a_schedule else "cannot publish to the handler") in mistakes_of(app)
 
 
 async def test_handlers_that_the_app_itself_has_are_refused_too():
@@ -477,10 +478,13 @@ async def test_a_missing_payload_is_refused():
     async def second(attempt: Annotated[int, Attempt], count: Annotated[int, msgspec.Meta(gt=0)] = 1) -> None: ...
 
     @subscriber("optional")
-    async def optional(order: Order | None) -> None: ...
+    async def optional(order: Order | None = None) -> None: ...
 
-    async with TestApp(App(provided, second, optional)) as tb:
-        for handler in (billing(), provided, second):
+    @subscriber("purge")
+    async def purge(older_than: int | None = 30) -> None: ...
+
+    async with TestApp(App(provided, second, optional, purge)) as tb:
+        for handler in (billing(), provided, second, purge):
             with pytest.raises(TypeError, match="takes a body, so it needs a payload"):
                 await tb.publish(handler)
         with pytest.raises(TypeError, match="a publish by name needs a payload"):
@@ -490,6 +494,25 @@ async def test_a_missing_payload_is_refused():
         await tb.publish(optional)
         await tb.settle()
         assert [received.value for received in tb.received(optional)] == [None]
+
+
+async def test_a_body_that_may_be_none_needs_no_payload():
+    @subscriber("optional")
+    async def optional(order: Order | None) -> bool:
+        return order is None
+
+    async with App(optional, broker="memory://").running() as app:
+        assert await app.request(optional, timeout=PATIENCE) is True
+
+
+@pytest.mark.parametrize("payload", [(), (1,), ("text",)])
+async def test_a_task_of_django_is_told_to_enqueue(payload):
+    class Task:
+        def enqueue(self): ...
+
+    async with App(broker="memory://").running() as app:
+        with pytest.raises(ValueError, match=r"a handler.*not Task: .*task\.enqueue\(\.\.\)"):
+            await app.publish(Task(), *payload)
 
 
 async def test_a_parameter_that_another_app_injects_is_not_taken_for_a_body():

@@ -58,9 +58,9 @@ class AppBuilder:
         # First the parts that all subscribers share: the settings, the brokers, the store and the builders.
         targets = HandlerTargets(self._app.find_queue, findings)
         targets.resolve_in_place(publishers)
-        targets.resolve_jobs(self._app.components)
         declared = list(mark_templates(list(map(targets.with_resolved_publishes, declared)), findings))
         selection = SubscriberSelection(self._app.settings, declared, findings)
+        targets.resolve_jobs(self._app.components, declared, selection)
         services = make_services(self._app, declared, selection, findings)
         for unexpanded in self._app.unexpanded_values:
             table, _, rest = unexpanded.path.partition(".")

@@ -19,7 +19,7 @@ from streamfw.contracts.routing import IndirectSource
 from streamfw.message import Message
 from streamfw.util.conversions import name_text
 from streamfw.util.functions import function_of, name_of, run_location_of
-from streamfw.util.signatures import hints_of, undefined_name_in
+from streamfw.util.signatures import hints_of, signature_of, undefined_name_in
 from streamfw.util.wildcards import has_wildcard_word
 from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.handler_queue import NOT_GIVEN, HandlerQueue
@@ -47,7 +47,7 @@ def single_queue(
         raise unreachable_handler(handler, f"it has several sources, {listed}: publish to one of them by name")
 
     declaration = declared[0]
-    body = _body_type(declaration, components)
+    body, body_parameter = _body_of(declaration, components)
     if body not in (None, bytes, Message) and _has_other_format(declaration.codec, codec):
         raise unreachable_handler(
             handler,
@@ -60,7 +60,7 @@ def single_queue(
     is_checked = has_builtin_codec and body not in (None, Message)
     is_list = get_origin(without_none(split_markers(body)[0])) in (list, Sequence)
     default_payload = NOT_GIVEN
-    if body in (None, Message) or may_be_none(body):
+    if body in (None, Message) or (may_be_none(body) and not _has_other_default(handler, body_parameter)):
         default_payload = b"" if isinstance(codec, RawCodec) else None
     reply, no_reply = _reply_type(declaration.handler)
     return HandlerQueue(
@@ -112,8 +112,15 @@ def _has_other_format(own_codec: Codec | None, app_codec: Codec) -> bool:
     return len(content_types) > 1
 
 
-def _body_type(declaration: Declaration, components: Sequence[Component]) -> object:
-    """Return the annotation of one message's body. It is None if the handler takes no body, or if that is unknown.
+def _has_other_default(handler: AnyHandler, parameter_name: str | None) -> bool:
+    """Return whether a parameter has another default than None, which a message with the body null would override."""
+    parameter = signature_of(handler).parameters.get(parameter_name or "")
+    return parameter is not None and parameter.default is not parameter.empty and parameter.default is not None
+
+
+def _body_of(declaration: Declaration, components: Sequence[Component]) -> tuple[object, str | None]:
+    """Return the annotation of one message's body, and the name of its parameter. Both are None if the handler takes no
+    body, or if that is unknown.
 
     The handler may belong to another app, whose components fill parameters that look like a body here.
     """
@@ -130,11 +137,10 @@ def _body_type(declaration: Declaration, components: Sequence[Component]) -> obj
             dependencies=declaration.dependencies,
         )
     except ExceptionGroup:  # The build of the handler's app reports real mistakes.
-        return None
+        return None, None
     if not all(map(_is_constraint, split_markers(compiled.body)[1])):
-        return None
-    body: object = compiled.body
-    return body
+        return None, None
+    return compiled.body, compiled.body_parameter
 
 
 def _is_constraint(marker: object) -> bool:

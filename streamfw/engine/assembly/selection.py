@@ -92,6 +92,8 @@ class SubscriberSelection:
         settings = self._settings_of(declaration)
         options = _CONFIGURABLE_OPTIONS if declaration.letters_of is None else _LETTER_HANDLER_OPTIONS
         changes = {name: value for name in options if (value := getattr(settings, name)) is not None}
+        if "attempts" in changes:
+            changes["inherits_attempts"] = False
         return msgspec.structs.replace(declaration, **changes) if changes else declaration
 
     def configure_and_check(self, original: Declaration) -> Declaration:

@@ -1,10 +1,14 @@
 """An app that is made without handlers gets routers and schedules later."""
 
+from datetime import datetime
+
 import pytest
 
-from streamfw import App, Router, every, subscriber
+from streamfw import App, Backoff, Router, every, subscriber
 from streamfw.errors import BuildError
 from streamfw.integrations.asgi import lifespan
+from streamfw.jobs import Jobs
+from streamfw.jobs.listing import list_jobs
 from streamfw.testing import TestApp
 from tests.helpers import eventually
 
@@ -46,7 +50,7 @@ async def test_included_routers_and_functions_run_once_each():
 @pytest.mark.parametrize("place", ["app", "router", "inner router"])
 async def test_schedules_run_under_the_name_that_they_have_without_a_router(place):
     calls = []
-    app, outer, inner = App(name="shop"), Router("billing."), Router("eu.")
+    app, outer, inner = App(name="shop"), Router("billing.", group="billing"), Router("eu.", group="eu")
     outer.include(inner)
     app.include(outer)
     owner = {"app": app, "router": outer, "inner router": inner}[place]
@@ -64,6 +68,63 @@ async def test_schedules_run_under_the_name_that_they_have_without_a_router(plac
     async with TestApp(app) as tb:
         await tb.advance(86400 + 1)
     assert sorted(calls) == ["clean", "clean", "report"]
+
+
+def test_a_schedule_in_a_router_can_state_its_own_group():
+    router = Router(group="billing")
+
+    @router.every(hours=1, group="reports")
+    async def clean() -> None: ...
+
+    (built,) = App(router, name="shop", broker="memory://").build().subscribers
+    assert built.subscription.name == "schedule.reports.clean"
+
+
+@pytest.mark.parametrize(
+    ("of_router", "own", "configured", "retry_seconds", "runs"),
+    [(5, None, None, 4000, 1), (2, None, None, 60, 2), (5, 2, None, 4000, 2), (5, None, 2, 4000, 2)],
+)
+async def test_the_next_run_ends_the_retries_that_a_router_allows(
+    monkeypatch, of_router, own, configured, retry_seconds, runs
+):
+    if configured:
+        monkeypatch.setenv("STREAMFW_SUBSCRIBERS__CLEAN__ATTEMPTS", str(configured))
+    times = []
+    router = Router(attempts=of_router, backoff=Backoff(first=retry_seconds, max=retry_seconds, jitter=False))
+
+    @router.every(hours=1, **({"attempts": own} if own else {}))
+    async def clean(at: datetime) -> None:
+        times.append(at)
+        raise OSError("down")
+
+    async with TestApp(App(router, name="shop"), raise_errors=False) as tb:
+        await tb.advance(4 * 3600)
+    assert times.count(times[0]) == runs
+
+
+@pytest.mark.parametrize("in_router", [False, True])
+async def test_jobs_takes_the_function_of_a_schedule(in_router):
+    router = Router("billing.")
+    mark = router.every if in_router else every
+
+    @mark(hours=1)
+    @mark(hours=2, name="seldom", group="reports")
+    async def report() -> None: ...
+
+    jobs = Jobs(report)
+    async with TestApp(App(router if in_router else report, name="shop", components=[jobs])) as tb:
+        await tb.advance(7200 + 1)
+        page = await list_jobs(tb.app.connection(), state="done")
+    assert sorted(job.name for job in page.jobs) == ["schedule.reports.seldom", *["schedule.shop.report"] * 2]
+
+
+def test_jobs_needs_the_queue_of_another_apps_schedule():
+    @every(hours=1)
+    async def report() -> None: ...
+
+    with pytest.raises(ExceptionGroup) as refusal:
+        App(name="web", broker="memory://", components=[Jobs(report)]).build()
+    assert refusal.group_contains(BuildError, match=r'Jobs\("schedule\.APP\.report"\)')
 
 
 def test_two_routers_cannot_share_the_name_of_a_schedule():

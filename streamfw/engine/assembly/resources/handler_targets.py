@@ -12,11 +12,15 @@ from typing import TypeVar
 import msgspec
 
 from streamfw.engine.assembly.findings import Findings
+from streamfw.engine.assembly.selection import SubscriberSelection
+from streamfw.engine.assembly.subscribers.schedules import with_queue_name
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.jobs import Jobs
-from streamfw.util.functions import location_of
-from streamfw.vocabulary.declaration import Declaration
+from streamfw.util.functions import location_of, name_of
+from streamfw.vocabulary.declaration import Declaration, declarations
 from streamfw.vocabulary.handler_queue import FindQueue
+from streamfw.vocabulary.handler_types import AnyHandler
+from streamfw.vocabulary.schedule import Schedule
 
 T = TypeVar("T")
 
@@ -46,7 +50,9 @@ class HandlerTargets:
                     repr(publisher), "its handler takes a batch: state the type of one message, as in Publisher[Order]"
                 )
 
-    def resolve_jobs(self, components: Sequence[object]) -> None:
+    def resolve_jobs(
+        self, components: Sequence[object], declared: Sequence[Declaration], selection: SubscriberSelection
+    ) -> None:
         """Give each `Jobs` the names of the queues whose handlers it lists."""
         for jobs in components:
             if not isinstance(jobs, Jobs):
@@ -54,10 +60,29 @@ class HandlerTargets:
             names: list[str] = []
             for listed in jobs._listed:
                 try:
-                    names.append(self._find_queue(listed).name if callable(listed) else listed)
+                    names += self._job_queues(listed, declared, selection) if callable(listed) else [listed]
                 except ValueError as error:
                     self._findings.add_mistake("Jobs", str(error))
             jobs.names = tuple(names)
+
+    def _job_queues(
+        self, handler: AnyHandler, declared: Sequence[Declaration], selection: SubscriberSelection
+    ) -> list[str]:
+        """Return a handler's only queue, or the queues of its schedules. Raises `ValueError` with the remedy."""
+        own = [declaration for declaration in declared if declaration.handler == handler]
+        of_schedules = [
+            with_queue_name(declaration, declaration.source, selection.group_of(declaration)).name
+            for declaration in own
+            if isinstance(declaration.source, Schedule)
+        ]
+        if own and len(of_schedules) == len(own):
+            return of_schedules
+        for declaration in own or declarations(handler):
+            if isinstance(declaration.source, Schedule):
+                queue = with_queue_name(declaration, declaration.source, declaration.group or "APP").name
+                reason = "has other sources too" if own else "belongs to another app"
+                raise ValueError(f'the schedule {name_of(handler)} {reason}: list its queue, as in Jobs("{queue}")')
+        return [self._find_queue(handler).name]
 
     def with_resolved_publishes(self, declaration: Declaration) -> Declaration:
         """Return the declaration with the queue of ``publishes=``, also in each case of a switch."""

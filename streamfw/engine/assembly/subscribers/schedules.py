@@ -33,8 +33,10 @@ def with_queue_name(declaration: Declaration, schedule: Schedule, group: str) ->
 
 def as_subscriber(declaration: Declaration, schedule: Schedule, queue: str) -> Declaration:
     """Return the declaration as a subscriber of `queue`. The scheduler publishes JSON, whatever codec the app has."""
+    # A router's attempts are meant for all its handlers, so they only limit the retries of a run.
+    has_own_attempts = declaration.attempts is not None and not declaration.inherits_attempts
     # Each of these options says how long a run is retried, or that no run may be left out.
-    keeps_retrying = declaration.attempts is not None or schedule.overlap == "skip" or schedule.missed == "all"
+    keeps_retrying = has_own_attempts or schedule.overlap == "skip" or schedule.missed == "all"
     superseded_at = None if keeps_retrying else schedule.after
     return msgspec.structs.replace(
         declaration, source=queue, schedule=schedule.name, superseded_at=superseded_at, codec=JsonCodec()
