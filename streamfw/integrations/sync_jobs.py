@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine, Generator, Iterable
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, Unpack, overload
 from uuid import UUID
 
@@ -37,6 +37,10 @@ class BlockingApp(Protocol):
     app: App
 
     def call(self, method: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+
+
+async def _running_loop() -> asyncio.AbstractEventLoop:
+    return asyncio.get_running_loop()
 
 
 class SyncJobs:
@@ -76,12 +80,24 @@ class SyncJobs:
         if asyncio._get_running_loop() is not None:
             raise RuntimeError(
                 "watch() of a SyncApp would block the event loop that it is called in: write "
-                "`async for job in jobs.watch(..)` while the app runs in this loop, or iterate in a thread"
+                "`async for job in sync_app.jobs.awatch(..)`"
             )
         started_at = time.monotonic()
         job = None
         while job is None or job.state in OPEN:
             job = self._app.call(self._jobs._next_change, id, job, timeout, time.monotonic() - started_at)
+            yield job
+
+    async def awatch(self, id: str | int | UUID, *, timeout: float | None = None) -> AsyncGenerator[Job, None]:
+        """Like `watch`, for async code in whose event loop the app does not run, such as an async view of Django.
+
+        The wait occupies no thread, and ends when the caller is cancelled.
+        """
+        started_at = time.monotonic()
+        job = None
+        while job is None or job.state in OPEN:
+            loop = await asyncio.to_thread(self._app.call, _running_loop)  # It starts the app if necessary.
+            job = await self._jobs._next_change(id, job, timeout, time.monotonic() - started_at, loop)
             yield job
 
     def cancel(self, id: str | int | UUID, *, using: object = None) -> bool:

@@ -26,6 +26,7 @@ from streamfw.errors import NotRunning
 from streamfw.errors.publishes import WHILE_RUNNING
 from streamfw.unit_of_work import CURRENT_UNIT
 from streamfw.util.conversions import enum_value, id_text, name_text
+from streamfw.util.sync_bridge import await_in_loop
 from streamfw.vocabulary.handler_types import AnyHandler, BatchHandlerOf, HandlerOf, KeyOf, Payload, RawHandler
 from streamfw.vocabulary.payloads import check_payloads
 from streamfw.vocabulary.publish_options import PublishOptions
@@ -142,17 +143,30 @@ class Jobs(Component):
             return (running or keepers)[-1]
         raise NotRunning(
             f"no app with these Jobs runs in this event loop: give it components=[jobs], and ask {WHILE_RUNNING}. "
-            "Code that blocks uses SyncApp(app, subscribe=False).jobs"
+            "Code that blocks uses SyncApp(app, subscribe=False).jobs, whose awatch() serves an async view of Django"
         )
 
     async def _with_keeper(
-        self, work: Callable[[JobMonitor], Coroutine[object, object, T]], using: object = None, waits: bool = False
+        self,
+        work: Callable[[JobMonitor], Coroutine[object, object, T]],
+        using: object = None,
+        waits: bool = False,
+        loop: asyncio.AbstractEventLoop | None = None,
     ) -> T:
-        """Await `work` with the `JobMonitor` that has the caller's records. `waits`: it waits for a handler."""
+        """Await `work` with the `JobMonitor` that has the caller's records. `waits`: it waits for a handler.
+
+        `loop`: the event loop of the app, if that need not be the caller's.
+        """
         redirect = Jobs._redirect_in_tests
         if redirect is not None and (call := redirect(self, work, using is not None, waits)) is not None:
             return cast(T, await call)
-        return await work(self._keeper(allow_stopped=using is not None))
+        if loop is None:
+            return await work(self._keeper(allow_stopped=using is not None))
+
+        async def work_there() -> T:
+            return await work(self._keeper())
+
+        return await await_in_loop(loop, work_there())
 
     async def get(self, id: str | int | UUID, *, using: object = None) -> Job | None:
         """Return the job or set with this id, or None if there is no record.
@@ -210,10 +224,17 @@ class Jobs(Component):
             job = await self._next_change(id, job, timeout, now() - started_at)
             yield job
 
-    async def _next_change(self, id: str | int | UUID, last: Job | None, timeout: float | None, elapsed: float) -> Job:
-        """One step of `watch`, for callers that block. See `Ledger._next_change`."""
+    async def _next_change(
+        self,
+        id: str | int | UUID,
+        last: Job | None,
+        timeout: float | None,
+        elapsed: float,
+        loop: asyncio.AbstractEventLoop | None = None,
+    ) -> Job:
+        """One step of `watch`, also for a `SyncApp`. See `Ledger._next_change`, and `_with_keeper` for `loop`."""
         return await self._with_keeper(
-            lambda keeper: keeper.ledger._next_change(id_text(id), last, timeout, elapsed), waits=True
+            lambda keeper: keeper.ledger._next_change(id_text(id), last, timeout, elapsed), waits=True, loop=loop
         )
 
     async def cancel(self, id: str | int | UUID, *, using: object = None) -> bool:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import copy
 from abc import ABC, abstractmethod
-from collections.abc import Container, Coroutine, Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from contextvars import Context, ContextVar
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -40,13 +40,6 @@ class HostedBroker(NamedTuple):
 
     broker: Broker
     connection: Connection | None
-
-
-async def await_in_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
-    """Await `work` in `loop`, which may be that of another thread."""
-    if asyncio.get_running_loop() is loop:
-        return await work
-    return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, loop))
 
 
 def calling_copy_of(app: App) -> App | None:

@@ -12,8 +12,7 @@ from contextlib import contextmanager, suppress
 from typing import Final, TypeVar
 
 from streamfw.broker import Delivery, Source
-
-from ._app_copies import await_in_loop
+from streamfw.util.sync_bridge import await_in_loop
 
 T = TypeVar("T")
 GATES: Final[dict[asyncio.AbstractEventLoop, FetchGate]] = {}

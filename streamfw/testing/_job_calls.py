@@ -15,8 +15,9 @@ from streamfw.app import App
 from streamfw.app.sandbox import SandboxState
 from streamfw.jobs import Jobs
 from streamfw.jobs.keeper import JobMonitor
+from streamfw.util.sync_bridge import await_in_loop
 
-from ._app_copies import CopyHost, await_in_loop, busy_copy_of, calling_copy_of
+from ._app_copies import CopyHost, busy_copy_of, calling_copy_of
 from ._fetch_gate import GATES, await_with_handlers
 
 T = TypeVar("T")

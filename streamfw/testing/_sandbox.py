@@ -52,10 +52,10 @@ from streamfw.engine.publishing.publisher import Publisher
 from streamfw.errors import BrokerRefused
 from streamfw.jobs import Jobs
 from streamfw.memory.broker import MemoryBroker
-from streamfw.util.sync_bridge import run_in_loop, start_thread
+from streamfw.util.sync_bridge import await_in_loop, run_in_loop, start_thread
 from streamfw.vocabulary.publish_options import PublishOptions
 
-from ._app_copies import CopyHost, HostedBroker, await_in_loop, busy_copy_of, calling_copy_of
+from ._app_copies import CopyHost, HostedBroker, busy_copy_of, calling_copy_of
 from ._app_overrides import ORIGINAL_BROKERS, broker_config_of
 from ._databases import ConfiguredBroker, configured_brokers, is_elsewhere
 from ._fetch_gate import await_with_handlers

@@ -68,6 +68,13 @@ def run_in_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -
     return tasks[0].result()
 
 
+async def await_in_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
+    """Await `work` in `loop`, which may be that of another thread."""
+    if asyncio.get_running_loop() is loop:
+        return await work
+    return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, loop))
+
+
 def run_in_this_thread(work: Coroutine[Any, Any, T], needs_loop: bool = True) -> T:
     """Run `work` in the calling thread, because it uses the caller's connection.
 

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from streamfw import App, Backoff, DeadLetter, subscriber
-from streamfw.errors import BrokerClosed, BrokerUnavailable
+from streamfw.errors import BrokerClosed, BrokerUnavailable, NotRunning
 from streamfw.integrations.sync import SyncApp
 from streamfw.jobs import Finished, Jobs, Progress, UnknownJob, waiters
 from streamfw.jobs.keys import report_key
@@ -229,8 +229,47 @@ async def test_a_caller_that_blocks(url):
         await reaches(jobs, id, "running")
         job = await asyncio.to_thread(view, SyncApp(web), id)
         assert (job.state, job.progress) == ("cancelled", "half")
-        with pytest.raises(RuntimeError, match=r"async for job in jobs\.watch"):
+        with pytest.raises(RuntimeError, match=r"async for job in sync_app\.jobs\.awatch"):
             view(SyncApp(web), id)
+
+
+async def test_async_code_watches_through_a_sync_app(url):
+    """As in Django, which has no lifespan. The watch is the first call, so it starts the app."""
+
+    @subscriber("q")
+    async def work(number: int, progress: Progress) -> None:
+        progress.report("half")
+        await for_ever()
+
+    jobs = Jobs("q")
+    events = SyncApp(App(work, name="shop", broker=url, components=[jobs]))
+
+    async def follow(id):
+        return [job async for job in events.jobs.awatch(id, timeout=PATIENCE)]
+
+    try:
+        with pytest.raises(UnknownJob):
+            await follow("unknown")
+        with pytest.raises(NotRunning, match="awatch"):
+            await anext(jobs.watch("unknown"))
+        id = await asyncio.to_thread(events.publish, "q", 1)
+        async for job in events.jobs.awatch(id, timeout=PATIENCE):
+            if job.progress == "half":
+                break
+
+        # A browser that leaves takes its waiter along.
+        waiting = jobs._keeper(allow_stopped=True).ledger._waiters
+        leaving = asyncio.create_task(follow(id))
+        await eventually(lambda: waiting._poll_task is not None)
+        leaving.cancel()
+        await eventually(lambda: not waiting._events)
+
+        staying = asyncio.create_task(follow(id))
+        await eventually(lambda: waiting._poll_task is not None)
+        await asyncio.to_thread(events.jobs.cancel, id)
+        assert [job.state for job in await staying] == ["running", "cancelled"]
+    finally:
+        await asyncio.to_thread(events.close)
 
 
 @subscriber("q")
@@ -244,6 +283,22 @@ async def test_in_a_test_app():
     async with TestApp(App(double, components=[jobs])) as tb:
         seen = [job async for job in jobs.watch(await tb.publish("q", 1), timeout=PATIENCE)]
     assert (seen[-1].state, seen[-1].progress) == ("done", "all")
+
+
+@pytest.mark.parametrize("is_tested_app", [False, True])
+def test_handlers_run_while_an_async_view_of_a_blocking_test_watches(is_tested_app):
+    @subscriber("q")
+    async def work(number: int) -> None: ...
+
+    app = App(work, name="shop", components=[Jobs("q")])
+    events = SyncApp(app if is_tested_app else App(name="shop", components=[Jobs("q")]), subscribe=False)
+
+    async def view(id):
+        return [job.state async for job in events.jobs.awatch(id, timeout=PATIENCE)]
+
+    with SyncTestApp(app):
+        seen = asyncio.run(view(events.publish("q", 1)))
+    assert (seen[0], seen[-1]) == ("waiting", "done")
 
 
 def test_handlers_run_while_a_blocking_test_watches():
