@@ -127,8 +127,10 @@ def included(options, inner):
     return router
 
 
-def scheduled(router):
-    router.every(hours=1)(new_handler())
+def scheduled(options):
+    """A schedule inherits all options but the group, which is a part of its name."""
+    router = Router("billing.", **options)
+    router.every(hours=1, group=options.get("group"))(new_handler())
     return router
 
 
@@ -143,7 +145,7 @@ WAYS = {
     "switch of a template": lambda options: switch(options, Template("orders.{tenant}")),
     "every": lambda options: every(hours=1, **options)(new_handler()),
     "cron": lambda options: cron("0 3 * * *", **options)(new_handler()),
-    "router of a schedule": lambda options: scheduled(Router("billing.", **options)),
+    "router of a schedule": scheduled,
 }
 each_way = pytest.mark.parametrize("declare", WAYS.values(), ids=WAYS)
 
