@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from datetime import timedelta
 from typing import Any
 
@@ -100,7 +99,9 @@ async def test_it_is_not_written_without_being_asked_for(database: Postgres) -> 
 
     async with App(work, name="default", broker=PostgresBroker(database.dsn, auto_migrate=True)).running() as app:
         await app.publish("jobs", "one")
-        await asyncio.sleep(0.1)
-        sql = await database.connect()
-        assert await sql.fetchval("select to_regclass('streamfw.history')") is None
+        await eventually(lambda: app.snapshot().subscribers[0].counters["acked"])
+    sql = await database.connect()
+    try:
+        assert await sql.fetchval("select count(*) from streamfw.history") == 0
+    finally:
         await sql.close()
