@@ -22,6 +22,7 @@ from streamfw import discarding
 from streamfw.app import pausing
 from streamfw.app.suggested_commands import complete_commands, suggest_command
 from streamfw.broker import Connection, QueueStatus, Subscription
+from streamfw.brokerkit.own_tables.names import STANDARD_TABLE_SUFFIX
 from streamfw.config.command_urls import with_broker
 from streamfw.contracts.administration import Administration
 from streamfw.contracts.store.pauses import GroupPause
@@ -83,10 +84,13 @@ def forget(
         # A subscriber may read one of the user's own tables as its queue. `routes` knows the names of such tables.
         routes = routes_of(place.broker)
         if routes and (reader := routes.reader_of(name)) is not None and reader.group == subscription.group:
-            raise CommandError(
-                f"{name!r} is the service's own table {reader.table.table!r}, which has no group to forget: empty it "
-                f"with {command('purge', name)}"
-            )
+            queues = await Administration.of(connection).queues([subscription])
+            subscription = Subscription(name, subscription.group + STANDARD_TABLE_SUFFIX)
+            if not any((queue.name, queue.group) == (name, subscription.group) for queue in queues):
+                raise CommandError(
+                    f"{name!r} is the service's own table {reader.table.table!r}, which has no group to forget: empty "
+                    f"it with {command('purge', name)}"
+                )
         try:
             depths = await Administration.of(connection).queues([subscription])
         except Unsupported:  # this broker cannot count, so it is unknown whether the group is in use

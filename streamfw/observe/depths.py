@@ -22,6 +22,7 @@ from typing import Final, Protocol, TypeAlias, runtime_checkable
 import msgspec
 
 from streamfw.broker import Broker, Connection, Subscription
+from streamfw.brokerkit.own_tables.names import STANDARD_TABLE_SUFFIX
 from streamfw.brokerkit.pauses import pause_of
 from streamfw.contracts.administration import Administration, QueueStatus
 from streamfw.contracts.broadcasts import is_broadcast
@@ -248,6 +249,7 @@ def _queues_of_app(place: Place, statuses: Sequence[QueueStatus], former: Sequen
     queues = {(name, "") for name in place.published}
     for subscription in place.subscriptions:
         queues.add((subscription.name, subscription.group))
+        queues.add((subscription.name, subscription.group + STANDARD_TABLE_SUFFIX))
         queues.add((subscription.name, ""))
     for queue in statuses:
         if reader_of(place.broker, queue, place.subscriptions) is not None or _is_outbox(queue, place):

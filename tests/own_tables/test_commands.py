@@ -38,6 +38,18 @@ async def run(db, tmp_path, monkeypatch):
     sys.modules.pop("own_service", None)  # its app knows this database
 
 
+async def test_an_apps_former_queue_is_shown_and_forgotten_without_its_table(db, run):
+    app = "--app", "own_service:app"
+    await db.fill(3)
+    async with db.running() as publisher:
+        await publisher.connection().create_group(Subscription("job", "shop"), [])
+        await publisher.publish("job", 1)
+    assert "shop (standard table)" in (await run("status", *app))[1]
+    assert (await run("forget", "job", "--group", "shop", *app, "--yes"))[:2] == (0, "Forgotten; 1 message deleted.\n")
+    assert (await db.count("job"), await db.count(db.messages)) == (3, 0)
+    assert "has no group to forget" in (await run("forget", "job", "--group", "shop", *app, "--yes"))[2]
+
+
 async def test_commands_with_an_app(db, run):
     app = "--app", "own_service:app"
     await db.fill(7)

@@ -6,15 +6,13 @@ from streamfw import App, DeadLetter, Headers, Message, Retry, subscriber
 from streamfw.message import ORIGIN
 from streamfw.testing import TestApp
 from streamfw_kafka import Topic
-from streamfw_nats import NatsConsumer
 from tests.helpers import eventually
 from tests.kafka import kafka_apps
 from tests.kafka.kafka_kit import new_name
-from tests.nats import kit as nats_kit
 
 
 @pytest.mark.parametrize("letters", ["placed.dead", "failed"])
-@pytest.mark.parametrize("kind", ["testapp", "kafka", "nats"])
+@pytest.mark.parametrize("kind", ["testapp", "kafka"])  # on NATS, a wildcard that takes dead letters is refused
 async def test_a_pattern_gets_the_event_and_not_the_letter(kind, letters, request):
     prefix = new_name("p")
     names = [f"{prefix}.{end}" for end in ("placed", "paid", letters, "parked", "placed.shop.retry")]
@@ -28,11 +26,6 @@ async def test_a_pattern_gets_the_event_and_not_the_letter(kind, letters, reques
             await server.create_topic(name, 1)
         broker = kafka_apps.broker_of(server)
         source = Topic(placed, retry_topic=True)
-    if kind == "nats":
-        server = request.getfixturevalue("own_nats")
-        nats_kit.existing(server, {"subjects": [f"{prefix}.>"]}, filter_subject=f"{prefix}.>")
-        broker = nats_kit.broker_of(server)
-        pattern = NatsConsumer(f"{prefix}.>", stream="SHOP", durable="billing")
     failures = [Retry(after=0), DeadLetter("no")]
     seen = []
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Sequence
-from typing import Final
 
 from msgspec.structs import replace
 
@@ -29,12 +28,9 @@ from streamfw.contracts.subscription import Subscription
 from streamfw.message import Message
 
 from .dead_letters import CombinedDeadLetters
+from .names import STANDARD_TABLE_SUFFIX
 from .removal import with_table_source
 from .routes import Reader, TableRoutes
-
-# A group that has moved to a table of the service may have left a queue in the standard table. Commands show and accept
-# that queue under the name of the group with this suffix.
-_STANDARD_TABLE_SUFFIX: Final = " (standard table)"
 
 
 class StandardQueues(ABC):
@@ -149,8 +145,8 @@ class DatabaseAdministration(Administration, Retrying, Discarding):
                 by_queue[name, group] = in_table
             elif group:
                 by_queue[name, group] = in_table
-                by_queue[name, group + _STANDARD_TABLE_SUFFIX] = replace(
-                    in_standard, group=group + _STANDARD_TABLE_SUFFIX
+                by_queue[name, group + STANDARD_TABLE_SUFFIX] = replace(
+                    in_standard, group=group + STANDARD_TABLE_SUFFIX
                 )
             else:
                 by_queue[name, group] = _with_dead_rows(in_standard, in_table)
@@ -181,8 +177,7 @@ class DatabaseAdministration(Administration, Retrying, Discarding):
 
     async def withdraw(self, name: str, group: str) -> int:
         """Remove a group's queue from the standard table. The back end may refuse that for the reader of a table."""
-        reader = self._routes.reader_of(name)
-        if reader is not None and reader.group == group and (name, group) not in await self.registered_groups():
+        if (reader := self._routes.reader_of(name)) is not None and reader.group == group:
             self._tables.check_withdrawal(reader)
         return await self._standard.withdraw(name, _stored_group(group))
 
@@ -219,7 +214,7 @@ class DatabaseAdministration(Administration, Retrying, Discarding):
 
 def _stored_group(group: str) -> str:
     """Return the name under which the standard table stores a group that a command has named."""
-    return group.removesuffix(_STANDARD_TABLE_SUFFIX)
+    return group.removesuffix(STANDARD_TABLE_SUFFIX)
 
 
 def _with_dead_rows(letters: QueueStatus, rows: QueueStatus) -> QueueStatus:

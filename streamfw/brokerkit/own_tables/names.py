@@ -9,9 +9,14 @@ be there, because nothing would read it.
 from __future__ import annotations
 
 import shlex
+from typing import Final
 
 from streamfw.errors import BrokerRefused, Unroutable
 from streamfw.message import Outgoing
+
+# A group that has moved to a table of the service may have left a queue in the standard table. Commands show and accept
+# that queue under the name of the group with this suffix.
+STANDARD_TABLE_SUFFIX: Final = " (standard table)"
 
 
 def unrouted(message: Outgoing, table: str) -> Unroutable:

@@ -294,6 +294,8 @@ async def test_pg_upgrade_accepts_the_slots_after_a_stop() -> None:
             await shop.sell(primary, 1)
             await eventually(lambda: shop.rows == shop.messages == {1})
             await eventually(lambda: copying.snapshot().subscribers[0].counters["acked"] == 1)
+        # A capture that has sent changes records its clean end, and so counts as a writer. An idle one writes nothing.
+        async with capture(shop.broker(), "memory://", ["orders"]).running(), shop.worker().running():
             await a_process_is_listed(primary)  # the capture has run longer, so its report would be due too
         await servers.upgrade()
         await shop.sell(primary, 2)
