@@ -35,6 +35,7 @@ class PreparedConsumer(GroupConsumer):
     are emptied in order, as aiokafka does. It counts the calls that returned something, and the commits."""
 
     _closed = True  # for aiokafka, which warns of one that was not closed
+    has_large_headers = False
     generation, is_coordinating, is_heartbeating = 1, True, True
 
     def __init__(self, partitions: Collection[TopicPartition], take: Take) -> None:

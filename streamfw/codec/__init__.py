@@ -66,6 +66,21 @@ class KeyedDecoder:
         return self._decode(body, key)
 
 
+class JsonDecoder:
+    """A decoder of `JsonCodec`. It removes a byte order mark, and calls `without_mark`.
+
+    The loops over messages try `without_mark` first, which saves two calls. It fails at the first byte of a mark.
+    """
+
+    __slots__ = ("without_mark",)
+
+    def __init__(self, without_mark: Callable[[bytes], Any]) -> None:
+        self.without_mark = without_mark
+
+    def __call__(self, body: bytes) -> Any:
+        return self.without_mark(body.removeprefix(BOM_UTF8))
+
+
 def decoded(decode: Callable[..., Any], body: Any, key: str | None = None) -> Any:
     """Return the value of a body. Raises what `decode` raises."""
     return decode(body, key) if isinstance(decode, KeyedDecoder) else decode(body)
@@ -131,7 +146,7 @@ class JsonCodec:
             decode = pydantic_bodies.json_decoder(annotation)
         else:
             decode = _msgspec_decoder(msgspec.json.Decoder, annotation, parts, "JSON")
-        return lambda body: decode(body.removeprefix(BOM_UTF8))
+        return JsonDecoder(decode)
 
     def encode(self, value: Any) -> bytes:
         return _json_encoders[value.__class__](value)  # the encoder is chosen once per class, see `_EncoderCache`

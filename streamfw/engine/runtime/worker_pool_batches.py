@@ -22,7 +22,7 @@ from typing import Any
 import msgspec
 
 from streamfw.broker import Delivery, Settlement
-from streamfw.codec import KeyedDecoder, decoded, undecoded
+from streamfw.codec import JsonDecoder, KeyedDecoder, decoded, undecoded
 from streamfw.errors import CodecUnavailable
 from streamfw.message import MessageBatch
 from streamfw.outcome import ACK, NotYet, Outcome
@@ -286,9 +286,10 @@ class BatchWorkerPool(WorkerPool):
             return list(messages)  # the handler takes the messages themselves, in its own list
         try:
             if not isinstance(decode, KeyedDecoder):  # A `KeyedDecoder` also needs the key, so it takes the loop below.
-                return [decode(message.body) for message in messages]
+                decode_usual = decode.without_mark if isinstance(decode, JsonDecoder) else decode
+                return [decode_usual(message.body) for message in messages]
         except (Exception, SystemExit):
-            pass  # find the faulty body below
+            pass  # find the faulty body, or the one with a byte order mark, below
         values: list[object] = []
         for index, message in enumerate(messages):
             try:

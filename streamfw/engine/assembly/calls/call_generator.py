@@ -16,10 +16,11 @@ compute the body and the headers, and compiles the result.
 from __future__ import annotations
 
 import linecache
+from codecs import BOM_UTF8
 from collections.abc import Callable
 from typing import Any
 
-from streamfw.codec import KeyedDecoder, undecoded
+from streamfw.codec import JsonDecoder, KeyedDecoder, undecoded
 from streamfw.engine.assembly.parameters.parameter_reader import BODY_VARIABLE, ParameterReader
 from streamfw.errors import ArgumentError
 from streamfw.message import Headers
@@ -77,9 +78,20 @@ def _decoding_lines(reader: ParameterReader, decode: Callable[[Any], Any]) -> li
     reader.define_global("_decode", decode)
     reader.define_global("_undecoded", undecoded)
     key = ", message.key" if isinstance(decode, KeyedDecoder) else ""
+    lines = [f"        {BODY_VARIABLE} = _decode(message.body{key})"]
+    if isinstance(decode, JsonDecoder):
+        reader.define_global("_decode_without_mark", decode.without_mark)
+        lines = [
+            "        try:",
+            f"            {BODY_VARIABLE} = _decode_without_mark(message.body)",
+            "        except Exception:",
+            f"            if not message.body.startswith({BOM_UTF8!r}):",
+            "                raise",
+            f"            {BODY_VARIABLE} = _decode(message.body)",
+        ]
     return [
         "    try:",
-        f"        {BODY_VARIABLE} = _decode(message.body{key})",
+        *lines,
         "    except Exception as error:",
         "        raise _undecoded(error, message.body) from error",
     ]
