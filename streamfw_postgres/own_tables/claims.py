@@ -312,13 +312,14 @@ order by {self._order_by(by_key)}"""
         sql = self._sql
         if sql.leased is None:
             return "false"
+        of_others = all_of(sql.pending, self._not_skipped)  # without the rows whose retry waits in this process
         first_rows = (
-            f"select {sql.leased} from {sql.name} where {sql.pending} and {sql['key']} = streamfw_key "
+            f"select {sql.leased} from {sql.name} where {of_others} and {sql['key']} = streamfw_key "
             f"order by {sql.order_by()} limit {_FEW_ROWS}"
         )
         leased_keys = (
             f"select distinct {sql.key_text(sql['key'])} from {sql.name} "
-            f"where {sql.pending} and {sql.leased} and {sql['key']} is not null"
+            f"where {of_others} and {sql.leased} and {sql['key']} is not null"
         )
         return f"""(
       select case when bool_or(streamfw_leased) then true when count(*) < {_FEW_ROWS} then false
