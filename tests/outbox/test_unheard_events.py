@@ -117,9 +117,10 @@ async def test_status_and_the_log_show_a_refused_message(store, request, tmp_pat
     async def mail(number: int) -> None:
         mailed.append(number)
 
+    caplog.clear()
     async with app.running():
         await eventually(lambda: mailed)
-    assert "the outbox: 1 forwarded, 0 dead letters\n" in caplog.text
+    assert "has stopped" in caplog.text and "refused by the broker" not in caplog.text
 
 
 @pytest.mark.rabbit

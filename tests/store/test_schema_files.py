@@ -37,14 +37,16 @@ def test_no_line_is_broken_within_quotes(render):
 
 
 def test_sqlite_and_mysql_have_the_same_columns():
-    """They share their statements. Only MySQL needs the table `turn` and virtual columns."""
+    """They share their statements. Only MySQL needs the tables `turn` and `crash_record`, and virtual columns."""
 
     def columns(kind):
         text = (ROOT / f"docs/schema/{kind}.sql").read_text()
         tables = re.findall(r"^create table (\w+) \(\n(.*?)^\)", text, re.MULTILINE | re.DOTALL)
         return {name: [line.split()[0] for line in body.splitlines() if "virtual" not in line] for name, body in tables}
 
-    assert columns("mysql") == columns("sqlite") | {"streamfw_turn": ["id"]}
+    of_mysql = columns("mysql")
+    del of_mysql["streamfw_crash_record"]  # SQLite has no row locks, under which it would count crashes
+    assert of_mysql == columns("sqlite") | {"streamfw_turn": ["id"]}
 
 
 def test_a_first_start_on_mysql_needs_no_right_to_alter():

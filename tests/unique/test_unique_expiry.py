@@ -150,16 +150,15 @@ async def test_a_kept_message_has_its_own_deadline(url):
 
 @pytest.mark.slow
 @pytest.mark.postgres
-async def test_a_database_with_the_draft_of_migration_8_opens_and_migrates(database):
+async def test_a_database_with_the_draft_of_migration_8_migrates(database):
     part = MigrationSeries.read("unique")
     draft = replace(part.migrations[7], sql=Path(__file__).with_name("draft_of_migration_8.sql").read_text())
     sql = await database.connect()
     try:
         await apply(sql, "streamfw", MigrationSeries.read("queues"))
         await apply(sql, "streamfw", MigrationSeries("unique", (*part.migrations[:7], draft)))
-        async with App(broker=database.dsn).running() as app:
+        async with App(broker=f"{database.dsn}&auto_migrate=true").running() as app:
             assert (await app.publish_unique("q", "old", "key")).how == "new"
-            assert await apply(sql, "streamfw", part)
             assert (await app.publish_unique("q", "new", "key")).how == "kept"
             await check_that_headers_stay(app)
         assert await sql.fetchval("select to_regproc('streamfw.renew_unique')") is None

@@ -97,7 +97,7 @@ def test_a_number_as_the_limit_of_a_batch() -> None:
         ),
         (
             "STREAMFW_BROKER__DEFAULT__URL",
-            "broker: unknown option; did you mean 'brokers'? (set by STREAMFW_BROKER__DEFAULT__URL)",
+            "STREAMFW_BROKER__DEFAULT__URL: name the variable STREAMFW_BROKERS__DEFAULT__URL",
         ),
     ],
 )

@@ -60,7 +60,7 @@ def test_a_count_is_the_same_each_time() -> None:
 def test_ten_thousand_records_take_few_calls_of_the_client(options: dict[str, Any]) -> None:
     fetches, commits = counts.requests_to_read(10_000, **options)
     assert 20 <= fetches <= 22, "full fetches of 500, but for the last of each partition"
-    assert commits == 3, "one for each 5,000, and one at the end"
+    assert commits == 4, "one for each 5,000, one at the end, and the renewal of all positions on leaving"
 
 
 def test_nothing_stays_in_memory() -> None:

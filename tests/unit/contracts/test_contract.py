@@ -1,11 +1,14 @@
 """A back end offers a contract by implementing it."""
 
 import re
+import sys
 from importlib import import_module
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from streamfw import App
 from streamfw.administration import Administration
 from streamfw.broker import Broker, Connection, Subscription
 from streamfw.cli import status
@@ -77,6 +80,7 @@ def test_each_contract_is_defined_where_the_manual_says():
 def test_status_names_a_broker_without_administration(monkeypatch):
     place = Place(PlainBroker("plain://"), [Subscription("orders")])
     monkeypatch.setattr(status, "places_of", lambda url, app: [place])
+    monkeypatch.setitem(sys.modules, "shop", SimpleNamespace(app=App(name="shop", broker="memory://")))
     with pytest.raises(CommandError, match=r"Plain cannot tell what waits$"):
         status.raise_all(status.depths_of("plain://", None)[1])
     for subscriptions in ([Subscription("orders")], []):

@@ -252,6 +252,8 @@ SPELLERS = (
     # Advice on what to install, import or write.
     *("config/brokers.py", "config/command_urls.py", "cli/commands.py"),
     *("engine/assembly/parameters/driver_types.py", "engine/assembly/checks/source_advice.py"),
+    # URLs with a path, which is resolved before any back end is imported.
+    "config/relative_paths.py",
     # The list of our own packages.
     "engine/assembly/own_classes.py",
     # What earlier releases have offered or stored.

@@ -5,6 +5,7 @@ from types import SimpleNamespace as Fake
 from unittest.mock import Mock
 
 import pytest
+from psycopg.pq import TransactionStatus
 from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
@@ -35,7 +36,7 @@ def test_an_open_connection_goes_before_the_handler(is_open):
         Fake(in_transaction=is_open, session_factory=None),
         Mock(["in_transaction"], in_transaction=is_open),  # sqlite3's connections are callable
         Fake(is_in_transaction=lambda: is_open),
-        Fake(pgconn=None, info=Fake(transaction_status=Fake(name="INTRANS" if is_open else "IDLE"))),
+        Fake(pgconn=None, info=Fake(transaction_status=TransactionStatus["INTRANS" if is_open else "IDLE"])),
         Fake(server_status=2 + is_open),
     ]:
         assert in_handler(unit, current_transaction, connection) == (connection if is_open else of_handler)
