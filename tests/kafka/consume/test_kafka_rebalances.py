@@ -117,7 +117,11 @@ async def test_a_rebalance_does_not_wait_for_a_reply_from_its_own_group(kafka, c
     assert "raise it" not in caplog.text
 
 
-@pytest.mark.parametrize("responder", [{}, {"dead_letter": None}, {"group": new_name("other")}], ids=str)
+@pytest.mark.parametrize(
+    "responder",
+    [{}, {"dead_letter": None}, {"group": new_name("other")}],
+    ids=["usual", "no dead letters", "own group"],
+)
 async def test_a_rebalance_waits_for_a_reply_that_is_being_worked_on(kafka, responder):
     orders, prices, gate = await filled(kafka, 1, 1), await topic(kafka, 1), asyncio.Event()
     begun, replies = [], []
