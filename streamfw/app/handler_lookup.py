@@ -11,7 +11,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Iterable, Sequence
 from types import FunctionType
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import msgspec
 
@@ -30,8 +30,11 @@ from streamfw.vocabulary.router import Router
 from .definition import AppDefinition
 from .missing_handlers import handlers_of_all_apps
 
-if TYPE_CHECKING:
-    from .application import App
+
+class _RunningApp(Protocol):
+    """The part of `App` that a child's question needs."""
+
+    _definition: AppDefinition
 
 
 def find_queue(definition: AppDefinition, handler: AnyHandler) -> HandlerQueue:
@@ -54,7 +57,7 @@ def find_queue(definition: AppDefinition, handler: AnyHandler) -> HandlerQueue:
     return queue
 
 
-async def _find_queue_for_child(app: App, handler: AnyHandler) -> HandlerQueue:
+async def _find_queue_for_child(app: _RunningApp, handler: AnyHandler) -> HandlerQueue:
     return find_queue(app._definition, handler)
 
 

@@ -12,8 +12,8 @@ from typing import TypeVar
 import msgspec
 
 from streamfw.engine.assembly.findings import Findings
+from streamfw.engine.assembly.schedules import with_queue_name
 from streamfw.engine.assembly.selection import SubscriberSelection
-from streamfw.engine.assembly.subscribers.schedules import with_queue_name
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.jobs import Jobs
 from streamfw.util.functions import location_of, name_of
