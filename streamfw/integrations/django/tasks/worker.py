@@ -86,7 +86,7 @@ def _build_router(aliases: Sequence[TaskAlias], broker: str, children: ChildProc
             options = alias.subscriber_options
             router.subscriber(alias.message_name(queue), on_error=ON_ERROR, limit=_TASK_LOCK_LIMIT, **options)(handler)
         for periodic in alias.schedules:
-            router.subscriber(_schedule_of(alias, periodic))(_make_enqueue_handler(alias, periodic))
+            router.subscriber(_schedule_of(alias, periodic), group=GROUP)(_make_enqueue_handler(alias, periodic))
     return router
 
 
