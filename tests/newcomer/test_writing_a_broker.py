@@ -155,7 +155,8 @@ def test_the_commands_of_the_page(project: Path) -> None:
 
 def test_its_options_in_the_configuration(project: Path) -> None:
     script = (
-        "from streamfw.config import load, make_broker\n"
+        "from streamfw.config import load\n"
+        "from streamfw.config.brokers import make_broker\n"
         "options = load().brokers['default']\n"
         "print(make_broker('brokers.default', options.pop('url'), options).fsync)"
     )
