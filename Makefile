@@ -142,7 +142,7 @@ schema: .venv/.test
 # Renews constraints.txt for all systems and Pythons, and the pins of the benchmarks' sides.
 # ARGS goes to uv instead of --upgrade, as in ARGS='-P django'.
 PINNED_GROUPS := build test docs lint coverage fuzz soak bench pins
-COMPILE = $(PY) -m uv pip compile -q $(or $(ARGS),--upgrade) --python-version 3.11 --no-python-downloads \
+COMPILE = $(PY) -m uv pip compile -q $(or $(ARGS),--upgrade) --python-version $(file <.python-version) --no-python-downloads \
   --no-annotate --custom-compile-command 'make pins'
 pins: .venv/.pins
 	$(COMPILE) --universal -o constraints.txt pyproject.toml --all-extras $(PINNED_GROUPS:%=--group %)
